@@ -2,7 +2,7 @@
 //!
 //! The benchmark sends the same requests as a browser, twice per second. Rendering in the browser is not measured.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
 mod support;
 
@@ -16,12 +16,9 @@ use tokio::time::sleep;
 
 use support::{arg_or, cpu_seconds, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile};
 
-const HELP: &str = "\
-What an open live page costs the nodes and the demo.
-
-cargo bench --bench page [-- OPTIONS]
-  --pairs N       runs of the demo with and without an open page (7)
-  --minutes N     how long the page of an idle cluster is open (1)";
+const HELP: &str = "Measure the overhead of an open dashboard on the nodes and the demo.\n\ncargo bench --bench page [-- \
+     OPTIONS]\n  --pairs N       pairs of demo runs, with and without an open dashboard (default: 7)\n  --minutes \
+     N     how long to keep the dashboard open on an idle cluster (default: 1)";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const NODE_CPU_TARGET: f64 = 0.005;
@@ -61,11 +58,11 @@ async fn bench_idle_cluster(duration: Duration) {
     sleep(duration / 2).await;
     poller.abort();
     let cost = (cpu_per_node() - before - baseline) / duration.as_secs_f64();
-    let verdict = format_verdict("≤ 0.5 %", || cost <= NODE_CPU_TARGET);
-    println!("each node: {:.2} % of a core, {verdict}", cost * 100.0);
+    let verdict = format_verdict("≤ 0.5%", || cost <= NODE_CPU_TARGET);
+    println!("CPU per node: {:.2}% of a core, {verdict}", cost * 100.0);
     let seconds = duration.as_secs();
     println!(
-        "its program: {midpoint_memory:.1} MiB after {} s, {:.1} MiB after {seconds} s",
+        "dashboard memory: {midpoint_memory:.1} MiB after {} s, {:.1} MiB after {seconds} s",
         seconds / 2,
         memory_mib(pid)
     );
@@ -101,12 +98,12 @@ async fn bench_demo_overhead(pairs: usize) {
                 (run(true).await, closed)
             }
         };
-        println!("pair {}: {open:.2} s with an open page, {closed:.2} s without", pair + 1);
+        println!("pair {}: {open:.2} s with the dashboard open, {closed:.2} s without", pair + 1);
         ratios.push(open / closed);
     }
     let median = quantile(&ratios, 0.5);
     println!(
-        "the demo beside an open page: {median:.3} of its time, {}",
+        "demo duration with the dashboard open: {median:.3}x, {}",
         format_verdict("≤ 1.05", || median <= DEMO_SLOWDOWN_TARGET)
     );
 }
@@ -125,7 +122,7 @@ async fn run_demo(out: &Path, is_open: bool) -> f64 {
         }
     }
     assert!(child.wait_with_output().unwrap().status.success());
-    assert_eq!(poller.is_some(), is_open, "the demo has told no address");
+    assert_eq!(poller.is_some(), is_open, "the demo did not print a dashboard address");
     if let Some(poller) = poller {
         poller.abort();
     }

@@ -6,7 +6,7 @@
 //! announcements, placement, elections, admission, caching and metrics are free, and that three nodes use the cores as
 //! efficiently as a single loop.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
 mod support;
 
@@ -26,13 +26,9 @@ use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, 
 
 use support::{arg_or, describe_machine, format_verdict, print_help_if_requested, quantile};
 
-const HELP: &str = "\
-The demo beside its floor: the same seals in a bare loop, and the same bytes through a bare server.
-
-cargo bench --bench demo [-- OPTIONS]
-  --rounds N      (3)
-  --clients N     (50)
-  --requests N    of each client (200)";
+const HELP: &str = "Compare the demo with a baseline: the same seals in a tight loop, and the same bytes through a minimal \
+     server.\n\ncargo bench --bench demo [-- OPTIONS]\n  --rounds N      number of rounds (default: 3)\n  --clients \
+     N     number of clients (default: 50)\n  --requests N    requests per client (default: 200)";
 
 const SEED: u64 = 42;
 const TARGET_RATIO: f64 = 0.7;
@@ -70,7 +66,8 @@ fn main() {
         let transfer_secs = baseline.transfer_all(&images, &sizes, &jobs, clients as usize);
         let ratio = (seal_secs + transfer_secs) / demo_secs;
         println!(
-            "round {round}: demo {demo_secs:.2} s ({:.0} requests/s), seals {seal_secs:.2} s, transfers {transfer_secs:.2} s, ratio {ratio:.2}",
+            "round {round}: demo {demo_secs:.2} s ({:.0} req/s), seals {seal_secs:.2} s, transfers {transfer_secs:.2} s, ratio \
+             {ratio:.2}",
             jobs.len() as f64 / demo_secs
         );
         demo_times.push(demo_secs);
@@ -80,8 +77,8 @@ fn main() {
     }
     baseline.stop();
     println!("demo, s                  {}", format_spread(&demo_times));
-    println!("(a) seals alone, s       {}", format_spread(&seal_times));
-    println!("(b) transfers alone, s   {}", format_spread(&transfer_times));
+    println!("(a) seals only, s        {}", format_spread(&seal_times));
+    println!("(b) transfers only, s    {}", format_spread(&transfer_times));
     let median = quantile(&ratios, 0.5);
     println!(
         "ratio (a + b) / demo     {}  {}",
@@ -108,7 +105,7 @@ fn run_demo(out: &Path, clients: u32, requests: u32) -> f64 {
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "the demo ended with {}:\n{text}", output.status);
+    assert!(output.status.success(), "the demo exited with {}:\n{text}", output.status);
     let report: serde_json::Value = serde_json::from_slice(&std::fs::read(out.join("report.json")).unwrap()).unwrap();
     assert_eq!(report["metrics"]["success_rate"], 1.0, "{text}");
     report["totals"]["duration_s"].as_f64().unwrap()

@@ -11,7 +11,7 @@
 //! `TMPDIR=/dev/shm` to take the disk out of the measurement. Node logs are printed for any trial that exceeds
 //! `--log-over` milliseconds (default: 500).
 
-#![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
 mod support;
 
@@ -35,15 +35,11 @@ use testkit::{TestCluster, wait_for};
 
 use support::{arg_or, describe_machine, format_verdict, print_help_if_requested, quantile};
 
-const HELP: &str = "\
-How long a cluster under full load is without a coordinator: no failure, kill -9, SIGSTOP.
-
-cargo bench --bench failover [-- OPTIONS]
-  --trials N      kills (30; in full 100)
-  --stops N       coordinators that are stopped by SIGSTOP (10)
-  --beside N      as many of both while a file beside the logs is written without pause (10)
-  --soak S        seconds of full load without a failure, before them (60; in full 600)
-  --log-over MS   print the nodes' logs of a trial that took longer (500)";
+const HELP: &str = "Measure coordinator failover time under full load: no faults, kill -9 and SIGSTOP.\n\ncargo bench --bench \
+     failover [-- OPTIONS]\n  --trials N      kill -9 trials (default: 30; full run: 100)\n  --stops N       SIGSTOP \
+     trials (default: 10)\n  --beside N      trials of each kind under continuous disk writes (default: 10)\n  --soak \
+     S        seconds of fault-free load before the trials (default: 60; full run: 600)\n  --log-over MS   print node \
+     logs for trials slower than this (default: 500)";
 
 const NODES: u16 = 3;
 /// Enough concurrent requests to keep every image worker busy.
@@ -68,7 +64,10 @@ fn main() {
         let kill_median = run_series(&mut cluster, &load, &disk, Fault::Kill, trials, KILL_TARGET_MS).await;
         let stop_median = run_series(&mut cluster, &load, &disk, Fault::Stop, stops, STOP_TARGET_MS).await;
         if contended_trials > 0 {
-            println!("\nthe same beside {} MiB that are written and synced without pause", CONTENTION_FILE_BYTES >> 20);
+            println!(
+                "\nwith disk contention: a {} MiB file written and synced continuously",
+                CONTENTION_FILE_BYTES >> 20
+            );
             let _contention = DiskContention::start(&cluster.directory().join("heavy-writes"));
             run_series(
                 &mut cluster,
@@ -89,7 +88,7 @@ fn main() {
             )
             .await;
         }
-        println!("all series: {} seals answered, {} requests failed", load.succeeded(), load.failed());
+        println!("total: {} seals succeeded, {} failed", load.succeeded(), load.failed());
     });
 }
 
@@ -135,7 +134,7 @@ impl BackgroundLoad {
             });
         }
         let load = BackgroundLoad { succeeded, failed, latencies, _clients: clients };
-        wait_for("the load is under way", async || (load.succeeded() > 100).then_some(())).await;
+        wait_for("the load has warmed up", async || (load.succeeded() > 100).then_some(())).await;
         load
     }
 
@@ -260,15 +259,15 @@ async fn run_soak(cluster: &TestCluster, load: &BackgroundLoad, disk: &FsyncProb
         }
     }
     println!(
-        "soak {seconds:.0} s, cores {cpu_percent:.0} % busy: {succeeded} seals answered ({:.0}/s), {failed} failed, {entries} log entries, \
-         term {} -> {}, {suspicions} suspicions, {elections} elections; {}",
+        "soak {seconds:.0} s, CPU {cpu_percent:.0}%: {succeeded} seals succeeded ({:.0}/s), {failed} failed, {entries} log \
+         entries, term {} -> {}, {suspicions} suspicions, {elections} elections; {}",
         succeeded as f64 / seconds,
         before.term,
         after.term,
         format_verdict("0 elections", || elections == 0 && before == after),
     );
     let (median_sync, max_sync) = disk.latency_since(start);
-    println!("  syncs of a file beside them: median {median_sync:.1}, longest {max_sync:.1} ms");
+    println!("  fsync probe: median {median_sync:.1}, max {max_sync:.1} ms");
     other_events.iter().for_each(|line| println!("  {line}"));
 }
 
@@ -318,7 +317,8 @@ async fn run_series(
             // The probe records a sync only on completion, so give a stalled one time to finish.
             tokio::time::sleep(Duration::from_millis(500)).await;
             println!(
-                "{name} trial {trial}: node {victim} at {at_unix_ms}, {elapsed_ms:.1} ms, {before:?} -> {new_leader:?}; longest sync {:.1} ms",
+                "{name} trial {trial}: node {victim} at {at_unix_ms}, {elapsed_ms:.1} ms, {before:?} -> {new_leader:?}; max \
+                 fsync {:.1} ms",
                 disk.latency_since(started_at).1
             );
             for (id, length) in &log_offsets {
@@ -341,7 +341,7 @@ async fn run_series(
     }
     let (median, worst) = (quantile(&times, 0.5), quantile(&times, 1.0));
     println!(
-        "{name}, {trials} trials, cores {:.0} % busy, {} seals answered, {} failed",
+        "{name}, {trials} trials, CPU {:.0}%, {} seals succeeded, {} failed",
         cpu_usage_since(ticks),
         load.succeeded() - succeeded,
         load.failed() - failed
@@ -349,20 +349,20 @@ async fn run_series(
     let latencies = std::mem::take(&mut *load.latencies.lock().unwrap());
     let slow_count = latencies.iter().filter(|latency| **latency > WORST_TARGET_MS).count();
     println!(
-        "  requests waited: median {:.1}, longest {:.1} ms; {slow_count} of {} longer than {WORST_TARGET_MS} ms",
+        "  request latency: median {:.1}, max {:.1} ms; {slow_count} of {} over {WORST_TARGET_MS} ms",
         quantile(&latencies, 0.5),
         quantile(&latencies, 1.0),
         latencies.len()
     );
     println!(
-        "  until a survivor answers with a confirmed coordinator: least {:.1}, median {median:.1}, p90 {:.1}, p99 {:.1}, worst {worst:.1} ms",
+        "  failover time (polled):      min {:.1}, median {median:.1}, p90 {:.1}, p99 {:.1}, max {worst:.1} ms",
         quantile(&times, 0.0),
         quantile(&times, 0.9),
         quantile(&times, 0.99)
     );
     if !event_times.is_empty() {
         println!(
-            "  by the nodes' events:                                  least {:.0}, median {:.0}, p90 {:.0}, worst {:.0} ms",
+            "  failover time (node events): min {:.0}, median {:.0}, p90 {:.0}, max {:.0} ms",
             quantile(&event_times, 0.0),
             quantile(&event_times, 0.5),
             quantile(&event_times, 0.9),
@@ -372,9 +372,9 @@ async fn run_series(
     let counts: Vec<String> = terms.iter().map(|(terms, count)| format!("{count} x +{terms}")).collect();
     println!("  terms per failover: {}", counts.join(", "));
     let (median_sync, max_sync) = disk.latency_since(start);
-    println!("  syncs of a file beside them: median {median_sync:.1}, longest {max_sync:.1} ms");
+    println!("  fsync probe: median {median_sync:.1}, max {max_sync:.1} ms");
     println!("  {}", format_verdict(&format!("median <= {target_ms:.0} ms"), || median <= target_ms));
-    println!("  {}", format_verdict("worst <= 500 ms", || worst <= WORST_TARGET_MS));
+    println!("  {}", format_verdict("max <= 500 ms", || worst <= WORST_TARGET_MS));
     Some(median)
 }
 
@@ -407,7 +407,10 @@ fn time_failover(urls: Vec<String>, before: Leadership, inject_fault: impl FnOnc
                     {
                         return (now().since(start), coordinator);
                     }
-                    assert!(now().since(start) < testkit::WAIT_TIMEOUT, "no survivor at {url} knows a new coordinator");
+                    assert!(
+                        now().since(start) < testkit::WAIT_TIMEOUT,
+                        "the survivor at {url} did not report a new coordinator"
+                    );
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             })

@@ -5,7 +5,7 @@
 //! `median [min–max]` in milliseconds, and each ratio is shown with the output sizes. Our code reuses its buffers
 //! between calls, as a node's worker does.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
 use std::hint::black_box;
 use std::io::Cursor;
@@ -18,11 +18,9 @@ use image_cloud_base::time::now;
 use image_cloud_image::lsb::extract_bits;
 use image_cloud_image::*;
 
-const HELP: &str = "\
-Speed of the image code beside the obvious program, on one thread.
-
-cargo bench --bench image [-- WORDS]
-  WORDS   only rows that have all of them in their names, as in `label`, `unseal`, `rights` (every row)";
+const HELP: &str = "Benchmark the image code against a naive implementation, on one thread.\n\ncargo bench --bench image [-- \
+     WORDS]\n  WORDS   run only rows whose names contain all of these words, e.g. `label`, `unseal`, `rights` \
+     (default: all rows)";
 
 fn main() {
     if std::env::args().any(|arg| arg == "--help" || arg == "-h") {
@@ -37,8 +35,8 @@ fn main() {
         images.large_png.len() / 1000
     );
     println!(
-        "{:<44} {:>26} {:>26} {:>8}  {:<18} output MB: ours / other",
-        "", "ours, ms", "other, ms", "ratio", "target"
+        "{:<44} {:>26} {:>26} {:>8}  {:<18} output MB: ours / baseline",
+        "", "ours, ms", "baseline, ms", "ratio", "target"
     );
     bench_lsb();
     bench_seal(&images);
@@ -104,7 +102,7 @@ fn bench_lsb() {
     let mut extracted = vec![1; CARRIER_BYTES / 8];
     // The target is a fraction of memcpy throughput, so memcpy is the baseline.
     compare(
-        "lsb extract, 36 MB carrier; other: memcpy",
+        "lsb extract, 36 MB carrier, vs memcpy",
         0.9,
         || {
             extract_bits(black_box(&source), black_box(&mut extracted));
@@ -193,17 +191,12 @@ fn bench_rights(images: &BenchImages) {
                 length
             }
         };
-        compare(&format!("seal {size}, 64 rights; other: none"), 0.95, sealer(&with_rights), sealer(&without_rights));
+        compare(&format!("seal {size}, 64 rights vs none"), 0.95, sealer(&with_rights), sealer(&without_rights));
         let unsealer = |options: &SealOptions| {
             let file = seal(original, "a", keys, options, limits, &mut BufferPool::default()).unwrap();
             move || unseal(&file, &keys.cluster_key, limits).unwrap().original.len()
         };
-        compare(
-            &format!("unseal {size}, 64 rights; other: none"),
-            0.95,
-            unsealer(&with_rights),
-            unsealer(&without_rights),
-        );
+        compare(&format!("unseal {size}, 64 rights vs none"), 0.95, unsealer(&with_rights), unsealer(&without_rights));
     }
 }
 

@@ -12,7 +12,7 @@
 //!
 //! The client and the nodes share the same cores.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
 mod support;
 
@@ -35,16 +35,12 @@ use tokio::task::LocalSet;
 
 use support::{arg_or, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile};
 
-const HELP: &str = "\
-Overload: ten times as many requests in flight as may wait, open model.
-
-cargo bench --bench overload [-- OPTIONS]
-  --what LIST     of writes, jobs (both)
-  --seconds S     measured time of each part (5)
-  --rate R        new requests per second, as a multiple of the capacity (2)
-  --limit LIST    writes that may wait (limits.waiting_writes), one run for each (32 for each core, as a node has it by itself)
-  --clients N     clients that measure the capacity of writes (four times the limit)
-  --program PATH  another build of cloud-node, to compare two";
+const HELP: &str = "Measure throughput under open-loop overload, with ten times the queue limit in flight.\n\ncargo bench --bench \
+     overload [-- OPTIONS]\n  --what LIST     workloads: writes, jobs (default: both)\n  --seconds S     measurement \
+     time per phase (default: 5)\n  --rate R        request rate, as a multiple of the capacity (default: \
+     2)\n  --limit LIST    write queue limits (limits.waiting_writes), one run each (default: 32 per core, the node's \
+     own default)\n  --clients N     clients used to measure write capacity (default: four times the \
+     limit)\n  --program PATH  another cloud-node build to measure, for comparison";
 
 /// Image workers per node, and queued jobs per worker. The job limit also counts running jobs.
 const WORKERS: usize = 2;
@@ -64,7 +60,7 @@ fn main() {
     }
     let fd_limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: fd_limit.maximum, maximum: fd_limit.maximum }).unwrap();
-    println!("{}; 3 nodes, all requests to the leader, no TLS to the client", describe_machine());
+    println!("{}; 3 nodes, all requests sent to the leader, no client TLS", describe_machine());
     let selection: String = arg_or("--what", "writes,jobs".to_owned());
     let cores = std::thread::available_parallelism().unwrap().get() as u32;
     let limits: String = arg_or("--limit", (LimitsConfig::WAITING_WRITES_PER_CORE * cores).to_string());
@@ -74,7 +70,7 @@ fn main() {
         let workloads: Vec<Workload> = match name {
             "writes" => limits.iter().map(|limit| Workload::writes(*limit)).collect(),
             "jobs" => vec![Workload::jobs()],
-            other => panic!("--what {other}: writes or jobs"),
+            other => panic!("invalid value for --what: {other}; expected writes or jobs"),
         };
         for workload in workloads {
             LocalSet::new().block_on(&runtime, run_overload(&workload));
@@ -214,20 +210,20 @@ async fn run_overload(workload: &Workload) {
     let goodput = stats.succeeded_in_window as f64 / duration.as_secs_f64();
     let connections = OVERLOAD_FACTOR * workload.limit;
     println!(
-        "\n{}: limit {}, {connections} at once, then {rate:.0}/s, {:.1} times what {} clients get done",
+        "\n{}: limit {}, burst of {connections}, then {rate:.0}/s ({:.1}x the throughput of {} clients)",
         workload.name,
         workload.limit,
         rate / capacity,
         workload.clients
     );
     println!(
-        "  capacity {capacity:.0}/s ({rejected} refused), goodput {goodput:.0}/s: ratio {:.2}, {}",
+        "  capacity {capacity:.0}/s ({rejected} rejected), goodput {goodput:.0}/s: ratio {:.2}, {}",
         goodput / capacity,
         format_verdict(">= 0.8", || goodput >= 0.8 * capacity)
     );
     let rejection_latency = |fraction| quantile_or_zero(&stats.rejection_ms, fraction);
     println!(
-        "  refused {} (p50 {:.1}, p99 {:.1}, worst {:.1} ms), {}",
+        "  rejected {} (p50 {:.1}, p99 {:.1}, max {:.1} ms), {}",
         stats.rejected.len(),
         rejection_latency(0.5),
         rejection_latency(0.99),
@@ -238,7 +234,8 @@ async fn run_overload(workload: &Workload) {
             && !(stats.rejected.is_empty() && stats.unsent > 0))
     );
     println!(
-        "  done {} (p50 {:.1}, p99 {:.1} ms); other answers {}; not sent, as all connections were in use, {}; most in flight {}",
+        "  succeeded {} (p50 {:.1}, p99 {:.1} ms); other responses {}; not sent (no idle connection) {}; max in \
+         flight {}",
         stats.succeeded.len(),
         quantile_or_zero(&stats.success_ms, 0.5),
         quantile_or_zero(&stats.success_ms, 0.99),
@@ -246,10 +243,10 @@ async fn run_overload(workload: &Workload) {
         stats.unsent,
         stats.max_in_flight
     );
-    println!("  memory of the largest node {memory_before:.0} MiB before, {peak_memory:.0} MiB at most");
+    println!("  max node memory: {memory_before:.0} MiB before, {peak_memory:.0} MiB peak");
     if workload.image.is_none() {
         verify_writes(&cluster, leader, &stats).await;
-        println!("  every acknowledged write is there, no refused one is");
+        println!("  all acknowledged writes are present, and no rejected write was applied");
     }
 }
 
@@ -270,7 +267,7 @@ async fn measure_capacity(workload: &Workload, address: &str, duration: Duration
             match connection.call(&request).await.unwrap() {
                 200 => succeeded += 1,
                 503 => rejected += 1,
-                other => panic!("an answer {other}"),
+                other => panic!("unexpected status {other}"),
             }
             if connection.is_closed {
                 connection = Connection::open(address).await;
@@ -321,9 +318,8 @@ async fn run_with_backoff(workload: &Workload, address: &str, capacity: f64, dur
     let (succeeded, rejected) = (succeeded.concat(), rejected.concat());
     let goodput = succeeded.len() as f64 / duration.as_secs_f64();
     println!(
-        "\n{}: limit {}, {client_count} callers who come again when they are told to
-  goodput {goodput:.0}/s: {:.2} of the capacity, {}
-  refused {} (p50 {:.1}, p99 {:.1} ms), {}; done after p50 {:.0}, p99 {:.0} ms",
+        "\n{}: limit {}, {client_count} clients that honor the retry delay\n  goodput {goodput:.0}/s: {:.2} of capacity, \
+         {}\n  rejected {} (p50 {:.1}, p99 {:.1} ms), {}; time to success p50 {:.0}, p99 {:.0} ms",
         workload.name,
         workload.limit,
         goodput / capacity,
@@ -411,7 +407,7 @@ async fn run_open_loop(
         }
     }
     tokio::time::timeout(DRAIN_TIMEOUT, async {
-        wait_for("all are answered", async || (stats.borrow().in_flight == 0).then_some(())).await;
+        wait_for("all in-flight requests complete", async || (stats.borrow().in_flight == 0).then_some(())).await;
     })
     .await
     .unwrap();
@@ -430,6 +426,6 @@ async fn verify_writes(cluster: &TestCluster, leader: u16, stats: &OpenLoopStats
         let Some(last) = page.items.last().filter(|_| page.more) else { break };
         after = last.key.clone();
     }
-    assert!(stats.succeeded.iter().all(|number| stored.contains(number)), "an acknowledged write is not there");
-    assert!(!stats.rejected.iter().any(|number| stored.contains(number)), "a refused write was done");
+    assert!(stats.succeeded.iter().all(|number| stored.contains(number)), "an acknowledged write is missing");
+    assert!(!stats.rejected.iter().any(|number| stored.contains(number)), "a rejected write was applied");
 }

@@ -25,8 +25,8 @@ const LOAD_DURATION: Duration = Duration::from_secs(10);
 /// Prints the results for each store size.
 pub fn run(system: &System) {
     let max_keys: usize = arg_or("--keys", 1_000_000);
-    println!("{}; 3 nodes, values of {VALUE_BYTES} bytes", describe_machine());
-    println!("    keys   MiB a node   bytes a key   puts/s, p99    backup   start of a node   no write after kill -9");
+    println!("{}; 3 nodes, {VALUE_BYTES}-byte values", describe_machine());
+    println!("    keys     MiB/node     bytes/key   puts/s, p99    backup      node restart  write gap after kill -9");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         for keys in [10_000, 100_000, 1_000_000].into_iter().filter(|keys| *keys <= max_keys) {
@@ -47,7 +47,7 @@ pub fn run(system: &System) {
             let started_at = now();
             cluster.spawn(follower);
             let url = format!("{}{}/g{}", cluster.url(follower), route::KV, keys - 1);
-            wait_for("the node reads", async || reqwest::get(&url).await.ok().filter(|response| response.status().is_success()))
+            wait_for("the node serves reads", async || reqwest::get(&url).await.ok().filter(|response| response.status().is_success()))
                 .await;
             let restart_time = now().since(started_at);
             let gap = leader_change::max_gap_ms(&*leader_change::run_trial(cluster, LeaderChange::Kill, 1).await);

@@ -118,7 +118,7 @@ impl Channel {
         }
         let trailers = response.trailers().await.map_err(io::Error::other)?.unwrap_or_default();
         if trailers.get("grpc-status").is_none_or(|status| status != "0") || reply.len() < 5 {
-            return Err(io::Error::other(format!("etcd refused: {trailers:?}")));
+            return Err(io::Error::other(format!("etcd request failed: {trailers:?}")));
         }
         Ok(reply.split_off(5))
     }

@@ -44,10 +44,10 @@ struct RoundResult {
 type ReportRow = (&'static str, fn(&RoundResult) -> f64, &'static str, fn(f64) -> bool);
 
 const REPORT_ROWS: [ReportRow; 4] = [
-    ("a write of one client, in round trips", |result| result.write_rtts, "<= 1.3", |value| value <= 1.3),
-    ("writes/s of 64 clients over those of one", |result| result.speedup, ">= 40", |value| value >= 40.0),
-    ("catching up on 100 MiB, over a plain TCP copy", |result| result.catch_up_ratio, "<= 3", |value| value <= 3.0),
-    ("elections meanwhile", |result| result.elections, "0", |value| value == 0.0),
+    ("write latency, 1 client (round trips)", |result| result.write_rtts, "<= 1.3", |value| value <= 1.3),
+    ("write throughput, 64 clients vs 1", |result| result.speedup, ">= 40", |value| value >= 40.0),
+    ("100 MiB catch-up time vs plain TCP copy", |result| result.catch_up_ratio, "<= 3", |value| value <= 3.0),
+    ("elections during the run", |result| result.elections, "0", |value| value == 0.0),
 ];
 
 /// Runs the benchmark, or skips it if network namespaces are unavailable.
@@ -61,7 +61,7 @@ pub fn run() {
     if !namespaces::is_in_namespace() {
         match namespaces::reexec_in_namespace(std::env::args_os().skip(1)) {
             Ok(mut command) => assert!(command.status().unwrap().success()),
-            Err(error) => println!("no late links, since this user may have no network namespaces: {error}"),
+            Err(error) => println!("skipping the high-latency benchmark: cannot create network namespaces: {error}"),
         }
         return;
     }
@@ -72,7 +72,11 @@ pub fn run() {
     if !["nothing", "peers", "etcd"].contains(&against.as_str()) {
         binaries.push(against.into());
     }
-    println!("{}; 3 nodes, {} ms each way, medians of {rounds} rounds", describe_machine(), LINK_DELAY.as_millis());
+    println!(
+        "{}; 3 nodes, {} ms one-way latency, median of {rounds} rounds",
+        describe_machine(),
+        LINK_DELAY.as_millis()
+    );
     let mut results: Vec<Vec<RoundResult>> = binaries.iter().map(|_| Vec::new()).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     for _ in 0..rounds {
@@ -108,7 +112,7 @@ async fn run_round(binary: &Path, duration: Duration) -> RoundResult {
     cluster.spawn(follower);
     let all_nodes = cluster.library_client(&NODES);
     // Hashing the full state is slow, so wait for equal applied indexes before comparing hashes.
-    wait_for("the follower has applied everything", async || {
+    wait_for("the follower has caught up", async || {
         let applied: Option<Vec<u64>> =
             all_nodes.status().await.iter().map(|report| Some(report.result.as_ref().ok()?.applied)).collect();
         applied?.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
@@ -118,7 +122,7 @@ async fn run_round(binary: &Path, duration: Duration) -> RoundResult {
     let catch_up_secs = now().since(start).as_secs_f64();
     let elections = cluster.wait_until_stable().await.term.0 - before.term.0;
     eprintln!(
-        "one client: {:.1} ms and {:.0}/s; {CLIENTS} clients: {:.0}/s; caught up in {catch_up_secs:.2} s, plain copy {copy_secs:.2} s",
+        "1 client: {:.1} ms, {:.0}/s; {CLIENTS} clients: {:.0}/s; catch-up {catch_up_secs:.2} s, plain copy {copy_secs:.2} s",
         quantile(&single, 0.5) * 1000.0,
         throughput(1, &single),
         throughput(CLIENTS, &concurrent),

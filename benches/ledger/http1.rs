@@ -71,7 +71,7 @@ impl Channel {
     pub async fn get(&self, key: &str, stale: bool) -> io::Result<Option<KvItem>> {
         match self.call(BulkRequest::Read { key: key.to_owned(), stale }).await? {
             BulkResult::Read { item, .. } => Ok(item),
-            other => Err(io::Error::other(format!("no answer to a read: {other:?}"))),
+            other => Err(io::Error::other(format!("unexpected response to a read: {other:?}"))),
         }
     }
 
@@ -81,7 +81,7 @@ impl Channel {
         match self.call(BulkRequest::Write { id, operations: vec![operation] }).await? {
             BulkResult::Written(written) => Ok(Ok(written.results)),
             BulkResult::Refused(problem) => Ok(Err(problem)),
-            other => Err(io::Error::other(format!("no answer to a write: {other:?}"))),
+            other => Err(io::Error::other(format!("unexpected response to a write: {other:?}"))),
         }
     }
 
@@ -90,7 +90,7 @@ impl Channel {
             let (sender, receiver) = oneshot::channel();
             self.queue.pending.lock().push((request.clone(), sender));
             self.queue.has_work.notify_one();
-            match receiver.await.map_err(|_| io::Error::other("the connection has ended"))? {
+            match receiver.await.map_err(|_| io::Error::other("connection closed"))? {
                 BulkResult::Refused(problem) if problem.status == 503 => tokio::time::sleep(RETRY_DELAY).await,
                 response => return Ok(response),
             }
@@ -182,7 +182,7 @@ impl Connection {
             }
             let read = self.stream.read(&mut self.response_buffer[filled..]).await?;
             if read == 0 {
-                return Err(io::Error::other("the connection ended"));
+                return Err(io::Error::other("connection closed"));
             }
             filled += read;
             if let Some(parsed) = parse_head(&self.response_buffer[..filled]).filter(|(_, _, end)| filled >= *end) {

@@ -46,12 +46,12 @@ pub struct TrialStats {
 /// closed-loop writers.
 pub fn run() {
     let trials = arg_or("--trials", 20);
-    println!("{}; {NODES} nodes, values of {VALUE_BYTES} bytes, {trials} changes each", describe_machine());
+    println!("{}; {NODES} nodes, {VALUE_BYTES}-byte values, {trials} trials each", describe_machine());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let mut cluster = TestCluster::start(NODES, "").await;
         for (change, name, target_ms) in
-            [(LeaderChange::Transfer, "hand-over", 10.0), (LeaderChange::Kill, "kill -9", 60.0)]
+            [(LeaderChange::Transfer, "leadership transfer", 10.0), (LeaderChange::Kill, "kill -9", 60.0)]
         {
             let (mut gaps, mut max_latencies, mut failed) = (Vec::new(), Vec::new(), 0);
             for writers in [1, WRITERS] {
@@ -67,14 +67,14 @@ pub fn run() {
             }
             let summarize = |samples: &[f64]| {
                 format!(
-                    "median {:.1}, p90 {:.1}, worst {:.1} ms",
+                    "median {:.1}, p90 {:.1}, max {:.1} ms",
                     quantile(samples, 0.5),
                     quantile(samples, 0.9),
                     quantile(samples, 1.0)
                 )
             };
             println!(
-                "{name}, one write each {} ms: longest time without an acknowledged one {}",
+                "{name}, one write every {} ms, longest gap between acknowledgments: {}",
                 PROBE_INTERVAL.as_millis(),
                 summarize(&gaps)
             );
@@ -82,7 +82,7 @@ pub fn run() {
                 "  {}",
                 format_verdict(&format!("median <= {target_ms} ms"), || quantile(&gaps, 0.5) <= target_ms)
             );
-            println!("{name}, {WRITERS} writers without pause: longest call {}", summarize(&max_latencies));
+            println!("{name}, {WRITERS} closed-loop writers, max latency: {}", summarize(&max_latencies));
             if matches!(change, LeaderChange::Transfer) {
                 println!("  {}", format_verdict("median <= 25 ms", || quantile(&max_latencies, 0.5) <= 25.0));
             }
@@ -146,7 +146,7 @@ async fn timed_write(client: Cluster, stats: Rc<TrialStats>) {
     match client.write(RequestId(sequence.to_be_bytes()), &Batch { operations: vec![put] }).await {
         Ok(_) => stats.acknowledged.borrow_mut().push(now()),
         Err(error) => {
-            eprintln!("a call failed: {error}");
+            eprintln!("write failed: {error}");
             stats.failed.set(stats.failed.get() + 1);
         }
     }

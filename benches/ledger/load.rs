@@ -76,7 +76,8 @@ impl fmt::Display for Measurement {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             formatter,
-            "{:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {:.2} tries, {:.3} CPU s per 10k, client's share {:.0} %, {:.0} MiB",
+            "{:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {:.2} attempts, {:.3} CPU s per 10k, client CPU share {:.0}%, \
+             {:.0} MiB",
             self.throughput,
             self.p50_ms,
             self.p99_ms,
@@ -172,7 +173,7 @@ impl LoadGenerator {
                         Operation::View => session.view().await?,
                         Operation::Decrement => {
                             let (decremented, attempts) = session.decrement().await?;
-                            assert!(decremented, "the counter was at its floor");
+                            assert!(decremented, "the counter reached its floor");
                             attempts
                         }
                     };
@@ -215,7 +216,7 @@ impl LoadGenerator {
         assert_eq!(
             successes.iter().sum::<i64>(),
             initial,
-            "{}: more was given than there was, or less",
+            "{}: successful decrements do not match the initial counter value",
             servers.leader_address()
         );
         self.wait_for_counter(0).await;

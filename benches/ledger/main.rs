@@ -13,7 +13,7 @@
 //! The order rotates between rounds. Each result is the median across rounds, and each ratio is the median of the
 //! per-round ratios.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
 mod growth;
 mod grpc;
@@ -41,24 +41,20 @@ use session::CLIENTS_PER_CONNECTION;
 use support::{arg_or, describe_machine, print_help_if_requested};
 use table::ResultTable;
 
-const HELP: &str = "\
-The ledger beside etcd and NATS JetStream: durable writes, counters, reads, views of one image, the same with a dead node, processor time,
-memory.
-
-cargo bench --bench ledger [-- OPTIONS]
-cargo bench --bench ledger -- leaders      what writers notice of a hand-over and of kill -9; with --trials N (20); nothing else
-cargo bench --bench ledger -- late         writes over links that are 50 ms long, and how long a node catches up over them; nothing else
-cargo bench --bench ledger -- growth       what a larger store costs; with --keys N (1000000); nothing else
-cargo bench --bench ledger -- restart      how long a node takes that starts on a snapshot and 100,000 entries; nothing else
-  --rounds N      rounds, each with new clusters of every system (3)
-  --seconds S     measured time of each row (3)
-  --rows LIST     of put-1, put-16, put-256, large-64, sum-64, hot-16, hot-64, read-256, old-64, mixed-64, view-64, alone-put-64,
-                  alone-read-64, put-64, read-64, dead-put-64, dead-read-64 (all, in this order)
-  --against WHAT  `peers` (etcd and JetStream), `etcd`, `jetstream`, `nothing`, or the path of another build of cloud-node that
-                  has /api/v1/bulk, to compare two builds of ours (peers)
-  --program PATH  our build (the one of this checkout)
-
-etcd 3.5 and nats-server 2.12 or newer must be in PATH; Debian has them as `etcd-server` and `nats-server`. TMPDIR must be on a real disk.";
+const HELP: &str = "Benchmark the ledger against etcd and NATS JetStream: durable writes, counters, reads, views of one image, \
+     throughput with a node down,\nCPU time and memory.\n\ncargo bench --bench ledger [-- OPTIONS]\ncargo bench \
+     --bench ledger -- leaders      measure only the write stall on leadership transfer and kill -9; --trials N \
+     (default: 20)\ncargo bench --bench ledger -- late         measure only writes and catch-up time over links with \
+     50 ms latency\ncargo bench --bench ledger -- growth       measure only the cost of a larger store; --keys N \
+     (default: 1000000)\ncargo bench --bench ledger -- restart      measure only the startup time from a snapshot \
+     plus 100,000 entries\n  --rounds N      number of rounds, each with fresh clusters (default: 3)\n  --seconds \
+     S     measurement time per row (default: 3)\n  --rows LIST     any of put-1, put-16, put-256, large-64, sum-64, \
+     hot-16, hot-64, read-256, old-64, mixed-64, view-64, alone-put-64,\n                  alone-read-64, put-64, \
+     read-64, dead-put-64, dead-read-64 (default: all, in this order)\n  --against WHAT  `peers` (etcd and \
+     JetStream), `etcd`, `jetstream`, `nothing`, or the path of another cloud-node build \
+     that\n                  supports /api/v1/bulk (default: peers)\n  --program PATH  cloud-node binary to measure \
+     (default: this checkout's build)\n\nRequires etcd 3.5 and nats-server 2.12 or later in PATH (Debian: \
+     `etcd-server` and `nats-server`). TMPDIR must be on a real disk.";
 
 /// Scenarios as (name, operation, clients). In `alone…` scenarios, each client has its own connection. A follower is
 /// killed before the first `dead…` scenario. The matching all-nodes scenarios run immediately before those, because a
@@ -112,12 +108,7 @@ fn main() {
         SCENARIOS.into_iter().filter(|scenario| scenarios.split(',').any(|name| name == scenario.0)).collect();
     let systems = select_systems(binary);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    println!(
-        "{}; 3 nodes each, values of {} bytes, {} s a row",
-        describe_machine(),
-        VALUE_BYTES,
-        duration.as_secs_f64()
-    );
+    println!("{}; 3 nodes each, {}-byte values, {} s per row", describe_machine(), VALUE_BYTES, duration.as_secs_f64());
     for system in &systems {
         println!("{}: {}", system.name(), system.describe());
     }
@@ -154,7 +145,7 @@ fn main() {
                             table.add(round, system_index, name, measurement);
                         }
                         Err(_) => {
-                            println!("{label}: hangs, and is left out with what would follow it in this round");
+                            println!("{label}: timed out; skipping this system's remaining rows in this round");
                             break;
                         }
                     }
@@ -180,7 +171,7 @@ fn select_systems(binary: PathBuf) -> Vec<System> {
     let (installed, missing): (Vec<_>, Vec<_>) =
         competitors.into_iter().partition(|competitor| competitor.version().is_some());
     for competitor in missing {
-        println!("{} is not in PATH, and is left out (see --help)", competitor.name());
+        println!("skipping {}: not found in PATH (see --help)", competitor.name());
     }
     [ours].into_iter().chain(installed).collect()
 }

@@ -83,7 +83,7 @@ impl Channel {
             // Clients connect to a single node, which should be the leader of both streams.
             let placement = json!({ "placement": { "preferred": leader } });
             self.call("$JS.API.STREAM.LEADER.STEPDOWN.sums", "", placement.to_string().as_bytes()).await?;
-            return Err(io::Error::other("the sums have another leader"));
+            return Err(io::Error::other("the counter stream has a different leader"));
         }
         Ok(leader)
     }
@@ -103,14 +103,14 @@ impl Channel {
     pub async fn put(&self, key: &str, value: &[u8]) -> io::Result<()> {
         let response = self.call(&format!("$KV.bench.{key}"), "", value).await?;
         let PublishAck { error, .. } = serde_json::from_slice(&response.body)?;
-        error.map_or(Ok(()), |error| Err(io::Error::other(format!("JetStream refused: {error}"))))
+        error.map_or(Ok(()), |error| Err(io::Error::other(format!("JetStream rejected the write: {error}"))))
     }
 
     /// Increments a native JetStream counter, which has no floor.
     pub async fn add(&self) -> io::Result<()> {
         let response = self.call("sum.bench", "Nats-Incr: 1\r\n", b"").await?;
         let PublishAck { val, error, .. } = serde_json::from_slice(&response.body)?;
-        val.map(drop).ok_or_else(|| io::Error::other(format!("JetStream has not added: {error:?}")))
+        val.map(drop).ok_or_else(|| io::Error::other(format!("JetStream rejected the increment: {error:?}")))
     }
 
     /// Reads a key, returning an empty value if it is absent. The read is served by a single node and may be stale.
@@ -150,7 +150,7 @@ impl Channel {
             }
         }
         self.queue.has_work.notify_one();
-        receiver.await.map_err(|_| io::Error::other("the connection to NATS has ended"))
+        receiver.await.map_err(|_| io::Error::other("NATS connection closed"))
     }
 }
 

@@ -37,7 +37,7 @@ pub fn run() {
         let log_bytes: u64 =
             fs::read_dir(template.join("raft/log")).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
         println!(
-            "{}; a snapshot of {} KiB and {} KiB of log with {ENTRIES} entries behind it",
+            "{}; {} KiB snapshot, followed by a {} KiB log with {ENTRIES} entries",
             describe_machine(),
             size_kib("raft/snapshot/snapshot"),
             log_bytes >> 10
@@ -48,13 +48,13 @@ pub fn run() {
             let start = time::now();
             cluster.spawn(1);
             let url = format!("{}{}/{}", cluster.url(1), route::KV, ENTRIES - 1);
-            let first_read = wait_for("the first answer", async || {
+            let first_read = wait_for("the first read succeeds", async || {
                 let response = reqwest::get(&url).await.ok()?;
                 if response.status().is_success() { response.bytes().await.ok() } else { None }
             });
-            assert_eq!(first_read.await, value(1), "the last entry is applied");
+            assert_eq!(first_read.await, value(1), "the last entry must be applied");
             let elapsed = time::now().since(start);
-            println!("answers after {} ms", elapsed.as_millis());
+            println!("first response after {} ms", elapsed.as_millis());
             times.push(elapsed);
             cluster.kill(1);
             fs::remove_dir_all(&data).unwrap();
@@ -62,7 +62,7 @@ pub fn run() {
         times.sort();
         let (median, worst) = (times[ROUNDS / 2], times[ROUNDS - 1]);
         let verdict = format_verdict("<= 2000 ms", || worst <= TARGET_RESTART_TIME);
-        println!("median {} ms, worst {} ms; {verdict}", median.as_millis(), worst.as_millis());
+        println!("median {} ms, max {} ms; {verdict}", median.as_millis(), worst.as_millis());
     });
 }
 
@@ -83,14 +83,15 @@ async fn prepare_data_dir(path: &Path) {
         if round == 0 {
             raft.group().initialize([(data.member(), unused_addresses())].into()).await.unwrap();
         }
-        wait_for("it leads", async || raft.views().borrow().leader.map(|_| ())).await;
+        wait_for("the node is the leader", async || raft.views().borrow().leader.map(|_| ())).await;
         for first in (0..ENTRIES).step_by(500) {
             join_all((first..first + 500).map(|key| write(&raft, round, key))).await;
         }
         if round == 0 {
             raft.group().raft().trigger().snapshot().await.unwrap();
         }
-        wait_for("the snapshot", async || data.raft().join("snapshot/snapshot").exists().then_some(())).await;
+        wait_for("the snapshot is written", async || data.raft().join("snapshot/snapshot").exists().then_some(()))
+            .await;
         raft.shutdown().await;
     }
 }

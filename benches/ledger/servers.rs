@@ -34,15 +34,15 @@ impl System {
     pub fn describe(&self) -> String {
         match self {
             System::Ours { binary, .. } => {
-                format!("{}, HTTP/1.1; no TLS to the client, TLS 1.3 between the nodes", binary.display())
+                format!("{}, HTTP/1.1; plaintext client connections, TLS 1.3 between nodes", binary.display())
             }
             System::Etcd => {
                 let version = self.version().unwrap_or_default();
-                format!("{version}; gRPC over HTTP/2, no TLS to the client, none between the nodes")
+                format!("{version}; gRPC over HTTP/2, no TLS")
             }
             System::JetStream => {
                 let version = self.version().unwrap_or_default();
-                format!("{version}, each write synced; no TLS to the client, none between the nodes")
+                format!("{version}, fsync on every write; no TLS")
             }
         }
     }

@@ -117,7 +117,7 @@ impl Session {
     pub async fn view(&mut self) -> io::Result<u64> {
         let Session::Viewer { connection, user, body } = self else {
             let (decremented, attempts) = self.decrement().await?;
-            assert!(decremented, "the counter was at its floor");
+            assert!(decremented, "the counter reached its floor");
             return Ok(attempts);
         };
         let request = user.sign_request("POST", route::RIGHTS, body.clone(), unique_request_id());
@@ -165,14 +165,17 @@ impl ExternalStore {
                 Err(current) => *counter = current,
             }
         }
-        Err(io::Error::other("the tries have run out"))
+        Err(io::Error::other("retries exhausted"))
     }
 }
 
 fn unsupported_for_viewer() -> io::Error {
-    io::Error::other("a reader only opens its image")
+    io::Error::other("a viewer session only supports views")
 }
 
 fn parse_counter(value: &[u8]) -> io::Result<i64> {
-    std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).ok_or_else(|| io::Error::other("no number"))
+    std::str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .ok_or_else(|| io::Error::other("the counter is not a number"))
 }

@@ -27,33 +27,33 @@ const REPORT_ROWS: [ReportRow; 31] = [
     ("put-16", "durable puts/s, 16 clients", throughput, Some(AtLeast(1.0))),
     ("put-64", "durable puts/s, 64 clients", throughput, Some(AtLeast(3.0))),
     ("put-256", "durable puts/s, 256 clients", throughput, Some(AtLeast(3.0))),
-    ("large-64", "the same of 10 KiB, 64 clients", throughput, Some(AtLeast(1.0))),
-    ("put-1", "p50 of a put in ms, 1 client", p50, Some(AtMost(0.75))),
-    ("put-16", "p50 of a put in ms, 16 clients", p50, None),
-    ("put-64", "p50 of a put in ms, 64 clients", p50, None),
-    ("put-256", "p50 of a put in ms, 256 clients", p50, None),
+    ("large-64", "durable 10 KiB puts/s, 64 clients", throughput, Some(AtLeast(1.0))),
+    ("put-1", "put latency p50 (ms), 1 client", p50, Some(AtMost(0.75))),
+    ("put-16", "put latency p50 (ms), 16 clients", p50, None),
+    ("put-64", "put latency p50 (ms), 64 clients", p50, None),
+    ("put-256", "put latency p50 (ms), 256 clients", p50, None),
     ("put-1", "server CPU s per 10,000 puts, 1 client", Measurement::cpu_per_10k, Some(AtMost(0.5))),
     ("put-16", "server CPU s per 10,000 puts, 16 clients", Measurement::cpu_per_10k, Some(AtMost(0.5))),
     ("put-64", "server CPU s per 10,000 puts, 64 clients", Measurement::cpu_per_10k, Some(AtMost(0.5))),
     ("put-256", "server CPU s per 10,000 puts, 256 clients", Measurement::cpu_per_10k, Some(AtMost(0.5))),
-    ("put-256", "MiB per node (the largest), loaded", |measurement| measurement.memory_mib, Some(AtMost(1.0 / 3.0))),
-    ("sum-64", "adds/s to one counter, 64 clients", throughput, Some(AtLeast(60.0))),
-    ("hot-16", "the same, never below zero, 16 clients", throughput, Some(AtLeast(60.0))),
-    ("hot-64", "the same, 64 clients", throughput, Some(AtLeast(60.0))),
-    ("hot-64", "tries for each, 64 clients", |measurement| measurement.attempts, None),
+    ("put-256", "max node memory under load (MiB)", |measurement| measurement.memory_mib, Some(AtMost(1.0 / 3.0))),
+    ("sum-64", "counter increments/s, 64 clients", throughput, Some(AtLeast(60.0))),
+    ("hot-16", "decrements/s with a floor, 16 clients", throughput, Some(AtLeast(60.0))),
+    ("hot-64", "decrements/s with a floor, 64 clients", throughput, Some(AtLeast(60.0))),
+    ("hot-64", "attempts per decrement, 64 clients", |measurement| measurement.attempts, None),
     ("read-64", "linearizable reads/s, 64 clients", throughput, Some(AtLeast(2.5))),
     ("read-256", "linearizable reads/s, 256 clients", throughput, Some(AtLeast(2.5))),
     ("read-64", "server CPU s per 10,000 reads, 64 clients", Measurement::cpu_per_10k, None),
-    ("old-64", "reads/s that may be old, 64 clients", throughput, Some(AtLeast(1.0))),
-    ("alone-put-64", "durable puts/s, 64 clients, a connection each", throughput, Some(AtLeast(1.0))),
-    ("alone-read-64", "linearizable reads/s, the same", throughput, Some(AtLeast(1.0))),
-    ("mixed-64", "9 reads to 1 put, all/s, 64 clients", throughput, Some(AtLeast(1.0))),
-    ("view-64", "views/s of one image, 64 readers", throughput, Some(AtLeast(20.0))),
-    ("view-64", "server CPU s per 10,000 views, 64 readers", Measurement::cpu_per_10k, None),
-    ("put-256", "client's share of the CPU, 256 clients", Measurement::client_cpu_share, None),
-    ("read-64", "client's share of the CPU, reads", Measurement::client_cpu_share, None),
-    ("dead-put-64", "durable puts/s, 64 clients, a node dead", throughput, Some(AtLeast(3.0))),
-    ("dead-read-64", "linearizable reads/s, a node dead", throughput, Some(AtLeast(2.5))),
+    ("old-64", "stale reads/s, 64 clients", throughput, Some(AtLeast(1.0))),
+    ("alone-put-64", "durable puts/s, 64 connections", throughput, Some(AtLeast(1.0))),
+    ("alone-read-64", "linearizable reads/s, 64 connections", throughput, Some(AtLeast(1.0))),
+    ("mixed-64", "mixed ops/s (90% reads), 64 clients", throughput, Some(AtLeast(1.0))),
+    ("view-64", "views/s of one image, 64 clients", throughput, Some(AtLeast(20.0))),
+    ("view-64", "server CPU s per 10,000 views, 64 clients", Measurement::cpu_per_10k, None),
+    ("put-256", "client CPU share, puts, 256 clients", Measurement::client_cpu_share, None),
+    ("read-64", "client CPU share, reads", Measurement::client_cpu_share, None),
+    ("dead-put-64", "durable puts/s, 64 clients, one node down", throughput, Some(AtLeast(3.0))),
+    ("dead-read-64", "linearizable reads/s, one node down", throughput, Some(AtLeast(2.5))),
 ];
 
 fn throughput(measurement: &Measurement) -> f64 {
@@ -87,8 +87,8 @@ impl ResultTable {
         let (Some(view), Some(put)) = (cost("view-64"), cost("alone-put-64")) else { return };
         let ratio = view / (put + crypto_cpu);
         println!(
-            "server CPU of a view, 64 readers: {ratio:.2} times a plain write ({put:.2}) with one signature check and one key seal \
-             ({crypto_cpu:.2} s per 10,000)  {}",
+            "server CPU per view, 64 clients: {ratio:.2}x the cost of a plain write ({put:.2}) plus one signature \
+             check and one key seal ({crypto_cpu:.2} s per 10,000)  {}",
             AtMost(1.3).verdict(ratio)
         );
     }
@@ -102,7 +102,7 @@ impl ResultTable {
                 let per_round =
                     dead.iter().filter_map(|(round, dead)| Some(dead.throughput / alive.get(round)?.throughput));
                 let ratio = quantile(&per_round.collect::<Vec<_>>(), 0.5);
-                println!("{name}: with a dead node {ratio:.2} of the {operation} with all three");
+                println!("{name}: {operation}/s with one node down: {ratio:.2}x the three-node rate");
             }
         }
     }

@@ -60,8 +60,8 @@ pub async fn bench_idle_users(users: usize) {
     });
     join_all(sessions).await;
     let cost = (cpu_seconds(pid) - before - baseline) / PRESENCE_INTERVAL.as_secs_f64();
-    let verdict = format_verdict("≤ 1 %", || cost <= LEADER_CPU_TARGET);
-    println!("  {users} people who wait: {:.2} % of a core at the leader, {verdict}", cost * 100.0);
+    let verdict = format_verdict("≤ 1%", || cost <= LEADER_CPU_TARGET);
+    println!("  {users} idle users: {:.2}% of a core on the leader, {verdict}", cost * 100.0);
 }
 
 /// Measures a node's memory growth while it relays five concurrent transfers for each of two recipients.
@@ -101,7 +101,7 @@ pub async fn bench_relayed_transfers() {
     let growth = peak_mib(pid).unwrap() - before;
     let verdict = format_verdict("≤ 8 MiB", || growth <= MEMORY_GROWTH_TARGET_MIB);
     println!(
-        "  {} transfers at once through a node: {growth:.1} MiB more there, {verdict}",
+        "  {} concurrent relayed transfers: node memory grew by {growth:.1} MiB, {verdict}",
         2 * TRANSFERS_PER_RECIPIENT
     );
 }

@@ -5,7 +5,7 @@
 //! startup. The runs are interleaved, and the fastest of each kind is reported. Memory is the peak reported by `/proc`
 //! while the process runs.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
+#![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
 mod idle_servers;
 #[path = "../support/mod.rs"]
@@ -36,13 +36,10 @@ use tokio::io::AsyncReadExt;
 
 use support::{arg_or, describe_machine, format_verdict, print_help_if_requested};
 
-const HELP: &str = "\
-How fast pictures get from one person's machine to another's, beside curl over TLS.
-
-cargo bench --bench peers [-- OPTIONS]
-  --rounds N      runs of each (5)
-  --files N       of 2 MB each (200), beside one of 100 MB
-  --people N      who wait to be called (1000); 0 leaves that out";
+const HELP: &str = "Benchmark peer-to-peer image transfers against curl over TLS.\n\ncargo bench --bench peers [-- \
+     OPTIONS]\n  --rounds N      runs per method (default: 5)\n  --files N       number of 2 MB files, in addition to \
+     one 100 MB file (default: 200)\n  --people N      number of idle users connected to the relay; 0 skips this test \
+     (default: 1000)";
 
 const DIRECT_TARGET: f64 = 0.6;
 const RELAY_TARGET: f64 = 0.3;
@@ -59,11 +56,11 @@ fn main() {
     println!("{}", describe_machine());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        for (name, files, bytes) in [("one file of 100 MB", 1, 100_000_000), ("files of 2 MB", files, 2_000_000)] {
+        for (name, files, bytes) in [("100 MB", 1, 100_000_000), ("2 MB", files, 2_000_000)] {
             println!("\n{files} × {name}");
             compare(rounds, files, bytes).await;
         }
-        println!("\nwhat the nodes pay");
+        println!("\nrelay overhead on the nodes");
         idle_servers::bench_relayed_transfers().await;
         if users > 0 {
             idle_servers::bench_idle_users(users).await;
@@ -76,7 +73,7 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
     let baseline_url = start_baseline_server(fixture.path("alice")).await;
     let mut alice = fixture.serve();
     let recipient = fixture.open_session("bob").await;
-    let mut node = wait_for("alice is here, and waits at a node", async || {
+    let mut node = wait_for("Alice is online and connected to a relay", async || {
         recipient.inbox().await.ok()?.into_iter().find_map(|item| item.letter.presence?.node)
     })
     .await;
@@ -108,7 +105,7 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
         // Restart Alice's server so that it announces her real addresses again.
         alice.kill().await.unwrap();
         alice = fixture.serve();
-        node = wait_for("alice is here again", async || {
+        node = wait_for("Alice is back online", async || {
             let presence = recipient.inbox().await.ok()?.into_iter().find_map(|item| item.letter.presence)?;
             presence.node.filter(|_| presence.addresses != [UNREACHABLE_ADDRESS.parse().unwrap()])
         })
@@ -119,12 +116,12 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
         |label: &str, seconds: f64| println!("  {label:<16} {seconds:>7.3} s  {:>6.0} MB/s", megabytes / seconds);
     print_row("curl", curl);
     print_row("direct", direct);
-    print_row("through a node", relayed);
+    print_row("relayed", relayed);
     let print_target = |label: &str, ratio: f64, min_ratio: f64| {
         println!("  {label}: {ratio:.2}, {}", format_verdict(&format!("≥ {min_ratio}"), || ratio >= min_ratio));
     };
-    print_target("direct beside curl", curl / direct, DIRECT_TARGET);
-    print_target("through a node beside direct", direct / relayed, RELAY_TARGET);
+    print_target("direct vs curl", curl / direct, DIRECT_TARGET);
+    print_target("relayed vs direct", direct / relayed, RELAY_TARGET);
     let serve_memory = peak_mib(alice.id().unwrap()).unwrap_or_default();
     for (subcommand, mebibytes) in [("fetch", memory), ("serve", serve_memory)] {
         println!(

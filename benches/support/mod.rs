@@ -5,7 +5,7 @@ use std::str::FromStr;
 /// Parses the value that follows the flag `name` on the command line, or returns `default`.
 pub fn arg_or<T: FromStr>(name: &str, default: T) -> T {
     let Some(text) = std::env::args().skip_while(|arg| arg != name).nth(1) else { return default };
-    text.parse().unwrap_or_else(|_| panic!("{name} \"{text}\" is not a number"))
+    text.parse().unwrap_or_else(|_| panic!("invalid value for {name}: \"{text}\" is not a number"))
 }
 
 /// Prints `help` and returns `true` if `--help` or `-h` was passed.
@@ -18,7 +18,7 @@ pub fn print_help_if_requested(help: &str) -> bool {
 }
 
 /// Returns the nearest-rank quantile of `samples`.
-#[allow(dead_code, reason = "not every benchmark has many samples")]
+#[allow(dead_code, reason = "not used by every benchmark")]
 pub fn quantile(samples: &[f64], fraction: f64) -> f64 {
     let mut sorted = samples.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -31,7 +31,7 @@ pub fn format_verdict(target: &str, is_met: impl FnOnce() -> bool) -> String {
 }
 
 /// Returns a process's resident memory, in MiB.
-#[allow(dead_code, reason = "not every benchmark looks at memory")]
+#[allow(dead_code, reason = "not used by every benchmark")]
 pub fn memory_mib(pid: u32) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
@@ -39,7 +39,7 @@ pub fn memory_mib(pid: u32) -> f64 {
 }
 
 /// Returns a process's total CPU time, in seconds.
-#[allow(dead_code, reason = "not every benchmark looks at processor time")]
+#[allow(dead_code, reason = "not used by every benchmark")]
 pub fn cpu_seconds(pid: u32) -> f64 {
     // Linux reports user and kernel time in hundredths of a second on every architecture.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
@@ -51,5 +51,5 @@ pub fn cpu_seconds(pid: u32) -> f64 {
 pub fn describe_machine() -> String {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    format!("{cores} cores, load before: {}", load.split(' ').next().unwrap_or("unknown"))
+    format!("{cores} cores, initial load average {}", load.split(' ').next().unwrap_or("unknown"))
 }

@@ -24,7 +24,7 @@ impl FromStr for NodeId {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.parse() {
             Ok(0) | Err(_) => {
-                Err(format!("\"{text}\" is not a node id: use a number from 1 to 65535, as in cloud-node 1"))
+                Err(format!("\"{text}\" is not a node ID (expected a number from 1 to 65535, e.g. cloud-node 1)"))
             }
             Ok(number) => Ok(NodeId(number)),
         }
@@ -51,7 +51,7 @@ impl FromStr for Incarnation {
     fn from_str(text: &str) -> Result<Self, String> {
         let is_valid_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let number = u64::from_str_radix(text, 16).ok().filter(|_| is_valid_hex);
-        number.map(Incarnation).ok_or_else(|| format!("\"{}\" is not an incarnation", text.escape_debug()))
+        number.map(Incarnation).ok_or_else(|| format!("\"{}\" is not a valid incarnation", text.escape_debug()))
     }
 }
 
@@ -182,7 +182,7 @@ macro_rules! hexadecimal_id {
             type Err = String;
 
             fn from_str(text: &str) -> Result<Self, String> {
-                let wrong = || format!("\"{}\" is not {}: {} hexadecimal digits are expected", text.escape_debug(), $what, 2 * $length);
+                let wrong = || format!("\"{}\" is not {} (expected {} hexadecimal digits)", text.escape_debug(), $what, 2 * $length);
                 let digits = text;
                 $(let digits = &*$digits_of(digits);)?
                 let mut bytes = [0; $length];
@@ -217,24 +217,24 @@ pub(crate) use hexadecimal_id;
 
 hexadecimal_id!(
     /// Identifies one logical client request across retries: 32 hexadecimal digits or a UUID, optionally quoted.
-    RequestId, 16, "a request id", r#"^"?([0-9A-Fa-f]{32}|[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12})"?$"#,
+    RequestId, 16, "a request ID", r#"^"?([0-9A-Fa-f]{32}|[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12})"?$"#,
     normalize_request_id
 );
 hexadecimal_id!(
     /// Identifies a cluster's ledger: the BLAKE3-256 hash of its initial membership, including the random incarnations.
-    ClusterId, 32, "a cluster id", "^[0-9A-Fa-f]{64}$"
+    ClusterId, 32, "a cluster ID", "^[0-9A-Fa-f]{64}$"
 );
 hexadecimal_id!(
     /// Identifies a user: the hash of the public keys they first registered.
-    UserId, 32, "a user id", "^[0-9A-Fa-f]{64}$"
+    UserId, 32, "a user ID", "^[0-9A-Fa-f]{64}$"
 );
 hexadecimal_id!(
     /// Identifies a user's current signing and encryption keys by their hash.
-    UserKeyId, 8, "the id of a user's keys", "^[0-9A-Fa-f]{16}$"
+    UserKeyId, 8, "a user key ID", "^[0-9A-Fa-f]{16}$"
 );
 hexadecimal_id!(
     /// Identifies an encrypted image: the BLAKE3-256 hash of its entire header.
-    ImageId, 32, "an image id", "^[0-9A-Fa-f]{64}$"
+    ImageId, 32, "an image ID", "^[0-9A-Fa-f]{64}$"
 );
 hexadecimal_id!(
     /// The public 32-byte random nonce of one key wrap.
@@ -242,7 +242,7 @@ hexadecimal_id!(
 );
 hexadecimal_id!(
     /// Identifies a cluster key with eight bytes that reveal nothing about the key.
-    KeyId, 8, "the id of a cluster key", "^[0-9A-Fa-f]{16}$"
+    KeyId, 8, "a cluster key ID", "^[0-9A-Fa-f]{16}$"
 );
 
 /// Strips surrounding quotes and UUID dashes from a request ID. Most clients generate UUIDs, and the `Idempotency-Key`
@@ -258,7 +258,7 @@ fn normalize_request_id(text: &str) -> Cow<'_, str> {
 impl KeyId {
     pub fn from_key(cluster_key: &[u8; 32]) -> KeyId {
         let hash = blake3::derive_key("image-cloud 2026 cluster key id v1", cluster_key);
-        KeyId(*hash.first_chunk().expect("a hash has 32 bytes"))
+        KeyId(*hash.first_chunk().expect("hash is 32 bytes"))
     }
 }
 
@@ -306,7 +306,7 @@ mod tests {
         for input in invalid_inputs {
             assert!(input.parse::<RequestId>().is_err(), "{input}");
         }
-        assert!(format!("\"{}\"", UserId([7; 32])).parse::<UserId>().is_err(), "other ids have one form");
+        assert!(format!("\"{}\"", UserId([7; 32])).parse::<UserId>().is_err(), "only request IDs may be quoted");
     }
 
     /// Many JSON parsers lose precision on 64-bit integers.

@@ -31,7 +31,7 @@ fn set_batch_policy(niceness: i32) {
     // niceness.
     let _ = set_thread_priority_and_policy(thread_native_id(), ThreadPriority::Max, policy);
     if let Err(error) = rustix::process::setpriority_process(None, niceness) {
-        verbose!("a thread keeps its niceness: {error}");
+        verbose!("cannot set thread niceness: {error}");
     }
 }
 
@@ -53,7 +53,7 @@ mod tests {
         };
         let batch = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Batch);
         let (default_policy, niceness) = policy_after(|| {});
-        assert_ne!(default_policy, batch, "the test proves nothing if all threads have this policy");
+        assert_ne!(default_policy, batch, "test requires a default policy other than SCHED_BATCH");
         assert_eq!(policy_after(set_batch_scheduling), (batch, niceness));
         assert_eq!(policy_after(set_background_scheduling), (batch, MAX_NICENESS));
     }

@@ -43,7 +43,7 @@ impl Sub<Duration> for MonotonicTime {
 }
 
 /// Returns the current monotonic time.
-#[expect(clippy::disallowed_methods, reason = "this file is where the clock is read")]
+#[expect(clippy::disallowed_methods, reason = "only this module may read the clock")]
 pub fn now() -> MonotonicTime {
     static START: OnceLock<Instant> = OnceLock::new();
     MonotonicTime(START.get_or_init(Instant::now).elapsed().as_micros() as u64)
@@ -53,7 +53,7 @@ pub fn now() -> MonotonicTime {
 ///
 /// Use it for display, reports, and data that only this machine signs or stores. Elections never depend on it, and
 /// nodes check signatures, expiry and leases against the [`MajorityClock`](image_cloud_core::ledger::MajorityClock).
-#[expect(clippy::disallowed_methods, reason = "this file is where the clock is read")]
+#[expect(clippy::disallowed_methods, reason = "only this module may read the clock")]
 pub fn unix_millis() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_millis() as u64)
 }

@@ -84,7 +84,7 @@ impl<T> Default for Histogram<T> {
 
 /// Percentiles of a histogram, in the unit of the recorded values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "p0_1 is the percentile 0.1, p99_9 the percentile 99.9")]
+#[allow(missing_docs, reason = "field names are percentiles: p0_1 is 0.1, p99_9 is 99.9")]
 pub struct PercentileStats {
     pub samples: u64,
     pub p0_1: u64,

@@ -103,10 +103,10 @@ mod tests {
         let now = MonotonicTime(0);
         assert!(!compaction.step(now, stats(999, 0, 9, 0)));
         assert!(compaction.step(now, stats(1000, 0, 10, 0)));
-        assert!(!compaction.step(now, stats(5000, 0, 50, 0)), "it is being made");
+        assert!(!compaction.step(now, stats(5000, 0, 50, 0)), "a snapshot is already in progress");
         assert!(
             compaction.step(now, stats(5000, 0, 50, 10)),
-            "it is there, and 4000 bytes have been written since it was begun"
+            "the snapshot completed, and 4000 bytes were written since it started"
         );
         assert!(!compaction.step(now, stats(5999, 0, 59, 50)));
         assert!(compaction.step(now, stats(6000, 0, 60, 50)));
@@ -133,7 +133,7 @@ mod tests {
         assert!(!new_compaction().step(MonotonicTime(0), stats(2999, 3000, MAX_LOG_ENTRIES - 1, 0)));
         assert!(
             new_compaction().step(MonotonicTime(0), stats(2999, 3000, MAX_LOG_ENTRIES, 0)),
-            "a start would take too long"
+            "the hard cap bounds startup time"
         );
     }
 
@@ -141,7 +141,7 @@ mod tests {
     fn age_limit_triggers_snapshot_only_after_writes() {
         let mut compaction = new_compaction();
         let minute = MonotonicTime::from_millis(60_000);
-        assert!(!compaction.step(minute, stats(0, 0, 0, 0)), "nothing to keep");
+        assert!(!compaction.step(minute, stats(0, 0, 0, 0)), "the log is empty");
         assert!(!compaction.step(MonotonicTime::from_millis(59_999), stats(10, 0, 1, 0)));
         assert!(compaction.step(minute, stats(10, 0, 1, 0)));
         assert!(!compaction.step(minute, stats(10, 0, 1, 1)));

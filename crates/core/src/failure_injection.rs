@@ -151,7 +151,7 @@ mod tests {
             }
         }
         let failure_rate = f64::from(failed) / f64::from(trials);
-        assert!((0.16..0.24).contains(&failure_rate), "{failure_rate} of the draws failed a node");
+        assert!((0.16..0.24).contains(&failure_rate), "unexpected failure rate: {failure_rate}");
     }
 
     #[test]

@@ -64,9 +64,9 @@ mod tests {
     #[test]
     fn no_delay_with_few_clients() {
         assert_eq!(GroupCommit::default().wait(1, Duration::ZERO), None);
-        assert_eq!(after_entry(1, MS, 0).wait(1, Duration::ZERO), None, "one client alone");
-        assert_eq!(after_entry(3, MS, 4).wait(5, Duration::ZERO), None, "a few");
-        assert_eq!(after_entry(8, MS / 4, 8).wait(8, Duration::ZERO), None, "too short to wait for");
+        assert_eq!(after_entry(1, MS, 0).wait(1, Duration::ZERO), None, "a single client");
+        assert_eq!(after_entry(3, MS, 4).wait(5, Duration::ZERO), None, "too few clients");
+        assert_eq!(after_entry(8, MS / 4, 8).wait(8, Duration::ZERO), None, "below the timer resolution");
     }
 
     #[test]
@@ -74,8 +74,8 @@ mod tests {
         let group_commit = after_entry(8, 2 * MS, 8);
         assert_eq!(group_commit.wait(8, Duration::ZERO), Some(4 * MS));
         assert_eq!(group_commit.wait(15, 3 * MS), Some(MS));
-        assert_eq!(group_commit.wait(16, MS), None, "all are here");
-        assert_eq!(group_commit.wait(15, 4 * MS), None, "the wait is over");
+        assert_eq!(group_commit.wait(16, MS), None, "all expected writes arrived");
+        assert_eq!(group_commit.wait(15, 4 * MS), None, "the wait timed out");
         assert_eq!(after_entry(8, 1000 * MS, 8).wait(8, Duration::ZERO), Some(MAX_BATCH_DELAY));
     }
 

@@ -140,17 +140,17 @@ impl ValidatedChange {
 /// A malformed change request.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidChangeError {
-    #[error("nodes have numbers from 1")]
+    #[error("node IDs start at 1")]
     NoNode,
-    #[error("wait_ms is {wait_ms}; a change waits for at most {MAX_CATCH_UP_TIMEOUT_MS} ms")]
+    #[error("wait_ms is {wait_ms}, but the maximum is {MAX_CATCH_UP_TIMEOUT_MS} ms")]
     TooLong { wait_ms: u64 },
-    #[error("to remove a node, name no address")]
+    #[error("an address is not allowed when removing a node")]
     AddressToRemove,
-    #[error("to {change} a node, name the address where it answers")]
+    #[error("an address is required to {change} a node")]
     NoAddress { change: MembershipChangeKind },
-    #[error("the node port of {address} would be over 65535: name one as peer_address")]
+    #[error("the default peer port for {address} would exceed 65535; hint: set peer_address explicitly")]
     NoNodePort { address: String },
-    #[error("{address} is no address at which others can reach the node")]
+    #[error("{address} is not an address that other nodes can connect to")]
     Unreachable { address: String },
 }
 
@@ -188,41 +188,42 @@ pub enum ChangePlan {
 /// The reason why a membership change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ChangeRejectedError {
-    #[error("there is no node {node} in the cluster, its nodes are {known}; `client members add` takes a new one in")]
+    #[error(
+        "there is no node {node} in the cluster (nodes: {known}); hint: run `client members add` to add a new node"
+    )]
     UnknownNode { node: NodeId, known: String },
     #[error(
-        "node {node} is a member already ({member}, at {}), and nothing was changed: to put another disk or machine in its place, start \
-         that with --join, an empty --data directory and an address of its own, and use `client members replace {node} ADDRESS` with that",
+        "node {node} is already a member ({member}, at {}), so nothing was changed; hint: to replace its disk or \
+         machine, start the new node with --join, an empty --data directory and its own address, then run `client \
+         members replace {node} ADDRESS`",
         .place.http
     )]
     AlreadyMember { node: NodeId, member: MemberId, place: MemberAddresses },
-    #[error("{address} overlaps with node {other}, which is at {} and {}: give each node addresses of its own", .place.http, .place.peer)]
+    #[error("{address} conflicts with node {other}, which uses {} and {}; hint: give each node its own addresses", .place.http, .place.peer)]
     Overlap { address: String, other: NodeId, place: MemberAddresses },
-    #[error(
-        "{address} cannot be for clients and for other nodes at the same time: name another one for the nodes with --peer"
-    )]
+    #[error("{address} cannot serve both clients and peers; hint: set a different peer address with --peer")]
     OneAddress { address: String },
-    #[error("node {node} is the last voter: without it there is no cluster; stop it instead")]
+    #[error("cannot remove node {node} because it is the last voter; hint: stop the node instead")]
     LastVoter { node: NodeId },
     #[error(
-        "the change would lose the quorum: of the {voters} voters that there would be {live} answer now, {needed} must; start {missing} \
-         first, or remove one that is gone"
+        "the change would lose the quorum: {live} of the {voters} resulting voters are reachable, but {needed} are \
+         required; hint: start {missing} first, or remove a node that is permanently down"
     )]
     LosesQuorum { voters: usize, live: usize, needed: usize, missing: String },
     /// Only a node with an empty log can join. This one has a log from a different membership.
     #[error(
-        "node {} at that address is not empty: its log has {entries} entries and its data directory ({member}) is no member; \
-         start it with an empty directory and --join", .member.node
+        "node {} at that address is not empty: its log has {entries} entries and its data directory ({member}) does \
+         not belong to a member; hint: start the node with an empty data directory and --join", .member.node
     )]
     NotEmpty { member: MemberId, entries: u64 },
     /// A removed incarnation cannot rejoin, because its data may lack votes that it has cast.
-    #[error("node {} ({member}) was removed from the cluster: start it with an empty directory and --join", .member.node)]
+    #[error("node {} ({member}) was removed from the cluster; hint: start the node with an empty data directory and --join", .member.node)]
     WasRemoved { member: MemberId },
-    #[error("at that address answers node {found}, not node {wanted}")]
+    #[error("expected node {wanted} at that address, found node {found}")]
     WrongNode { wanted: NodeId, found: NodeId },
-    #[error("a cluster has at most {MAX_MEMBERS} members: remove one first")]
+    #[error("a cluster can have at most {MAX_MEMBERS} members; hint: remove a member first")]
     TooMany,
-    #[error("another change of the members is not finished yet: nothing was done, try again")]
+    #[error("another membership change is in progress, so nothing was done; hint: try again when it has finished")]
     Unfinished,
 }
 
@@ -492,7 +493,7 @@ mod tests {
         let mut single_node = membership(1);
         let since =
             |membership: &Membership, addresses| membership.with_timestamp(member(1, 1), addresses, 7).since_unix_ms;
-        assert_eq!(since(&single_node, addresses_at(8001)), None, "it has been there from the beginning");
+        assert_eq!(since(&single_node, addresses_at(8001)), None, "an initial member has no timestamp");
         assert_eq!(since(&single_node, addresses_at(8009)), Some(7));
         single_node.places.insert(member(1, 1), MemberAddresses { since_unix_ms: Some(5), ..addresses_at(8001) });
         assert_eq!(since(&single_node, addresses_at(8001)), Some(5));
@@ -591,7 +592,7 @@ mod tests {
         assert_eq!(
             remove(&membership(3), &[1, 3], 2),
             Ok(ChangePlan::Remove { leaves: [member(2, 1)].into() }),
-            "the dead one"
+            "the unreachable node can be removed"
         );
         let text = remove(&membership(3), &[1, 3], 3).unwrap_err().to_string();
         assert!(
@@ -606,7 +607,7 @@ mod tests {
         let added = admit(&membership(2), &[1, 2], MembershipChangeKind::Add, 3, 8003, empty_node(3, 9, 8003));
         assert!(added.is_ok(), "{added:?}");
         let grown = admit(&membership(4), &[1, 2], MembershipChangeKind::Add, 5, 8005, empty_node(5, 9, 8005));
-        assert!(grown.is_ok(), "three of five answer: {grown:?}");
+        assert!(grown.is_ok(), "three of five voters are reachable: {grown:?}");
         let replaced =
             admit(&membership(3), &[1, 2, 3], MembershipChangeKind::Replace, 1, 8011, empty_node(1, 9, 8011));
         assert_eq!(replaced, Ok(ChangePlan::HandOverFirst));
@@ -620,10 +621,14 @@ mod tests {
         assert_eq!(lost_majority(&three_voters, &live(&[2])), []);
         assert_eq!(lost_majority(&three_voters, &live(&[2, 3])), nodes(&[2, 3]));
         assert_eq!(lost_majority(&five_voters, &live(&[2, 3])), []);
-        assert_eq!(lost_majority(&live(&[1, 2, 3, 4]), &live(&[2, 3])), nodes(&[2, 3]), "two of four are no majority");
+        assert_eq!(
+            lost_majority(&live(&[1, 2, 3, 4]), &live(&[2, 3])),
+            nodes(&[2, 3]),
+            "two of four is not a majority"
+        );
         let earlier_incarnations = [member(2, 0), member(3, 0)].into();
-        assert_eq!(lost_majority(&three_voters, &earlier_incarnations), [], "they were replaced");
-        assert_eq!(lost_majority(&BTreeSet::new(), &live(&[2])), [], "the cluster has not begun");
+        assert_eq!(lost_majority(&three_voters, &earlier_incarnations), [], "those incarnations were already replaced");
+        assert_eq!(lost_majority(&BTreeSet::new(), &live(&[2])), [], "the cluster is not bootstrapped");
         let text = format_quorum_loss(&nodes(&[2, 3]), NodeId(1));
         assert!(text.starts_with("a majority of the members has lost its data (node 2, 3)"), "{text}");
     }

@@ -140,7 +140,7 @@ mod tests {
         let mut faults = table_with(&[LinkFault { cut_out: true, ..LinkFault::none(NODE_2) }]);
         let slow = LinkFault { delay_ms: 5, ..LinkFault::none(NODE_3) };
         faults.replace(&[slow, LinkFault::none(NODE_2)]).unwrap();
-        assert_eq!(faults.active_faults(), [slow], "a fault without effect is left out");
+        assert_eq!(faults.active_faults(), [slow], "a no-op fault is omitted");
         assert!(!faults.is_cut(NODE_2, Direction::Out));
         faults.replace(&[]).unwrap();
         assert_eq!(faults.active_faults(), []);
@@ -153,7 +153,7 @@ mod tests {
         let mut delays = Vec::new();
         for _ in 0..500 {
             let DeliveryVerdict::Late { due } = faults.verdict(NOW, NODE_2, Direction::Out) else {
-                panic!("it passed at once")
+                panic!("expected a delayed message")
             };
             delays.push(due.since(NOW));
             assert_eq!(faults.verdict(NOW, NODE_2, Direction::In), DeliveryVerdict::Pass);
@@ -164,7 +164,7 @@ mod tests {
             expected_range.contains(min_delay) && expected_range.contains(max_delay),
             "{min_delay:?} to {max_delay:?}"
         );
-        assert!(*max_delay - *min_delay > Duration::from_millis(15), "it varies");
+        assert!(*max_delay - *min_delay > Duration::from_millis(15), "delays should vary");
     }
 
     /// Each message is dropped with the given probability, deterministically for a given seed.

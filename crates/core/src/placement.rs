@@ -220,7 +220,7 @@ mod tests {
         placement.step(MonotonicTime(6), report(1, 0.5, 13));
         assert_eq!(placement.entries()[0].uncovered, 1);
         placement.step(MonotonicTime(7), report(1, 0.5, 0));
-        assert_eq!(placement.entries()[0].uncovered, 0, "a restarted node begins anew");
+        assert_eq!(placement.entries()[0].uncovered, 0, "a restart clears the pending placements");
     }
 
     #[test]

@@ -90,7 +90,7 @@ mod tests {
         };
         assert_eq!(step(0, &[1, 2], &[1, 2]), []);
         assert_eq!(step(500, &[1, 2], &[1]), []);
-        assert_eq!(step(1_000, &[1, 2], &[1, 2]), [], "a short absence is not told");
+        assert_eq!(step(1_000, &[1, 2], &[1, 2]), [], "a short absence is not reported");
         assert_eq!(step(1_500, &[1, 2], &[1]), []);
         // The next step is delayed, e.g. on a busy machine.
         assert_eq!(step(5_500, &[1, 2], &[1]), [EventKind::PeerSilent { peer: NodeId(2), for_ms: 5_000 }]);

@@ -182,7 +182,7 @@ impl Recovery {
             }
             Input::FailureOver if self.state == NodeState::Failed => {
                 self.start_recovery(now);
-                self.transition_to(NodeState::Recovering, "the failure is over".into(), &mut effects);
+                self.transition_to(NodeState::Recovering, "simulated failure ended".into(), &mut effects);
             }
             Input::Coordinator(coordinator) => {
                 if let SyncState::Requesting { in_flight, .. } = &mut self.sync
@@ -200,7 +200,7 @@ impl Recovery {
             Input::Outsider(is_excluded) => {
                 if is_excluded && !self.is_excluded && self.state == NodeState::Active {
                     self.start_recovery(now);
-                    self.transition_to(NodeState::Recovering, "it keeps out of the cluster".into(), &mut effects);
+                    self.transition_to(NodeState::Recovering, "excluded from the cluster".into(), &mut effects);
                 }
                 self.is_excluded = is_excluded;
             }
@@ -267,7 +267,9 @@ impl Recovery {
                 let leaderless_for = self.leaderless_since.map_or(Duration::ZERO, |since| now.since(since));
                 if self.state == NodeState::Recovering && leaderless_for >= self.settings.jobs_only_after {
                     let seconds = self.settings.jobs_only_after.as_secs_f64();
-                    let reason = format!("no coordinator for {seconds} s: takes jobs, will sync when one is confirmed");
+                    let reason = format!(
+                        "no coordinator for {seconds} s; accepting jobs and deferring sync until one is elected"
+                    );
                     self.transition_to(NodeState::Active, reason, effects);
                 }
             }

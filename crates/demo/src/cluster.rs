@@ -34,9 +34,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum ClusterError {
     #[error("cannot start the nodes: {what}: {source}")]
     System { what: String, source: std::io::Error },
-    #[error("found no free loopback ports for the nodes between 10000 and 31000")]
+    #[error("no free loopback ports for the nodes between 10000 and 31000")]
     NoPorts,
-    #[error("node {node} ended at its start ({status}); the end of its log, {log}:\n{tail}")]
+    #[error("node {node} exited during startup ({status}); last lines of {log}:\n{tail}")]
     Ended { node: NodeId, status: String, log: String, tail: String },
     #[error("the nodes are not ready: {0}")]
     NotReady(String),
@@ -102,7 +102,7 @@ impl SharedCluster {
                 tokio::time::sleep(restart_delay).await;
                 let result = cluster.upgrade().map(|shared| SharedCluster(shared).lock().restart(node));
                 if let Some(Err(error)) = result {
-                    log::warn!("node {node} was killed and does not start again: {error}");
+                    log::warn!("cannot restart node {node} after killing it: {error}");
                 }
             });
             Ok(())
@@ -144,8 +144,8 @@ impl LocalCluster {
             Echo::On => CombinedLog::new(std::io::stderr()),
             Echo::Off => CombinedLog::new(std::io::sink()),
         };
-        let log = log.map_err(system_error("a thread for the logs"))?;
-        let program = std::env::current_exe().map_err(system_error("the path of this program"))?;
+        let log = log.map_err(system_error("spawning the log thread"))?;
+        let program = std::env::current_exe().map_err(system_error("locating the current executable"))?;
         let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", plan.run_id));
         DirBuilder::new().mode(0o700).create(&directory).map_err(system_error(directory.display().to_string()))?;
         let config = ClusterConfig {
@@ -194,7 +194,7 @@ impl LocalCluster {
         let result = self.processes.start(node, &mut command);
         let child = result.map_err(system_error(format!("node {node} ({})", self.program.display())))?;
         let Some(stderr) = child.stderr.take() else { return Ok(()) };
-        self.log.follow(node, stderr, Some(file)).map_err(system_error("a thread for the log"))
+        self.log.follow(node, stderr, Some(file)).map_err(system_error("spawning the log thread"))
     }
 
     fn log_path(&self, id: NodeId) -> PathBuf {
@@ -286,7 +286,7 @@ pub fn run_as_node(arguments: &[String]) -> ExitCode {
         _ => None,
     };
     let Some((((id, seed), demo_pid), directory)) = parsed else {
-        eprintln!("demo: {NODE_ARGUMENT} is for the demo's own nodes; use cloud-node to start one");
+        eprintln!("demo: {NODE_ARGUMENT} is for internal use; run cloud-node to start a node");
         return ExitCode::from(2);
     };
     let directory = Path::new(directory);

@@ -132,51 +132,48 @@ pub fn format_comparison(before: &RunSummary, after: &RunSummary) -> String {
     let mut add_row = |name: &str, (a, b): (f64, f64), noise: Option<f64>, format_value: &dyn Fn(f64) -> String| {
         let change = if a > 0.0 { b / a - 1.0 } else { 0.0 };
         let verdict = match noise {
-            _ if format_value(a) == format_value(b) => "the same".to_owned(),
-            None => "too short a run to tell it from noise".to_owned(),
-            Some(noise) if change.abs() > noise => format!("beyond noise (±{:.0} %)", noise * 100.0),
-            Some(noise) => format!("within noise (±{:.0} %)", noise * 100.0),
+            _ if format_value(a) == format_value(b) => "unchanged".to_owned(),
+            None => "run too short to estimate noise".to_owned(),
+            Some(noise) if change.abs() > noise => format!("beyond noise (±{:.0}%)", noise * 100.0),
+            Some(noise) => format!("within noise (±{:.0}%)", noise * 100.0),
         };
         // Writing to a String never fails.
         let _ = writeln!(
             table,
-            "{name:<22}{:>11}{:>11}{:>+8.1} %   {verdict}",
+            "{name:<22}{:>11}{:>11}{:>+8.1}%    {verdict}",
             format_value(a),
             format_value(b),
             change * 100.0
         );
     };
     let pair = |metric: fn(&RunSummary) -> f64| (metric(before), metric(after));
-    add_row(
-        "answered correctly",
-        pair(|run| run.metrics.success_rate),
-        Some(success_rate_noise(before, after)),
-        &|rate| text::format_percent(rate),
-    );
+    add_row("success rate", pair(|run| run.metrics.success_rate), Some(success_rate_noise(before, after)), &|rate| {
+        text::format_percent(rate)
+    });
     let noise_of = |metric: fn(&TimelineSample) -> Option<f64>| {
         relative_noise(&before.per_second_values(metric), &after.per_second_values(metric))
     };
     add_row(
-        "answers a second",
+        "throughput (req/s)",
         pair(|run| run.metrics.requests_per_sec),
         noise_of(|second| Some(second.completed)),
         &|rate| format!("{rate:.1}"),
     );
     if let (Some(a), Some(b)) = (&before.metrics.latency_ms, &after.metrics.latency_ms) {
-        add_row("typical latency", (a.p50, b.p50), noise_of(|second| second.p50), &format_ms);
-        add_row("99 % within", (a.p99, b.p99), noise_of(|second| second.p99), &format_ms);
+        add_row("p50 latency", (a.p50, b.p50), noise_of(|second| second.p50), &format_ms);
+        add_row("p99 latency", (a.p99, b.p99), noise_of(|second| second.p99), &format_ms);
     }
     if before.by_operation.len() > 1 {
         for (name, a) in &before.by_operation {
             let b = after.by_operation.get(name).and_then(|latencies| latencies.latency_ms.as_ref());
             if let (Some(a), Some(b)) = (&a.latency_ms, b) {
-                add_row(&format!("  {name}, typical"), (a.p50, b.p50), noise_of(|second| second.p50), &format_ms);
+                add_row(&format!("  {name} p50"), (a.p50, b.p50), noise_of(|second| second.p50), &format_ms);
             }
         }
     }
     let differences = before.differing_settings(after);
     if !differences.is_empty() {
-        table += &text::wrap_text("", &format!("\nNot the same conditions: {}\n", differences.join(", ")), 80);
+        table += &text::wrap_text("", &format!("\nSettings differ: {}\n", differences.join(", ")), 80);
     }
     table
 }
@@ -199,7 +196,7 @@ impl RunSummary {
             settings.filter(|(name, left, right)| !ALWAYS_DIFFERENT.contains(&name.as_str()) && left != right);
         let format_setting = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         differences
-            .map(|(name, left, right)| format!("{name} {} and {}", format_setting(left), format_setting(right)))
+            .map(|(name, left, right)| format!("{name} {} vs. {}", format_setting(left), format_setting(right)))
             .collect()
     }
 }

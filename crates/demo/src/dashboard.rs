@@ -32,8 +32,8 @@ pub fn open(
             let (killer, observer) = (killer.clone(), observer.clone());
             Box::pin(async move {
                 killer(node).map_err(|error| error.to_string())?;
-                observer.record_kill(node, "killed on the live page");
-                Ok(format!("node {node} is killed, and starts again after {} s", RESTART_DELAY.as_secs()))
+                observer.record_kill(node, "killed from the live page");
+                Ok(format!("killed node {node}; it will restart in {} s", RESTART_DELAY.as_secs()))
             })
         });
         Buttons::All(Some(kill))
@@ -42,11 +42,11 @@ pub fn open(
     let port = if terminal::is_terminal() { dashboard::DEFAULT_PORT } else { 0 };
     match dashboard::open(port, settings, Some(live_stats.clone()), buttons) {
         Ok(page) => {
-            progress.println(&format!("see it live: {}", page.address));
+            progress.println(&format!("live page: {}", page.address));
             Some(page)
         }
         Err(error) => {
-            progress.println(&format!("the run has no page: {error}"));
+            progress.println(&format!("cannot serve the live page: {error}"));
             None
         }
     }

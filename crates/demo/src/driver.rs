@@ -31,7 +31,7 @@ pub async fn watch_nodes(observer: Arc<Observer>, progress: Progress, start_unix
             if let Some(text) = format_event(&event, start_unix_ms) {
                 // An unreachable node reports its events only after it recovers.
                 let is_late = event.at_unix_ms + LATE_EVENT_THRESHOLD_MS < unix_millis();
-                progress.println(&if is_late { format!("{text}, as it tells now") } else { text });
+                progress.println(&if is_late { format!("{text} (reported after recovery)") } else { text });
             }
         }
     }
@@ -121,14 +121,14 @@ pub async fn execute_command(
         FailureCommand::Fail { node, duration } => {
             let seconds = duration.as_secs_f64();
             match cluster.fail(FailTarget::Node(*node), *duration).await {
-                Ok(_) => Ok(format!("node {node} is told to fail for at most {seconds:.1} s")),
-                Err(error) => Err(format!("node {node} could not be told to fail for {seconds:.1} s: {error}")),
+                Ok(_) => Ok(format!("injecting a failure into node {node} for up to {seconds:.1} s")),
+                Err(error) => Err(format!("cannot inject a failure into node {node} for {seconds:.1} s: {error}")),
             }
         }
         FailureCommand::Recover { node } => match inputs.map(|inputs| inputs.end_failure(*node)) {
-            Some(Ok(())) => Ok(format!("node {node} is told to recover")),
-            Some(Err(error)) => Err(format!("node {node} could not be told to recover: {error}")),
-            None => Err(format!("node {node} could not be told to recover: it is not a child of this process")),
+            Some(Ok(())) => Ok(format!("ending the simulated failure of node {node}")),
+            Some(Err(error)) => Err(format!("cannot end the simulated failure of node {node}: {error}")),
+            None => Err(format!("cannot end the simulated failure of node {node}: not a child of this process")),
         },
     }
 }

@@ -165,6 +165,10 @@ mod tests {
         let failures = outages::extract_failures(&fixture::events(), &[], &records, START_UNIX_MS);
         let [normal, failure] = compute_periods(&failures, &records, &[]).try_into().unwrap();
         assert_eq!((normal.max_ms, failure.max_ms), (Some(40.0), Some(6900.0)));
-        assert_eq!((normal.answers, failure.answers), (2, 0), "the answer itself came when all nodes were there");
+        assert_eq!(
+            (normal.answers, failure.answers),
+            (2, 0),
+            "the response should count in normal operation, when it arrived"
+        );
     }
 }

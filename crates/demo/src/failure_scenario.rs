@@ -329,7 +329,9 @@ mod tests {
         // 200 draws for three nodes at 20% give an expected 120 failures, with a standard deviation of 10.
         assert!((80..=160).contains(&commands.len()), "seed 5: {}", commands.len());
         for command in commands {
-            let FailureCommand::Fail { duration, .. } = command else { panic!("a random failure ends by itself") };
+            let FailureCommand::Fail { duration, .. } = command else {
+                panic!("random failures should not need a recover command")
+            };
             assert!((10.0..=20.0).contains(&duration.as_secs_f64()));
         }
         assert!(RandomFailures::new(5, Duration::ZERO).step(&observe(29_999, 0, 1, [ACTIVE; 3])).is_empty());

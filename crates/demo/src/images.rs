@@ -27,14 +27,16 @@ pub struct InputImage {
 pub enum InputImageError {
     #[error("cannot read --images {path}: {source}")]
     Directory { path: PathBuf, source: std::io::Error },
-    #[error("--images {path} holds no picture ({skipped} other files); name a directory with pictures in it")]
+    #[error(
+        "--images {path} contains no images ({skipped} other files); hint: specify a directory that contains images"
+    )]
     Empty { path: PathBuf, skipped: usize },
-    #[error("--images {path} holds no picture that can be labelled; add a PNG, JPEG or WebP, or leave out --op label")]
+    #[error("--images {path} contains no image that can be labeled; hint: add a PNG, JPEG or WebP, or omit --op label")]
     NoneToLabel { path: PathBuf },
-    #[error("the pictures in --images {path} take more than {} MiB; use fewer or smaller ones", MAX_TOTAL_BYTES >> 20)]
+    #[error("the images in --images {path} exceed {} MiB in total; hint: use fewer or smaller images", MAX_TOTAL_BYTES >> 20)]
     TooMuch { path: PathBuf },
     /// The encoder failed, which indicates a bug.
-    #[error("cannot make the demo's pictures: {0}")]
+    #[error("cannot generate the test images: {0}")]
     Encoding(#[from] EncodingError),
 }
 
@@ -121,7 +123,7 @@ mod tests {
         let images = generate(42).unwrap();
         assert_eq!(images.len(), 8);
         for (input, regenerated) in images.iter().zip(generate(42).unwrap()) {
-            assert!(input.bytes == regenerated.bytes, "{} differs between two runs of one seed", input.name);
+            assert!(input.bytes == regenerated.bytes, "{} differs between two runs with the same seed", input.name);
             let decoded = image::load_from_memory(&input.bytes).unwrap();
             assert_eq!((decoded.width(), decoded.height()), input.size);
             let kib = input.bytes.len() >> 10;

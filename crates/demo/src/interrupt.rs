@@ -35,7 +35,7 @@ impl Signals {
         let mut signals = self.0.clone();
         let signal = async {
             match signals.wait_for(Option::is_some).await {
-                Ok(signal) => signal.expect("the wait ends when there is one"),
+                Ok(signal) => signal.expect("`wait_for` returns only when the value is `Some`"),
                 Err(_) => std::future::pending().await,
             }
         };
@@ -61,7 +61,7 @@ mod tests {
             std::future::pending::<()>().await;
         });
         assert_eq!(pending_work.await, Err(ShutdownSignal::Terminated));
-        let after_signal = signals.run_until_interrupted(async { unreachable!("it was interrupted before") });
+        let after_signal = signals.run_until_interrupted(async { unreachable!("work must not start after a signal") });
         assert_eq!(after_signal.await, Err::<(), _>(ShutdownSignal::Terminated));
     }
 }

@@ -27,9 +27,12 @@ pub async fn keep_running(prepared: &PreparedRun, start_unix_ms: u64) {
     let may_fail = own.is_some() || options.arguments.failures.is_some_and(|mode| mode != FailureMode::None);
     let injects_failures = may_fail && options.failures != FailureMode::Random;
     let start = now();
-    let failure_note =
-        if injects_failures { "and now and then the demo makes one fail" } else { "and the demo makes none fail" };
-    if !terminal::print(&format!("\nThe nodes run on, {failure_note}. Ctrl-C ends them.\n")) {
+    let failure_note = if injects_failures {
+        "and the demo will occasionally inject a failure"
+    } else {
+        "and the demo will not inject failures"
+    };
+    if !terminal::print(&format!("\nThe nodes are still running, {failure_note}. Press Ctrl-C to stop them.\n")) {
         return;
     }
     let mut random_failures = RandomFailures::new(options.seed, Duration::ZERO);

@@ -125,13 +125,13 @@ pub async fn run_load(prepared: &mut PreparedRun, signals: &Signals) -> Result<L
         }
     });
     if load_phase.await.is_err() {
-        progress.println("interrupted: waiting a second for what is under way (again: stop at once)");
+        progress.println("interrupted: waiting 1 s for in-flight requests (interrupt again to exit immediately)");
         // Cannot fail: the clients still hold the receiver.
         let _ = stop_sender.send(true);
         clients_done.await;
     }
     drop(clients);
-    let records = collector.await.context("the records are lost")?;
+    let records = collector.await.context("the record collector failed")?;
     let demo_process = usage_meter.usage();
     let writes = writer.map(WriteProbe::finish).unwrap_or_default();
 
@@ -146,13 +146,13 @@ pub async fn run_load(prepared: &mut PreparedRun, signals: &Signals) -> Result<L
     });
     let recovery_phase = recovery_phase.await;
     watcher.abort();
-    let findings = tokio::task::spawn_blocking(|| workers.finish()).await.context("the checks are lost")?;
+    let findings = tokio::task::spawn_blocking(|| workers.finish()).await.context("the verification workers failed")?;
 
     let cut_short_by = recovery_phase.as_ref().err().copied();
     let (all_back, rights) = recovery_phase.unwrap_or_default();
     let mut notes = report_notes(&driver, prepared, total, cut_short_by.is_some());
     if !all_back && cut_short_by.is_none() {
-        notes.push(format!("not every node was Active again within {} s after the load", RECOVERY_TIMEOUT.as_secs()));
+        notes.push(format!("not all nodes became Active within {} s after the load", RECOVERY_TIMEOUT.as_secs()));
     }
     let clients_waited = Duration::from_micros(counters.waited_for_checks_micros.load(Ordering::Relaxed));
     let verification = VerificationStats {
@@ -215,32 +215,29 @@ fn report_notes(driver: &ScenarioDriver, prepared: &mut PreparedRun, total: u64,
     let mut notes = std::mem::take(notes);
     match own {
         Some(local_cluster) => {
-            notes.push(format!(
-                "the demo, its checks and its nodes share {} cores: each takes time from the others",
-                host.cores
-            ));
+            notes.push(format!("the load generator, verification and the nodes compete for {} cores", host.cores));
             notes.extend(local_cluster.lock().check().err().map(|error| error.to_string()));
         }
-        None => notes.push("times of events are by the clocks of the attached nodes".to_owned()),
+        None => notes.push("event times come from the attached nodes' clocks".to_owned()),
     }
     let expected = if run.nodes > 1 { 2 } else { 1 };
     if driver.scenario.is_some() && driver.commanded < expected && !is_interrupted {
         notes.push(format!(
-            "{} of the scenario's {expected} failures took place: the {total} requests were done before every node was \
-             Active again and a coordinator known; more requests leave room for it",
+            "only {} of the scenario's {expected} failures were injected: all {total} requests completed before \
+             every node was Active again with a known coordinator; send more requests to run the full scenario",
             driver.commanded
         ));
     }
     if options.arguments.op == WorkMix::Share {
         if run.rate.is_none() {
             notes.push(format!(
-                "every client is a user who keeps {} requests under way, as if asking from several devices at once",
+                "each client is a user with {} requests in flight, as if using several devices concurrently",
                 share::REQUESTS_IN_FLIGHT_PER_CLIENT
             ));
         }
-        notes.push("asked_again: a node sent a reader on to the coordinator, or did not answer".to_owned());
+        notes.push("asked_again: a node redirected the recipient to the coordinator or did not respond".to_owned());
         if own.is_none() {
-            notes.push(format!("the users demo-{}-N stay registered at the attached cluster", run.id));
+            notes.push(format!("the users demo-{}-N remain registered in the attached cluster", run.id));
         }
     }
     notes.extend(driver.troubles.iter().cloned());

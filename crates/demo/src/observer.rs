@@ -50,7 +50,7 @@ impl ClusterSnapshot {
     pub fn line(&self) -> String {
         let states = self.nodes.iter().map(|(node, state)| {
             let mark = if self.coordinator.is_some_and(|leadership| leadership.node == *node) { "*" } else { "" };
-            let state = state.map_or_else(|| "silent".to_owned(), |state| state.to_string());
+            let state = state.map_or_else(|| "unreachable".to_owned(), |state| state.to_string());
             format!("{node}{mark} {state}")
         });
         states.collect::<Vec<_>>().join("  ")
@@ -197,8 +197,12 @@ impl Observer {
                 return Ok(snapshot);
             }
             if now() >= deadline {
-                let status = if snapshot.nodes.is_empty() { "no node answers".to_owned() } else { snapshot.line() };
-                return Err(ClusterError::NotReady(format!("after {} s: {status}", STARTUP_TIMEOUT.as_secs())));
+                let status =
+                    if snapshot.nodes.is_empty() { "no node is reachable".to_owned() } else { snapshot.line() };
+                return Err(ClusterError::NotReady(format!(
+                    "timed out after {} s: {status}",
+                    STARTUP_TIMEOUT.as_secs()
+                )));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

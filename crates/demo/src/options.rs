@@ -14,25 +14,18 @@ use crate::threshold::Threshold;
 use crate::verifier::VerifyMode;
 use crate::{compare, lesson, tour};
 
-const EXAMPLES: &str = "\
-Examples:
-  demo                             3 nodes, 50 clients, two failures, a report
-  demo tour                        what becomes of one photograph, with pictures
-  demo lesson                      five experiments with a cluster, for learners
-  demo compare runs/A runs/B       what changed between two runs
-  demo --clients 10 --requests 20 --seed 7
-                                   a small run that can be repeated
-  demo --op mix --images DIR       your own pictures, locked and labelled
-  demo --op share                  readers race for views while nodes fail
-  demo --failures none --verify none
-                                   speed alone
-  demo --rate 300 --threshold 'p95<250ms'
-                                   300 requests a second; exit code 99 if missed
-  demo --attach 127.0.0.1:8001     a cluster that runs already";
+const EXAMPLES: &str = "Examples:\n  demo                             3 nodes, 50 clients, two failures, a report\n  demo \
+     tour                        follow one photo through encryption\n  demo lesson                      five guided \
+     experiments for learners\n  demo compare runs/A runs/B       compare two runs\n  demo --clients 10 --requests 20 \
+     --seed 7\n                                   a small, reproducible run\n  demo --op mix --images \
+     DIR       encrypt and label your own images\n  demo --op share                  recipients race for views while \
+     nodes fail\n  demo --failures none --verify none\n                                   measure performance \
+     only\n  demo --rate 300 --threshold 'p95<250ms'\n                                   300 req/s; exit code 99 if \
+     p95 is too high\n  demo --attach 127.0.0.1:8001     use a cluster that is already running";
 
-const EXIT_CODES: &str = "\
-Exit codes: 0 done, 1 a request failed or an answer was wrong, 2 usage, 3 no such run, 4 no cluster, 6 a damaged run, 99 a threshold was \
-missed, 130 (Ctrl-C) or 143 (SIGTERM) interrupted with a partial report.";
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 a request failed or a response was incorrect, 2 usage error, 3 run not found, 4 \
+     cluster unavailable, 6 corrupt run, 99 a threshold was missed, 130 (Ctrl-C) or 143 (SIGTERM) interrupted with a \
+     partial report.";
 
 /// Start a cluster, send it images while injecting failures, verify every response and print a report
 #[derive(Clone, Debug, Parser)]
@@ -127,23 +120,24 @@ pub enum FailureMode {
 /// Invalid or conflicting arguments (exit code 2). Each message names the flags involved.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum UsageError {
-    #[error("--rate {0} cannot be kept: use a number of requests a second from 0.1 to 100000")]
+    #[error("--rate {0} is out of range; hint: use a rate from 0.1 to 100000 req/s")]
     Rate(String),
     /// The run's records would not fit in memory.
     #[error(
-        "--clients {clients} × --requests {requests} = {total} requests; at most {} fit in one run",
+        "--clients {clients} × --requests {requests} = {total} requests, but a run is limited to {}",
         RunOptions::MAX_TOTAL_REQUESTS
     )]
     TooMany { clients: u32, requests: u32, total: u64 },
-    #[error("--op share needs somebody to share with: use --clients 2 or more")]
+    #[error("--op share requires at least two clients; hint: use --clients 2 or more")]
     Alone,
     #[error(
-        "--verify {verify} of locked pictures needs the key of the attached cluster, and {looked_at} cannot be read ({why}): \
-         name it with --cluster-key PATH, or use --verify none"
+        "--verify {verify} requires the attached cluster's key, but {looked_at} cannot be read ({why}); hint: \
+         specify the key with --cluster-key PATH, or use --verify none"
     )]
     NoKey { verify: String, looked_at: String, why: String },
     #[error(
-        "--attach \"{0}\" is not an address: use http://HOST:PORT or https://HOST:PORT, several of them separated by commas"
+        "--attach \"{0}\" is not a valid address; hint: use http://HOST:PORT or https://HOST:PORT, separating \
+         multiple addresses with commas"
     )]
     Address(String),
     #[error("{flag}: {why}")]

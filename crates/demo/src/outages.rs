@@ -51,8 +51,8 @@ impl FailureKind {
     pub const fn verb(self) -> &'static str {
         match self {
             FailureKind::Failed => "failed",
-            FailureKind::CutOff => "was cut off from the others",
-            FailureKind::Silent => "stopped answering",
+            FailureKind::CutOff => "was partitioned",
+            FailureKind::Silent => "stopped responding",
         }
     }
 }
@@ -224,7 +224,7 @@ fn partition_outages(sorted: &[&Event]) -> Vec<Outage> {
             (None, true) => outages.push(Outage {
                 node: event.node,
                 kind: FailureKind::CutOff,
-                reason: "its links to all other nodes were cut".to_owned(),
+                reason: "partitioned from all other nodes".to_owned(),
                 from: event.at_unix_ms,
                 until: None,
                 active_again: None,
@@ -246,7 +246,7 @@ fn unreported_outage(period: UnresponsivePeriod, sorted: &[&Event]) -> Outage {
     Outage {
         node: period.node,
         kind: FailureKind::Silent,
-        reason: "it did not answer any more".to_owned(),
+        reason: "stopped responding".to_owned(),
         from: period.from_unix_ms,
         until: period.until_unix_ms,
         active_again: period.until_unix_ms.map(|until| active.unwrap_or(until).max(until)),
@@ -490,7 +490,7 @@ mod tests {
         assert_eq!(
             actual,
             [(1, FailureKind::Silent, true, 1.0, Some(5.0)), (2, FailureKind::CutOff, true, 7.0, Some(9.0))],
-            "a silence before the load does not count"
+            "an unresponsive period before the load should be ignored"
         );
     }
 }

@@ -26,10 +26,10 @@ pub async fn wait_for_convergence(cluster: &Cluster) -> Result<StateHash> {
             && hashes.iter().all(|state| state.commit == first.commit)
         {
             let is_equal = hashes.iter().all(|state| state.hash == first.hash);
-            ensure!(is_equal, "after {} entries the replicas differ: {hashes:?}", first.commit);
+            ensure!(is_equal, "replicas differ after {} entries: {hashes:?}", first.commit);
             return Ok(first.clone());
         }
-        ensure!(now() < deadline, "the nodes have not applied the same entries: {hashes:?}");
+        ensure!(now() < deadline, "timed out waiting for the nodes to apply the same entries: {hashes:?}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -69,7 +69,7 @@ impl LoadPlan {
         id.copy_from_slice(&id_hash.as_bytes()[..16]);
         // Pick the image pseudorandomly so that no client or node always gets the same one.
         let random =
-            u64::from_le_bytes(choice_hash.as_bytes()[..8].try_into().expect("a slice of eight bytes has eight"));
+            u64::from_le_bytes(choice_hash.as_bytes()[..8].try_into().expect("the slice is exactly 8 bytes long"));
         let pick_index = |count: usize| (random % count.max(1) as u64) as usize;
         let is_label = match self.mix {
             // With `--op share`, the clients follow `SharePlan` and use only this request's ID and image.
@@ -119,7 +119,7 @@ mod tests {
     fn same_seed_gives_same_plan_with_different_request_ids() {
         let (first, second) = (all_requests(&plan(7, "a")), all_requests(&plan(7, "b")));
         let ids: BTreeSet<_> = first.iter().chain(&second).map(|request| request.id).collect();
-        assert_eq!(ids.len(), 400, "an id of one run must not be answered from the cache of another");
+        assert_eq!(ids.len(), 400, "request IDs must not repeat across runs");
         for (left, right) in first.iter().zip(&second) {
             assert_eq!(
                 (left.index, left.picture, left.work.operation()),

@@ -18,23 +18,15 @@ impl ResponseChecker for ImageChecker {
         match work {
             JobSpec::Label(expected) | JobSpec::SignedLabel(expected, _) => {
                 let actual =
-                    read_label(output, &self.limits).map_err(|error| format!("no label in the answer: {error}"))?;
-                if actual == *expected {
-                    Ok(())
-                } else {
-                    Err(format!("the label is {actual:?} instead of {expected:?}"))
-                }
+                    read_label(output, &self.limits).map_err(|error| format!("no label in the response: {error}"))?;
+                if actual == *expected { Ok(()) } else { Err(format!("label is {actual:?}, expected {expected:?}")) }
             }
             JobSpec::Seal(_) | JobSpec::SealOwned(..) => {
-                let key =
-                    self.cluster_key.as_ref().ok_or("a locked picture cannot be opened without the cluster key")?;
-                let unsealed = unseal(output, key, &self.limits)
-                    .map_err(|error| format!("the locked picture does not open: {error}"))?;
+                let key = self.cluster_key.as_ref().ok_or("cannot decrypt the image without the cluster key")?;
+                let unsealed =
+                    unseal(output, key, &self.limits).map_err(|error| format!("cannot decrypt the image: {error}"))?;
                 if unsealed.name != image.name {
-                    return Err(format!(
-                        "the locked picture holds \"{}\" instead of \"{}\"",
-                        unsealed.name, image.name
-                    ));
+                    return Err(format!("encrypted image contains \"{}\", expected \"{}\"", unsealed.name, image.name));
                 }
                 compare_bytes(&unsealed.original, &image.bytes)
             }

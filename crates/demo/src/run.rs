@@ -41,7 +41,7 @@ pub fn main() -> ExitCode {
             .enable_all()
             .on_thread_start(scheduling::set_batch_scheduling)
             .build()
-            .expect("a tokio runtime needs only threads, which the process can make at its start")
+            .expect("failed to build the Tokio runtime")
     };
     match arguments.command {
         Some(Command::Tour(tour)) => return runtime().block_on(tour::run(tour)),
@@ -63,7 +63,7 @@ pub fn main() -> ExitCode {
 }
 
 async fn run(options: RunOptions) -> Result<u8> {
-    let signals = interrupt::listen().context("cannot listen to Ctrl-C")?;
+    let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
     let mut prepared = match signals.run_until_interrupted(prepare(options)).await {
         Ok(prepared) => prepared?,
         Err(signal) => return Ok(signal.exit_code()),
@@ -72,7 +72,7 @@ async fn run(options: RunOptions) -> Result<u8> {
     let (interrupted_by, all_recovered) = (load_result.cut_short_by, load_result.all_back);
     let RunResults { report, statistics, records, events } = evaluate(&prepared, load_result);
     prepared.progress.end();
-    let story = [vec!["The run has ended.".to_owned()], report.story.clone()].concat();
+    let story = [vec!["The run has finished.".to_owned()], report.story.clone()].concat();
     prepared.answers.finish(with_report_path(story, &prepared.directory));
     // Show a short summary on a terminal and the full report when output is redirected.
     terminal::print(&match terminal::is_terminal() {

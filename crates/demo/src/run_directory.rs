@@ -47,7 +47,7 @@ fn civil_from_days(days: u64) -> (u64, u64, u64) {
 pub fn create(requested: Option<&Path>, run_id: &str) -> Result<PathBuf> {
     let directory = requested.map_or_else(|| Path::new(RUNS_DIR).join(run_id), Path::to_path_buf);
     fs::create_dir_all(&directory).with_context(|| {
-        format!("cannot make the run directory {}; choose another with --out DIR", directory.display())
+        format!("cannot create the run directory {} (choose another with --out DIR)", directory.display())
     })?;
     Ok(directory)
 }
@@ -64,7 +64,7 @@ fn replace_latest_link(runs: &Path, run_id: &str) {
     let result =
         std::os::unix::fs::symlink(run_id, &temp_link).and_then(|()| fs::rename(&temp_link, runs.join("latest")));
     if let Err(error) = result {
-        log::warn!("cannot point {}/latest at this run: {error}", runs.display());
+        log::warn!("cannot update {}/latest: {error}", runs.display());
         let _ = fs::remove_file(temp_link);
     }
 }
@@ -100,7 +100,7 @@ pub fn write_report(
             // Remove the partial file so that the run does not appear corrupt.
             let _ = fs::remove_file(&path);
             return Err(error).with_context(|| {
-                format!("cannot write {}: the result above is all that is left of the run", path.display())
+                format!("cannot write {} (the output above is the only record of this run)", path.display())
             });
         }
     }
@@ -129,6 +129,6 @@ mod tests {
             replace_latest_link(runs.path(), id);
             assert_eq!(fs::read_link(runs.path().join("latest")).unwrap(), Path::new(id));
         }
-        assert_eq!(fs::read_dir(runs.path()).unwrap().count(), 3, "no temporary link stays");
+        assert_eq!(fs::read_dir(runs.path()).unwrap().count(), 3, "no temporary link should remain");
     }
 }

@@ -160,12 +160,12 @@ async fn load_or_generate_images(options: &RunOptions) -> Result<(Vec<InputImage
         None => images::generate(seed).map(|generated| (generated, Vec::new())),
     });
     let (images, skipped) =
-        task.await.context("the pictures were not made")?.map_err(|error| SetupError::Usage(error.to_string()))?;
+        task.await.context("cannot prepare the images")?.map_err(|error| SetupError::Usage(error.to_string()))?;
     if skipped.is_empty() {
         return Ok((images, Vec::new()));
     }
     let names = skipped.iter().take(10).cloned().collect::<Vec<_>>().join(", ");
-    let note = format!("{} files in --images are no pictures and were skipped: {names}", skipped.len());
+    let note = format!("skipped {} files in --images that are not images: {names}", skipped.len());
     Ok((images, vec![note]))
 }
 
@@ -217,7 +217,10 @@ fn value_name(value: &impl clap::ValueEnum) -> String {
 async fn wait_until_ready(prepared: &mut PreparedRun) -> Result<()> {
     let PreparedRun { run, directory, progress, observer, own, .. } = prepared;
     let start_unix_ms = unix_millis();
-    progress.println(&format!("waiting for {} and their election", text::format_count(run.nodes as u64, "node")));
+    progress.println(&format!(
+        "waiting for {} to start and elect a coordinator",
+        text::format_count(run.nodes as u64, "node")
+    ));
     let expected = if own.is_some() { run.nodes } else { 1 };
     let settled = observer.wait_until_settled(expected, |events| {
         // Skip events from before this run. The load has no start time yet; passing `u64::MAX` makes `narrate` print
@@ -228,8 +231,8 @@ async fn wait_until_ready(prepared: &mut PreparedRun) -> Result<()> {
     });
     let Err(error) = settled.await else { return Ok(()) };
     let hint = match (&error, &own) {
-        (ClusterError::NotReady(_), Some(_)) => format!("; the nodes' logs are in {}", directory.display()),
-        (ClusterError::NotReady(_), None) => "; start them with `cloud-node up`, or leave --attach away".to_owned(),
+        (ClusterError::NotReady(_), Some(_)) => format!("; hint: check the node logs in {}", directory.display()),
+        (ClusterError::NotReady(_), None) => "; hint: start them with `cloud-node up`, or omit --attach".to_owned(),
         _ => String::new(),
     };
     Err(SetupError::Unavailable(format!("{error}{hint}")).into())
@@ -241,7 +244,7 @@ async fn register_users(prepared: &PreparedRun) -> Result<ShareWorkload> {
     let plan = SharePlan { seed: options.seed, clients: run.clients, requests_each: run.requests_each };
     let share = ShareWorkload::setup(plan, cluster.clone(), pictures.clone(), &run.id).await?;
     progress.println(&format!(
-        "{} registered; {} of them lock {}",
+        "{} registered; {} of them will encrypt {}",
         text::format_count(run.clients.into(), "user"),
         plan.owners(),
         text::format_count(plan.images().into(), "image")

@@ -30,7 +30,7 @@ pub struct LatencyDistribution {
 impl Default for LatencyDistribution {
     fn default() -> Self {
         let histogram = Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3)
-            .expect("1 µs to 1 h at three digits are bounds that the library takes");
+            .expect("1 µs to 1 h with three significant digits is a valid histogram range");
         LatencyDistribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
     }
 }
@@ -274,7 +274,9 @@ impl Statistics {
 fn describe_failure(record: &RequestRecord) -> Option<String> {
     let number = record.index + 1;
     match &record.outcome {
-        RequestOutcome::Wrong { node, why } => Some(format!("request {number}: node {node} answered wrongly: {why}")),
+        RequestOutcome::Wrong { node, why } => {
+            Some(format!("request {number}: node {node} returned an incorrect response: {why}"))
+        }
         RequestOutcome::Failed { reason, detail } => Some(format!("request {number}: {reason}: {detail}")),
         RequestOutcome::Answered { .. } | RequestOutcome::NotSent => None,
     }

@@ -90,9 +90,9 @@ impl FromStr for Threshold {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let position = text
-            .find(['<', '>'])
-            .ok_or_else(|| format!("\"{text}\" compares nothing: write METRIC<LIMIT, as in 'p95<250ms'"))?;
+        let position = text.find(['<', '>']).ok_or_else(|| {
+            format!("\"{text}\" has no comparison operator; hint: use METRIC<LIMIT, e.g. 'p95<250ms'")
+        })?;
         let (name, rest) = text.split_at(position);
         let (comparison, limit) = if let Some(limit) = rest.strip_prefix("<=") {
             (Comparison::LessOrEqual, limit)
@@ -123,7 +123,8 @@ fn parse_metric(name: &str) -> Result<Metric, String> {
         "max" => Metric::Latency(LatencyStatistic::Max),
         _ => {
             return Err(format!(
-                "\"{name}\" is not a metric: use success_rate, requests_per_sec, min, mean, p50, p90, p95, p99, p999 or max"
+                "\"{name}\" is not a metric; hint: use success_rate, requests_per_sec, min, mean, p50, p90, p95, \
+                 p99, p999 or max"
             ));
         }
     })
@@ -136,7 +137,7 @@ fn parse_limit(metric: Metric, text: &str) -> Result<f64, String> {
             .parse::<f64>()
             .ok()
             .filter(|value| value.is_finite() && *value >= 0.0)
-            .ok_or_else(|| format!("\"{text}\" is not a limit: a number of 0 or more is expected"))
+            .ok_or_else(|| format!("\"{text}\" is not a limit: expected a non-negative number"))
     };
     match metric {
         Metric::SuccessRate => {
@@ -146,7 +147,7 @@ fn parse_limit(metric: Metric, text: &str) -> Result<f64, String> {
             };
             if ratio > 1.0 {
                 return Err(format!(
-                    "success_rate goes from 0 to 1, so \"{text}\" cannot be its limit; for per cent write 99%"
+                    "success_rate limit \"{text}\" is outside the range 0 to 1; hint: for a percentage, write 99%"
                 ));
             }
             Ok(ratio)

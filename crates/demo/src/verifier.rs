@@ -53,10 +53,9 @@ impl std::str::FromStr for VerifyMode {
         match text {
             "all" => Ok(VerifyMode::All),
             "none" | "0" => Ok(VerifyMode::None),
-            number => number
-                .parse()
-                .map(VerifyMode::Sample)
-                .map_err(|_| format!("\"{text}\" is not all, none or a number of answers to check")),
+            number => number.parse().map(VerifyMode::Sample).map_err(|_| {
+                format!("invalid value \"{text}\": expected all, none or the number of responses to verify")
+            }),
         }
     }
 }
@@ -90,7 +89,7 @@ pub trait ResponseChecker: Send + Sync + 'static {
     /// Returns a one-line reason if unsealing fails or the result differs from the original.
     fn opens(&self, key: &DataKey, image: &InputImage, sealed: &[u8]) -> Result<(), String> {
         let unsealed = unseal_with_data_key(sealed, key, &Limits::default());
-        compare_bytes(&unsealed.map_err(|error| format!("the key does not open the picture: {error}"))?, &image.bytes)
+        compare_bytes(&unsealed.map_err(|error| format!("the key does not decrypt the image: {error}"))?, &image.bytes)
     }
 }
 
@@ -170,7 +169,7 @@ fn run_worker(checker: &dyn ResponseChecker, receiver: &Mutex<mpsc::Receiver<Que
             None => checker.check(&job.work, &job.picture, &job.answer),
         };
         let verdict = catch_unwind(AssertUnwindSafe(run_check))
-            .unwrap_or_else(|_| Err("the check panicked on this answer".to_owned()));
+            .unwrap_or_else(|_| Err("the checker panicked on this response".to_owned()));
         results.work += now().since(started_at);
         results.checked += 1;
         if let Err(reason) = verdict {
@@ -204,7 +203,7 @@ impl VerificationWorkers {
                     merged.work += results.work;
                 }
                 // Checker panics are caught, so this is a bug in the worker loop.
-                Err(_) => log::error!("a checking worker panicked; its findings are lost"),
+                Err(_) => log::error!("verification worker panicked; its results are lost"),
             }
         }
         merged.wrong.sort();
@@ -222,7 +221,7 @@ pub fn compare_bytes(unsealed: &[u8], original: &[u8]) -> Result<(), String> {
     }
     let offset = unsealed.iter().zip(original).take_while(|(left, right)| left == right).count();
     Err(format!(
-        "the opened original differs from the picture that was sent at byte {offset} ({} bytes instead of {})",
+        "the decrypted image differs from the original at byte {offset} ({} bytes instead of {})",
         unsealed.len(),
         original.len()
     ))
@@ -268,7 +267,7 @@ mod tests {
 
     impl ResponseChecker for PanickingChecker {
         fn check(&self, _work: &JobSpec, _image: &InputImage, response: &[u8]) -> Result<(), String> {
-            if response == b"poison" { panic!("as a decoder may") } else { Err("wrong".to_owned()) }
+            if response == b"poison" { panic!("simulated decoder panic") } else { Err("wrong".to_owned()) }
         }
     }
 

@@ -85,7 +85,7 @@ pub(crate) fn decode(
         Format::WebP => decode_webp(file, probe, limits, scratch),
         format => Err(ImageError::NotDecoded { format }),
     }));
-    decoded.unwrap_or_else(|_| Err(corruption_error(probe.format, &"its decoder gave up")))
+    decoded.unwrap_or_else(|_| Err(corruption_error(probe.format, &"decoder panicked")))
 }
 
 pub(crate) fn corruption_error(format: Format, reason: &dyn std::fmt::Display) -> ImageError {
@@ -117,7 +117,7 @@ fn decode_png(file: &[u8], probe: &ImageInfo, scratch: &mut BufferPool) -> Resul
     info.coding_independent_code_points = header.coding_independent_code_points;
     let expected_len = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
     if reader.output_buffer_size() != Some(expected_len) {
-        return Err(corruption_error(Format::Png, &"its header contradicts itself"));
+        return Err(corruption_error(Format::Png, &"inconsistent header"));
     }
     let mut samples = scratch.take(expected_len);
     reader.next_frame(&mut samples).map_err(to_error)?;
@@ -148,7 +148,7 @@ fn decode_jpeg(
     info.color_type = color_type;
     let expected_len = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
     if decoder.output_buffer_size() != Some(expected_len) {
-        return Err(corruption_error(Format::Jpeg, &"its header contradicts itself"));
+        return Err(corruption_error(Format::Jpeg, &"inconsistent header"));
     }
     info.icc_profile = compatible_profile(decoder.icc_profile().map(Cow::Owned), color_type);
     let orientation = decoder.exif().map_or(Orientation::NoTransforms, |exif| parse_orientation(exif));
@@ -173,7 +173,7 @@ fn decode_webp(
     let color_type = if decoder.color_type().has_alpha() { ColorType::Rgba } else { ColorType::Rgb };
     let expected_len = u64::from(probe.width) * u64::from(probe.height) * color_type.samples() as u64;
     if decoder.dimensions() != (probe.width, probe.height) || decoder.total_bytes() != expected_len {
-        return Err(corruption_error(Format::WebP, &"its header contradicts itself"));
+        return Err(corruption_error(Format::WebP, &"inconsistent header"));
     }
     let orientation = parse_orientation(&decoder.exif_metadata().map_err(to_error)?.unwrap_or_default());
     let profile = decoder.icc_profile().ok().flatten();
@@ -231,6 +231,5 @@ fn apply_orientation(decoded: DecodedImage, orientation: Orientation) -> Decoded
 }
 
 fn to_image_buffer<P: Pixel>(info: &Info<'_>, samples: Vec<P::Subpixel>) -> ImageBuffer<P, Vec<P::Subpixel>> {
-    ImageBuffer::from_raw(info.width, info.height, samples)
-        .expect("decoding has filled as many samples as the dimensions say")
+    ImageBuffer::from_raw(info.width, info.height, samples).expect("sample count matches the image dimensions")
 }

@@ -11,63 +11,74 @@ use crate::format::Format;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ImageError {
     #[error(
-        "this is no picture of a known kind (PNG, JPEG, WebP, HEIC, AVIF, GIF, TIFF, BMP, JPEG XL or most cameras' raw files): convert it to one of these first"
+        "unsupported image format; hint: convert the file to PNG, JPEG, WebP, HEIC, AVIF, GIF, TIFF, BMP or JPEG XL \
+         (most camera raw formats also work)"
     )]
     NotAnImage,
-    #[error("the file is empty: save it again, or fetch it again from where it came from")]
+    #[error("file is empty; hint: save or download it again")]
     Empty,
     /// The file to unseal is not an image at all.
-    #[error("this is no locked picture: unpack it if it is packed, or fetch the file again from where it came from")]
+    #[error("file is not an encrypted image; hint: extract it if it is an archive, or download it again")]
     NotALockedPicture,
-    #[error("{format} pictures cannot be labelled, only PNG, JPEG and WebP can: save it as one of these first")]
+    #[error("cannot label {format} images; hint: convert the image to PNG, JPEG or WebP first")]
     NotDecoded { format: Format },
-    #[error("this kind of JPEG cannot be labelled: save it anew")]
+    #[error("cannot label this JPEG variant; hint: save the image again in an image editor")]
     UnusualJpeg,
-    #[error("the {format} file is cut short: fetch a complete copy")]
+    #[error("{format} file is truncated; hint: download a complete copy")]
     Truncated { format: Format },
-    #[error("the {format} file is damaged ({reason}): fetch a good copy")]
+    #[error("{format} file is corrupt ({reason}); hint: download an intact copy")]
     Damaged { format: Format, reason: String },
-    #[error("the {format} file is animated, a labelled picture has one frame: save a single frame and label that")]
+    #[error("cannot label an animated {format} file; hint: export a single frame and label that")]
     Animated { format: Format },
     #[error(
-        "the {what} takes {}, the limit is {}: make it smaller, or raise it under [limits] in the configuration", format_size(*.have), format_size(*.limit)
+        "{what} is {}, which exceeds the limit of {}; hint: reduce its size, or raise the limit under [limits] in \
+         the configuration", format_size(*.have), format_size(*.limit)
     )]
     TooLarge { what: &'static str, have: u64, limit: u64 },
     #[error(
-        "{width} x {height} pixels are over the limit of {pixels} and {side} a side: scale the picture down, or raise limits.megapixels and \
-         limits.side"
+        "image is {width} x {height} pixels, which exceeds the limit of {pixels} pixels or {side} per side; hint: \
+         scale the image down, or raise limits.megapixels and limits.side"
     )]
     TooManyPixels { width: u32, height: u32, pixels: u64, side: u32 },
     #[error(
-        "the picture cannot hold the label: need {need_bytes} bytes, have {have_bytes} (pixels that are not opaque hold nothing); use a larger picture or name fewer users"
+        "image is too small for the label: need {need_bytes} bytes, have {have_bytes} (only opaque pixels hold \
+         data); hint: use a larger image or list fewer users"
     )]
     CarrierTooSmall { need_bytes: u64, have_bytes: u64 },
-    #[error("this picture is locked, and a label would destroy what is in it: label the original, and lock that")]
+    #[error(
+        "cannot label an encrypted image without destroying its contents; hint: label the original, then encrypt it"
+    )]
     Locked,
-    #[error("the label takes {have} bytes, the limit is {limit}: name fewer users")]
+    #[error("label is {have} bytes, which exceeds the limit of {limit}; hint: list fewer users")]
     LabelTooLong { have: u64, limit: u64 },
-    #[error("the picture carries no label: it was never labelled, or was scaled or recompressed since")]
+    #[error("image has no label: it was never labeled, or has since been scaled or recompressed")]
     NoLabel,
-    #[error("this picture is not locked: it never was, or it was scaled or recompressed since")]
+    #[error("image is not encrypted, or has been scaled or recompressed since it was encrypted")]
     NotSealed,
     /// The image shows the banner of a sealed image, but contains no data.
-    #[error("this copy was changed on its way (recompressed, scaled or reduced in colours): ask for the original file")]
+    #[error(
+        "this copy was altered in transit (recompressed, scaled or color-reduced); hint: ask for the original file"
+    )]
     ChangedCopy,
-    #[error("this picture was locked in the form {found}, this program reads form {known}: update the program")]
+    #[error(
+        "image uses encryption format version {found}, but this binary supports version {known}; hint: upgrade to a \
+         newer release"
+    )]
     WrongVersion { found: u8, known: u8 },
     #[error(
-        "this picture was locked under the cluster key {file}, this is key {own}: use the key of the cluster that locked it"
+        "image was encrypted with cluster key {file}, not {own}; hint: use the key of the cluster that encrypted it"
     )]
     WrongKey { file: KeyId, own: KeyId },
     #[error(
-        "this image is locked under the cluster key {key}, which was retired: ask its owner to lock the original again"
+        "image was encrypted with cluster key {key}, which was retired; hint: ask its owner to encrypt the original \
+         again"
     )]
     RetiredKey { key: KeyId },
-    #[error("this locked picture is damaged, or its {part} was altered: fetch the file again from where it came from")]
+    #[error("encrypted image is corrupt, or its {part} was modified; hint: download the file again")]
     Tampered { part: &'static str },
-    #[error("the file name takes {have} bytes, the limit is {limit}: shorten it")]
+    #[error("file name is {have} bytes, which exceeds the limit of {limit}; hint: shorten the name")]
     NameTooLong { have: usize, limit: usize },
-    #[error("{have} readers are named, a picture has at most {limit}: name fewer")]
+    #[error("{have} recipients exceed the limit of {limit} per image; hint: list fewer recipients")]
     TooManyRights { have: usize, limit: usize },
 }
 

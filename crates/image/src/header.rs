@@ -128,7 +128,7 @@ impl Header {
         let mut bytes = public.to_bytes().to_vec();
         let (key, nonce) = derive_wrap_key(cluster_key, &image_nonce);
         key.seal_in_place_append_tag(nonce, Aad::from(&bytes), &mut plaintext)
-            .expect("AES-GCM seals anything shorter than 64 GiB");
+            .expect("wrap is below the 64 GiB AES-GCM limit");
         bytes.append(&mut plaintext);
         Ok(Header { public, bytes })
     }
@@ -188,7 +188,7 @@ impl PublicHeader {
         bytes.extend_from_slice(&self.image_nonce.0);
         bytes.extend_from_slice(&self.payload_bytes.to_be_bytes());
         bytes.extend_from_slice(&self.header_bytes.to_be_bytes());
-        bytes.try_into().expect("the fields add up to the length of the public part")
+        bytes.try_into().expect("fields add up to the length of the public part")
     }
 
     pub(crate) fn read(data: &[u8], limits: &Limits) -> Result<PublicHeader, ImageError> {
@@ -312,10 +312,10 @@ fn derive_key_and_nonce(secret: &[u8; 32], salt: &[u8; 32], info: &[u8]) -> (Les
         .extract(secret)
         .expand(&[info], KeyAndNonce)
         .and_then(|output| output.fill(&mut bytes))
-        .expect("44 bytes are fewer than the 8,160 that HKDF-SHA256 gives");
+        .expect("44 bytes are within HKDF-SHA256's 8,160-byte output limit");
     let (key, nonce) = bytes.split_at(32);
-    let key = UnboundKey::new(&AES_256_GCM, key).expect("AES-256 takes 32 bytes");
-    (LessSafeKey::new(key), Nonce::try_assume_unique_for_key(nonce).expect("a nonce has 12 bytes"))
+    let key = UnboundKey::new(&AES_256_GCM, key).expect("AES-256 key is 32 bytes");
+    (LessSafeKey::new(key), Nonce::try_assume_unique_for_key(nonce).expect("nonce is 12 bytes"))
 }
 
 impl KeyRing {

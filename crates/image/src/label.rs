@@ -59,7 +59,7 @@ pub fn label(
     if Container::parse_native(file, limits).is_some() {
         return Err(ImageError::Locked);
     }
-    let json = serde_json::to_vec(label).expect("names and a number have no way to fail");
+    let json = serde_json::to_vec(label).expect("strings and an integer serialize to JSON");
     let (size, limit) = (json.len() as u64, u64::from(limits.label_bytes));
     if size > limit {
         return Err(ImageError::LabelTooLong { have: size, limit });
@@ -154,12 +154,12 @@ pub fn capacity(file: &[u8], limits: &Limits) -> Result<LabelCapacity, ImageErro
     let probe = probe_still_image(file, limits)?;
     let decoded = decode(file, &probe, limits, &mut BufferPool::new(0))?;
     let conversions = [
-        (probe.bit_depth < 8 && !probe.palette, "samples of fewer than 8 bits become 8"),
-        (probe.palette, "the palette is expanded to rgb"),
+        (probe.bit_depth < 8 && !probe.palette, "bit depth is expanded to 8"),
+        (probe.palette, "palette is expanded to RGB"),
         (probe.format == Format::Png && probe.interlaced, "interlacing is removed"),
-        (probe.format != Format::Png, "the picture is written as png"),
-        (decoded.is_reoriented, "the picture is turned as its exif data says"),
-        (decoded.channels().is_multiple_of(2), "pixels that are not opaque carry nothing"),
+        (probe.format != Format::Png, "image is converted to PNG"),
+        (decoded.is_reoriented, "EXIF orientation is applied"),
+        (decoded.channels().is_multiple_of(2), "only opaque pixels carry data"),
     ];
     Ok(LabelCapacity {
         label_bytes: (usable_samples(&decoded) / 8)

@@ -48,15 +48,15 @@ impl Limits {
 
     /// Rejects an original that exceeds the size limit.
     pub fn check_original(&self, bytes: usize) -> Result<(), ImageError> {
-        check_size("picture", bytes as u64, self.original_bytes)
+        check_size("image", bytes as u64, self.original_bytes)
     }
 
     pub(crate) fn check_sealed(&self, bytes: u64) -> Result<(), ImageError> {
-        check_size("locked file", bytes, self.sealed_bytes)
+        check_size("encrypted file", bytes, self.sealed_bytes)
     }
 
     pub(crate) fn check_labeled(&self, bytes: u64) -> Result<(), ImageError> {
-        check_size("labelled picture", bytes, self.max_file_bytes())
+        check_size("labeled image", bytes, self.max_file_bytes())
     }
 
     pub(crate) fn check_pixels(&self, width: u32, height: u32) -> Result<(), ImageError> {

@@ -15,7 +15,7 @@ const GATHER_MULTIPLIER: u64 = 0x8040_2010_0804_0201;
 /// # Panics
 /// If there are fewer than `8 × data.len()` samples.
 pub fn extract_bits(samples: &[u8], data: &mut [u8]) {
-    assert!(samples.len() / 8 >= data.len(), "the caller has checked the capacity");
+    assert!(samples.len() / 8 >= data.len(), "not enough samples for the requested data");
     extract_bits_kernel(samples, data);
 }
 
@@ -34,7 +34,10 @@ pub const DATA_AREA_HIGH_NIBBLE: u8 = 0x20;
 /// # Panics
 /// If there are not exactly `2 × data.len()` samples, or if `data.len()` is not a multiple of 4.
 pub fn write_nibbles(samples: &mut [u8], data: &[u8]) {
-    assert!(samples.len() == 2 * data.len() && data.len().is_multiple_of(4), "rows are whole groups of eight samples");
+    assert!(
+        samples.len() == 2 * data.len() && data.len().is_multiple_of(4),
+        "expected two samples per byte, in groups of eight"
+    );
     write_nibbles_kernel(samples, data);
 }
 
@@ -54,7 +57,10 @@ fn write_nibbles_kernel(samples: &mut [u8], data: &[u8]) {
 /// # Panics
 /// If there are not exactly `2 × data.len()` samples, or if `data.len()` is not a multiple of 4.
 pub fn read_nibbles(samples: &[u8], data: &mut [u8]) {
-    assert!(samples.len() == 2 * data.len() && data.len().is_multiple_of(4), "rows are whole groups of eight samples");
+    assert!(
+        samples.len() == 2 * data.len() && data.len().is_multiple_of(4),
+        "expected two samples per byte, in groups of eight"
+    );
     read_nibbles_kernel(samples, data);
 }
 

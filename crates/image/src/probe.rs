@@ -89,7 +89,7 @@ fn corruption_error(format: Format, reason: &str) -> ImageError {
 
 fn check_size(probe: ImageInfo, limits: &Limits) -> Result<ImageInfo, ImageError> {
     if probe.width == 0 || probe.height == 0 {
-        return Err(corruption_error(probe.format, "it has no pixels"));
+        return Err(corruption_error(probe.format, "width or height is zero"));
     }
     limits.check_pixels(probe.width, probe.height)?;
     Ok(probe)
@@ -102,14 +102,14 @@ fn probe_png(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
     let (b"IHDR", &[w0, w1, w2, w3, h0, h1, h2, h3, bit_depth, color_type, _, _, interlace]) =
         (&header.kind, header.data)
     else {
-        return Err(corruption_error(Format::Png, "it does not begin with a header chunk"));
+        return Err(corruption_error(Format::Png, "first chunk is not a valid header"));
     };
     let channels = match color_type {
         0 => 1,
         2 | 3 => 3,
         4 => 2,
         6 => 4,
-        _ => return Err(corruption_error(Format::Png, "unknown colour type")),
+        _ => return Err(corruption_error(Format::Png, "unknown color type")),
     };
     let mut probe = check_size(
         ImageInfo {
@@ -186,7 +186,7 @@ fn probe_jpeg(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
             }
             0xda => {
                 let (probe, components) =
-                    frame.ok_or_else(|| corruption_error(Format::Jpeg, "its scan comes before its header"))?;
+                    frame.ok_or_else(|| corruption_error(Format::Jpeg, "scan precedes the frame header"))?;
                 // The decoder mixes up components in non-progressive images that have a separate scan per component.
                 if !probe.interlaced && body.first().is_some_and(|&scan_components| scan_components < components) {
                     return Err(ImageError::UnusualJpeg);
@@ -199,7 +199,7 @@ fn probe_jpeg(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
             _ => {}
         }
         if length < 2 {
-            return Err(corruption_error(Format::Jpeg, "a segment has no length"));
+            return Err(corruption_error(Format::Jpeg, "invalid segment length"));
         }
         offset += length;
     }
@@ -240,7 +240,7 @@ fn probe_webp(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
                 |offset: usize| u32::from(u16::from_le_bytes([body[offset], body[offset + 1]]) & 0x3fff);
             (read_dimension(6), read_dimension(8), false, false)
         }
-        _ => return Err(corruption_error(Format::WebP, "its first chunk is no picture")),
+        _ => return Err(corruption_error(Format::WebP, "first chunk is not an image chunk")),
     };
     let channels = if has_alpha { 4 } else { 3 };
     let format = Format::WebP;

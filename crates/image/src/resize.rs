@@ -74,7 +74,8 @@ fn resize_to_jpeg(file: &[u8], max_side: u32, quality: u8, limits: &Limits) -> R
         3 => RgbImage::from_raw(width, height, samples).map(DynamicImage::ImageRgb8),
         _ => RgbaImage::from_raw(width, height, samples).map(DynamicImage::ImageRgba8),
     };
-    let pixels = pixels.ok_or_else(|| corruption_error(image_info.format, &"it is not as large as its header says"))?;
+    let pixels = pixels
+        .ok_or_else(|| corruption_error(image_info.format, &"pixel data is smaller than the header specifies"))?;
     let pixels =
         if width.max(height) > max_side { pixels.resize(max_side, max_side, FilterType::Triangle) } else { pixels };
     let pixels = if pixels.color().has_alpha() { flatten_on_white(&pixels.to_rgba8()) } else { pixels };

@@ -129,7 +129,7 @@ fn fill_data_area(original: &[u8], header: &Header, data_key: &DataKey, data: &m
     header_bytes.copy_from_slice(header.as_bytes());
     let (key, nonce) = header.derive_payload_key(data_key);
     key.seal_out_of_place_scatter(nonce, Aad::from(header.as_bytes()), original, ciphertext, &[], tag)
-        .expect("AES-GCM seals anything shorter than 64 GiB, and the lengths fit");
+        .expect("original is below the 64 GiB AES-GCM limit, and the buffer lengths match");
     padding.fill(0);
 }
 

@@ -115,5 +115,5 @@ fn render(width: u32, height: u32, rng: &mut Xoshiro256PlusPlus) -> RgbImage {
         let sensor_noise = (f32::from(grain & 15) + f32::from(grain >> 4)) / 3.0 - 5.0;
         pixels.extend(pixel.map(|value| (value + sensor_noise).round().clamp(0.0, 255.0) as u8));
     }
-    RgbImage::from_raw(width, height, pixels).expect("three samples were pushed for every pixel")
+    RgbImage::from_raw(width, height, pixels).expect("buffer has three samples per pixel")
 }

@@ -213,6 +213,6 @@ fn authentication_error(part: &'static str, is_crc_valid: bool) -> ImageError {
     if is_crc_valid {
         ImageError::Tampered { part }
     } else {
-        ImageError::Damaged { format: Format::Png, reason: "a check sum is wrong".to_owned() }
+        ImageError::Damaged { format: Format::Png, reason: "checksum mismatch".to_owned() }
     }
 }

@@ -66,14 +66,16 @@ fn describe_raft_request(request: &Request) -> Option<MessageDescription> {
         Request::Vote(vote_request) => {
             let term = vote_request.vote.leader_id().term;
             let explanation = format!(
-                "It says how long its log is, too: {}. Nobody votes for a node with a shorter log, which would lack something.",
+                "The request includes the candidate's log length: {}. Nodes do not vote for a candidate with a \
+                 shorter log, which could be missing entries.",
                 format_log_length(vote_request.last_log.as_ref())
             );
-            MessageDescription::raft(format!("Do I get your vote in term {term}?"), explanation)
+            MessageDescription::raft(format!("RequestVote: term {term}"), explanation)
         }
         Request::PreVote(vote_request) => MessageDescription::raft(
-            format!("Would I get your vote in term {}?", vote_request.vote.leader_id().term),
-            "It only asks. The term begins when a majority would say yes, so a node that cannot win disturbs nobody.",
+            format!("PreVote: term {}", vote_request.vote.leader_id().term),
+            "This is a trial vote. The term starts only if a majority would grant its vote, so a node that cannot \
+             win does not disrupt the cluster.",
         ),
         Request::Append(AppendRequest { entries, .. }) if !entries.is_empty() => {
             let last = entries.last()?;
@@ -82,11 +84,11 @@ fn describe_raft_request(request: &Request) -> Option<MessageDescription> {
                 _ => format!("entries {} to {}", entries.first()?.log_id.index() + 1, last.log_id.index() + 1),
             };
             MessageDescription::raft(
-                format!("Write {range} into your log."),
-                "An entry counts when a majority has it on disk. The leader itself is one of them.",
+                format!("AppendEntries: {range}"),
+                "An entry is committed once a majority, including the leader, has it on disk.",
             )
         }
-        Request::Transfer(_) => MessageDescription::raft("Take over from me.", "A planned change of the leader."),
+        Request::Transfer(_) => MessageDescription::raft("TransferLeader", "A planned leadership transfer."),
         _ => None,
     }
 }
@@ -100,16 +102,18 @@ fn describe_raft_response(
     match (request, response) {
         (Request::PreVote(_), Response::Vote(RequestVoteResponse { is_granted: true, .. })) => {
             MessageDescription::raft(
-                "Yes, you would.",
-                "It hears no leader, and its own log is not longer. This is no vote yet.",
+                "Pre-vote granted",
+                "The voter has no contact with a leader, and its log is not longer than the candidate's. This is not \
+                 a binding vote.",
             )
         }
         (Request::Vote(_), Response::Vote(RequestVoteResponse { is_granted: true, vote, .. })) => {
             let term = vote.leader_id().term;
             let explanation = format!(
-                "It had not voted in term {term}, and its own log is not longer. The vote is on its disk now: it has no second one in this term."
+                "The voter had not voted in term {term}, and its log is not longer than the candidate's. The vote is \
+                 now on disk, so it cannot vote again in this term."
             );
-            MessageDescription::raft(format!("Yes, you get my vote in term {term}."), explanation)
+            MessageDescription::raft(format!("Vote granted: term {term}"), explanation)
         }
         (
             Request::Vote(vote_request) | Request::PreVote(vote_request),
@@ -117,32 +121,38 @@ fn describe_raft_response(
         ) => {
             let (term, voted_for) = (vote.leader_id().term, vote.leader_id().voted_for.node.0);
             let explanation = if term > vote_request.vote.leader_id().term {
-                format!("Term {term} has begun already.")
+                format!("Term {term} has already started.")
             } else if term == vote_request.vote.leader_id().term && voted_for == voter {
-                format!("It has voted in term {term} already: for itself. Each node has one vote in a term.")
+                format!("The voter has already voted for itself in term {term}. Each node has one vote per term.")
             } else if term == vote_request.vote.leader_id().term && voted_for != candidate {
-                format!("It has voted in term {term} already: for node {voted_for}. Each node has one vote in a term.")
+                format!(
+                    "The voter has already voted for node {voted_for} in term {term}. Each node has one vote per term."
+                )
             } else if *last_log > vote_request.last_log {
-                format!("Its own log is longer, with {}.", format_log_length(last_log.as_ref()))
+                format!("The voter's log is longer, with {}.", format_log_length(last_log.as_ref()))
             } else {
-                "It has heard a leader a moment ago.".to_owned()
+                "The voter was recently in contact with a leader.".to_owned()
             };
-            MessageDescription::raft("No.", explanation)
+            MessageDescription::raft("Vote rejected", explanation)
         }
         (Request::Append(append), Response::Append(append_response)) => match append_response {
             AppendResponse::HigherVote(vote) => {
                 let term = vote.leader_id().term;
                 MessageDescription::raft(
-                    format!("No: term {term} has begun."),
-                    "Whoever hears of a later term follows it, an old leader too.",
+                    format!("Append rejected: higher term {term}"),
+                    "Any node that sees a higher term adopts it, including a former leader.",
                 )
             }
             AppendResponse::Conflict => MessageDescription::raft(
-                "That does not follow what I have.",
-                "The leader goes back until both logs agree, and the follower throws away what stands behind that place.",
+                "Append rejected: log conflict",
+                "The leader backtracks to the last entry on which both logs agree, and the follower truncates \
+                 everything after it.",
             ),
             _ if append.entries.is_empty() => None,
-            _ => MessageDescription::raft("It is on my disk.", "It cannot be lost there by a crash."),
+            _ => MessageDescription::raft(
+                "Append succeeded",
+                "The entries are on the follower's disk and will survive a crash.",
+            ),
         },
         _ => None,
     }
@@ -151,62 +161,71 @@ fn describe_raft_response(
 fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: bool) -> Option<MessageDescription> {
     match message {
         ElectionMessage::LoadQuery { vacancy: Some(vacancy), cause, .. } => MessageDescription::bully(
-            format!("How busy are you? Is node {} gone?", vacancy.node),
+            format!("LoadQuery: your load, and is node {} down?", vacancy.node),
             format!(
-                "It calls an election, because of node {}: {cause}. Whoever is asked looks for itself.",
+                "The sender calls an election because of node {}: {cause}. Each receiver checks that node \
+                 independently.",
                 vacancy.node
             ),
         ),
         ElectionMessage::LoadQuery { cause, .. } => {
-            MessageDescription::bully("How busy are you?", format!("It calls an election: {cause}."))
+            MessageDescription::bully("LoadQuery: your load?", format!("The sender calls an election: {cause}."))
         }
         ElectionMessage::LoadResponse { standing, .. } => {
             let verdict = match standing.finding {
-                ProbeVerdict::Alive => "it answers me",
-                ProbeVerdict::Gone => "it is gone",
-                ProbeVerdict::RaftSilent => "its Raft is silent",
-                ProbeVerdict::Unknown => "I do not know",
+                ProbeVerdict::Alive => "leader reachable",
+                ProbeVerdict::Gone => "leader unreachable",
+                ProbeVerdict::RaftSilent => "leader's Raft unresponsive",
+                ProbeVerdict::Unknown => "leader status unknown",
             };
             MessageDescription::bully(
-                format!("My load is {}, and {verdict}.", standing.load),
+                format!("LoadResponse: load {}, {verdict}", standing.load),
                 match freezes_loads {
                     true => {
-                        "For this election it will always name the same load, so that all who ask rank the nodes alike."
+                        "The sender reports the same load throughout this election, so every caller ranks the nodes \
+                         identically."
                     }
-                    false => "In this run it may take another load when it ranks the nodes itself.",
+                    false => "In this run, the sender may use a different load when it ranks the nodes itself.",
                 },
             )
         }
         ElectionMessage::Election { standings, campaign, .. } => {
             let loads: Vec<String> = standings
                 .iter()
-                .map(|standing| format!("node {} with {}", standing.member.node, standing.load))
+                .map(|standing| format!("node {} with load {}", standing.member.node, standing.load))
                 .collect();
             let failure_note = match campaign {
-                CampaignKind::AgreedDeath => "A majority found the old leader gone, so nobody has to wait.",
-                _ => "Not everybody found the old leader gone.",
+                CampaignKind::AgreedDeath => {
+                    "A majority confirmed that the previous leader failed, so there is no need to wait."
+                }
+                _ => "Not all nodes confirmed that the previous leader failed.",
             };
             let is_first = standings.first().is_none_or(|first| first.member.node.0 == to);
             let explanation = match is_first {
-                true => format!("The least busy node is nominated: {}. {failure_note}", format_list(loads)),
-                false => "The first choice has had a second to win, and has not: the next one is nominated.".to_owned(),
+                true => format!("The least-loaded node is nominated: {}. {failure_note}", format_list(loads)),
+                false => "The first nominee did not win within one second, so the next node is nominated.".to_owned(),
             };
-            MessageDescription::bully("You should lead: ask for votes.", explanation)
+            MessageDescription::bully("Election: you are nominated", explanation)
         }
-        ElectionMessage::Ok { .. } => {
-            MessageDescription::bully("I will.", "It has checked the answers that came with the nomination.")
-        }
+        ElectionMessage::Ok { .. } => MessageDescription::bully(
+            "OK: nomination accepted",
+            "The nominee has checked the load responses included in the nomination.",
+        ),
         ElectionMessage::Coordinator { leadership, result } => {
             let explanation = match result.votes.len() {
-                0 => "Nobody has voted for it.".to_owned(),
+                0 => "No vote was held.".to_owned(),
                 votes => {
-                    format!("It has {votes} of {} votes: those of nodes {}.", result.voters, format_list(&result.votes))
+                    format!(
+                        "The sender received {votes} of {} votes, from nodes {}.",
+                        result.voters,
+                        format_list(&result.votes)
+                    )
                 }
             };
-            MessageDescription::bully(format!("I lead in term {}.", leadership.term), explanation)
+            MessageDescription::bully(format!("Coordinator: elected in term {}", leadership.term), explanation)
         }
         ElectionMessage::HandingOver { cause, .. } => {
-            MessageDescription::bully("I hand over to you.", format!("{cause}."))
+            MessageDescription::bully("HandingOver: transferring leadership", format!("{cause}."))
         }
     }
 }

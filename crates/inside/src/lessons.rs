@@ -67,7 +67,7 @@ fn find_step(run: &RecordedRun, kind: StepKind, text: &str) -> usize {
 }
 
 fn simulate_lesson(script: Script) -> RecordedRun {
-    crate::playback::simulate(script).expect("the runs of the lessons are tested")
+    crate::playback::simulate(script).expect("lesson scripts are covered by tests")
 }
 
 /// Simulates and returns all lessons.
@@ -91,40 +91,42 @@ fn election_lesson() -> Lesson {
         question(
             StepKind::Act,
             "You kill node 1",
-            "Node 2 has a load of 0.50, node 3 one of 0.90. Who will lead?",
-            &["Node 2", "Node 3", "Whoever asks first"],
+            "Node 2 has a load of 0.50 and node 3 has a load of 0.90. Which node will become the leader?",
+            &["Node 2", "Node 3", "The first to call an election"],
             0,
-            "The least busy node is nominated. Watch how the two find out which one that is.",
+            "The least-loaded node is nominated. Watch the two nodes exchange their loads.",
         ),
         question(
             StepKind::Arrived,
             "You should lead",
-            "Node 2 is nominated. Does it lead now?",
+            "Node 2 is nominated. Is it the leader now?",
             &["Yes", "No, it needs votes"],
             1,
-            "A nomination is advice. A majority of votes makes a leader: two of these three nodes.",
+            "A nomination is only advisory. A leader needs a majority of votes: two of these three nodes.",
         ),
         question(
             StepKind::Arrived,
             "Do I get your vote",
-            "May node 3 vote for node 2, though it called an election itself?",
+            "Can node 3 vote for node 2 even though it called an election itself?",
             &["Yes", "No"],
             0,
-            "It has not voted in term 2. Had it voted for itself, it would have to refuse: each node has one vote in a term.",
+            "Node 3 has not voted in term 2. Each node has one vote per term, so if it had voted for itself, it \
+             would have to reject the request.",
         ),
     ];
     let tries = vec![Experiment {
         at: find_step(&run, StepKind::Arrived, "Yes, you get my vote"),
-        button: "Lose this vote",
-        name: "The vote gets lost",
-        about: "Node 2 waits for a vote that does not come. After a second it is passed over. Both nodes have voted in term 2, so a new term begins.",
+        button: "Drop this vote",
+        name: "The vote is dropped",
+        about: "Node 2 waits for a vote that never arrives, and its nomination times out after one second. Both nodes \
+             have already voted in term 2, so a new term starts.",
         run: simulate_lesson(default_script(1200, &[kill, ScriptAction::Lose { message: vote_message }])),
     }];
     Lesson {
         id: "election",
         title: "One election, message by message",
-        about: "The leader dies. Who nominates the next one, and who decides?",
-        name: "As it goes",
+        about: "The leader crashes. How is its successor nominated and elected?",
+        name: "Normal run",
         run,
         questions,
         tries,
@@ -140,24 +142,25 @@ fn voting_lesson() -> Lesson {
     let last_step = without_votes.steps.len() - 1;
     let questions = vec![QuizQuestion {
         at: find_step(&without_votes, StepKind::Act, "a load of 1.50"),
-        text: "Node 2 gets busy just now, between two questions. Can both of them be nominated?",
+        text: "Node 2's load rises now, between two load queries. Can both nodes be nominated?",
         answers: &["Yes", "No"],
         right: 0,
-        then: "Each ranks the loads that it has heard, and they have heard different ones. Watch the headline.",
+        then: "Each node ranks the loads that it received, and the two received different values. Watch the headline.",
     }];
     let tries = vec![Experiment {
         at: last_step,
-        button: "Give the votes back",
-        name: "The same with votes",
-        about: "Again two nodes are nominated. Each has one vote, and gives it to itself: none has two of three. In the next term one gets both.",
+        button: "Enable voting",
+        name: "Same run with voting",
+        about: "Two nodes are nominated again. Each casts its only vote for itself, so neither gets a majority of two. \
+             In the next term, one node gets both votes.",
         run: simulate_lesson(Script { same_loads: false, ..default_script(1500, &actions) }),
     }];
     Lesson {
         id: "votes",
         title: "Why a nomination is not enough",
-        about: "Here nobody votes, and a nominee leads at once. So that there can be two, another rule is off as well: that a node names the same \
-                load to all who ask.",
-        name: "Nominations alone, no votes",
+        about: "Voting is disabled here, so a nominee becomes the leader immediately. To allow two nominees, a second \
+             rule is also disabled: that a node reports the same load to every caller in an election.",
+        name: "Nominations only, no voting",
         run: without_votes,
         questions,
         tries,
@@ -175,24 +178,25 @@ fn log_lesson() -> Lesson {
     let questions = vec![
         QuizQuestion {
             at: find_step(&run, StepKind::Act, "You ask node 1 to write"),
-            text: "Node 1 is cut off, and still leads. Does it tell its caller that this is done?",
-            answers: &["Yes, it has written it down", "No, it waits for a majority"],
+            text: "Node 1 is partitioned but still acts as the leader. Does it acknowledge the write?",
+            answers: &["Yes, the entry is in its log", "No, it waits for a majority"],
             right: 1,
-            then: "An entry counts when a majority has it. Node 1 will have it alone, in a dashed box.",
+            then: "An entry is committed once a majority has stored it. Only node 1 will have this entry, shown in a \
+                 dashed box.",
         },
         QuizQuestion {
             at: find_step(&run, StepKind::Act, "You heal all links"),
-            text: "Node 1 has an entry of term 1 that the others never saw. What becomes of it?",
-            answers: &["All others get it", "It is thrown away"],
+            text: "Node 1 has an entry from term 1 that was never replicated. What happens to it?",
+            answers: &["It is replicated to the others", "It is discarded"],
             right: 1,
-            then: "The later term counts. Nobody was told that the entry was done, so nobody misses it.",
+            then: "The higher term wins. The write was never acknowledged, so no committed data is lost.",
         },
     ];
     Lesson {
         id: "log",
-        title: "An entry that nobody else has",
-        about: "Every node keeps a log, and does what is written there. What if one has an entry that the others lack?",
-        name: "Cut off with an entry",
+        title: "An unreplicated log entry",
+        about: "Every node stores a log and applies its entries. What if one node has an entry that the others lack?",
+        name: "Partitioned with an uncommitted entry",
         run,
         questions,
         tries: Vec::new(),
@@ -228,7 +232,7 @@ mod tests {
         assert!(with_votes.outcome.text.contains("leads only after"), "{}", with_votes.outcome.text);
         assert!(
             with_votes.steps.iter().any(|step| step.why.contains("already: for itself")),
-            "each has voted for itself"
+            "each nominee should have voted for itself"
         );
     }
 

@@ -20,10 +20,8 @@ use clap::Parser;
 #[command(
     name = "inside",
     version,
-    before_help = "\
-Examples:
-  cargo run -p inside
-  cargo run -p inside -- --write lessons.html     one file, for people without this program"
+    before_help = "Examples:\n  cargo run -p inside\n  cargo run -p inside -- --write lessons.html     export a standalone \
+         HTML file"
 )]
 struct Arguments {
     /// Port to listen on; if it is in use, the next free port is chosen
@@ -55,6 +53,6 @@ async fn main() -> ExitCode {
 
 async fn serve(port: u16) -> std::io::Result<()> {
     let page = page::open(port)?;
-    println!("{}\nOpen this address in a browser on this machine. Ctrl-C ends it.", page.address);
+    println!("{}\nOpen this address in a browser on this machine. Press Ctrl-C to stop.", page.address);
     tokio::signal::ctrl_c().await
 }

@@ -160,38 +160,42 @@ impl Recorder {
         use election::Effect as Election;
         let node_id = index as u16 + 1;
         let (text, explanation) = match effect {
-            CoreEffect::Liveness(failure_detector::Effect::Suspected { node, cause }) => {
-                (format!("takes node {node} for lost"), format!("It looked for itself: {cause}."))
-            }
+            CoreEffect::Liveness(failure_detector::Effect::Suspected { node, cause }) => (
+                format!("suspects that node {node} has failed"),
+                format!("Detected by its own failure detector: {cause}."),
+            ),
             CoreEffect::Election(Election::Campaign { .. }) if self.script.votes => (
-                "asks for votes".to_owned(),
-                "It ranks first by the answers. That is advice: only votes make a leader.".to_owned(),
+                "requests votes".to_owned(),
+                "It ranks first by the load responses. The nomination is only advisory: a leader must win a vote."
+                    .to_owned(),
             ),
             CoreEffect::Election(Election::Campaign { .. }) => (
-                "needs no votes here".to_owned(),
-                "It ranks first by the answers, and in this run that is enough.".to_owned(),
+                "skips voting".to_owned(),
+                "It ranks first by the load responses, which is enough in this run.".to_owned(),
             ),
             // The announcement goes to every peer; record it only once.
             CoreEffect::Election(Election::Send { to, message: ElectionMessage::Coordinator { leadership, .. } })
                 if Self::is_first_peer(node_id, *to) =>
             {
                 let explanation = if self.script.votes {
-                    "A majority has voted for it."
+                    "It received a majority of votes."
                 } else {
-                    "Nobody has voted: it was nominated, and that is all."
+                    "No vote was held: it was only nominated."
                 };
-                (format!("leads in term {}", leadership.term), explanation.to_owned())
+                (format!("becomes the leader in term {}", leadership.term), explanation.to_owned())
             }
             CoreEffect::Election(Election::CoordinatorConfirmed(leader)) if leader.node == NodeId(node_id) => return,
             CoreEffect::Election(Election::CoordinatorConfirmed(leader)) => {
                 (format!("follows node {} in term {}", leader.node, leader.term), String::new())
             }
             CoreEffect::Election(Election::CampaignRefused { why, .. }) => {
-                ("has not won".to_owned(), format!("{why}."))
+                ("fails to win the election".to_owned(), format!("{why}."))
             }
             CoreEffect::Election(Election::FallSilent) => (
-                "falls silent".to_owned(),
-                "It leads, and hears no majority: it can commit nothing, and lets the others elect.".to_owned(),
+                "stops sending heartbeats".to_owned(),
+                "It is the leader but cannot reach a majority. It cannot commit entries, so it lets the other nodes \
+                 elect a new leader."
+                    .to_owned(),
             ),
             _ => return,
         };
@@ -221,7 +225,7 @@ impl NetworkModel for Recorder {
         };
         let is_lost = self.script.acts.contains(&ScriptAction::Lose { message: number });
         if is_lost || message.is_cut {
-            let explanation = if is_lost { "You have lost it." } else { "The link is cut." };
+            let explanation = if is_lost { "You dropped this message." } else { "The network link is down." };
             self.record_step(StepKind::Lost, from, Some((to, number)), Some(part), text, explanation.to_owned());
             return None;
         }
@@ -244,7 +248,7 @@ impl NetworkModel for Recorder {
         let (kind, explanation) = if is_received {
             (StepKind::Arrived, explanation)
         } else {
-            (StepKind::Nobody, format!("Node {to} is dead."))
+            (StepKind::Nobody, format!("Node {to} is down."))
         };
         self.record_step(kind, to, Some((from, number)), Some(part), text, explanation);
     }
@@ -257,11 +261,11 @@ fn snapshot_node(cluster: &SimCluster, index: usize) -> NodeSnapshot {
         cluster.inspect(index, |cores| (cores.election.coordinator(), cores.election.phase(), cores.raft.applied));
     let phase = match core_state.map(|(_, phase, _)| phase) {
         None | Some(election::Phase::Idle) => "",
-        Some(election::Phase::Calling) => "asks all",
-        Some(election::Phase::Nominated) => "has nominated",
-        Some(election::Phase::Campaigning) => "wants votes",
-        Some(election::Phase::RaftSaidNo) => "has not won",
-        Some(election::Phase::HandingOver) => "hands over",
+        Some(election::Phase::Calling) => "querying loads",
+        Some(election::Phase::Nominated) => "awaiting nominee",
+        Some(election::Phase::Campaigning) => "candidate",
+        Some(election::Phase::RaftSaidNo) => "lost the vote",
+        Some(election::Phase::HandingOver) => "transferring leadership",
     };
     NodeSnapshot {
         is_up: core_state.is_some(),
@@ -283,7 +287,7 @@ fn snapshot_node(cluster: &SimCluster, index: usize) -> NodeSnapshot {
 pub fn simulate(script: Script) -> Result<RecordedRun, String> {
     // Use a dedicated thread, because the simulated runtime cannot be nested in another runtime.
     let result = std::thread::spawn(move || simulate_on_current_thread(script)).join();
-    result.map_err(|_| "The simulation has failed at this run: this is a bug, and the terminal says more.".to_owned())
+    result.map_err(|_| "The simulation failed on this run. This is a bug; see the terminal for details.".to_owned())
 }
 
 fn simulate_on_current_thread(script: Script) -> RecordedRun {
@@ -323,8 +327,8 @@ async fn run_script(recorder: &Recorder, cluster: &SimCluster) {
     recorder.trace().start_micros = Some(start_micros);
     recorder.record_local_event(
         0,
-        "leads in term 1".to_owned(),
-        "All is quiet. Only heartbeats pass, which are not drawn.".to_owned(),
+        "is the leader in term 1".to_owned(),
+        "The cluster is idle. Only heartbeats are exchanged, and they are not shown.".to_owned(),
     );
 
     let mut actions: Vec<ScriptAction> = recorder.script.acts.iter().copied().filter(ScriptAction::is_timed).collect();
@@ -338,10 +342,10 @@ async fn run_script(recorder: &Recorder, cluster: &SimCluster) {
     if recorder.script.votes
         && let Some(leader) = cluster.coordinator()
     {
-        let explanation = "What a majority has on disk is committed. Only heartbeats pass now.";
+        let explanation = "Entries stored on a majority are committed. Only heartbeats are exchanged now.";
         recorder.record_local_event(
             usize::from(leader.node.0) - 1,
-            format!("still leads in term {}", leader.term),
+            format!("is still the leader in term {}", leader.term),
             explanation.to_owned(),
         );
     }
@@ -358,7 +362,7 @@ async fn apply_action(recorder: &Recorder, cluster: &SimCluster, action: ScriptA
             if cluster.inspect(index(node), |_| ()).is_none() {
                 cluster.start(index(node)).await;
             }
-            (node, format!("You start node {node} again."))
+            (node, format!("You restart node {node}."))
         }
         ScriptAction::Load { node, load, .. } => {
             cluster.set_load(index(node), load, 0.0);
@@ -366,13 +370,13 @@ async fn apply_action(recorder: &Recorder, cluster: &SimCluster, action: ScriptA
         }
         ScriptAction::Write { node, .. } => {
             cluster.world.propose(index(node), number);
-            (node, format!("You ask node {node} to write something."))
+            (node, format!("You ask node {node} to write an entry."))
         }
         ScriptAction::CutOff { node, .. } => {
             for other in (0..usize::from(NODES)).filter(|other| *other != index(node)) {
                 cluster.world.set_cut(index(node), other, true);
             }
-            (node, format!("You cut node {node} off."))
+            (node, format!("You partition node {node} from the others."))
         }
         ScriptAction::Heal { .. } => {
             cluster.world.heal_network();
@@ -419,9 +423,9 @@ fn summarize_outcome(script: &Script, steps: &[TraceStep]) -> RunOutcome {
             && nodes.iter().skip(1).any(|node| node.is_up)
     });
     match next_leader {
-        Some((node, ms)) if ms < 500.0 => good(format!("Node {node} leads after {ms:.0} ms")),
-        Some((node, ms)) => bad(format!("Node {node} leads only after {ms:.0} ms")),
-        None if is_initial_leader_active => good("Node 1 leads all the time".to_owned()),
-        None => bad("Nobody leads at the end".to_owned()),
+        Some((node, ms)) if ms < 500.0 => good(format!("Node {node} elected after {ms:.0} ms")),
+        Some((node, ms)) => bad(format!("Node {node} elected only after {ms:.0} ms")),
+        None if is_initial_leader_active => good("Node 1 remains the leader".to_owned()),
+        None => bad("No leader at the end of the run".to_owned()),
     }
 }

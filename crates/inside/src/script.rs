@@ -80,27 +80,26 @@ impl Script {
     /// Returns a user-facing message that describes the problem and how to fix it.
     pub fn parse(text: &str) -> Result<Script, String> {
         let version = serde_json::from_str::<serde_json::Value>(text)
-            .map_err(|_| "This is not a whole run: copy the line again, to its end.".to_owned())?
+            .map_err(|_| "This run is incomplete. Copy the entire line again.".to_owned())?
             .get("version")
             .and_then(serde_json::Value::as_u64);
         if version != Some(u64::from(VERSION)) {
-            return Err("This run is from another version of this page: make it anew here.".to_owned());
+            return Err("This run is from a different version of this page. Recreate it here.".to_owned());
         }
-        let script: Script =
-            serde_json::from_str(text).map_err(|error| format!("This run cannot be read: {error}."))?;
+        let script: Script = serde_json::from_str(text).map_err(|error| format!("Cannot parse this run: {error}."))?;
         script.validate().map(|()| script)
     }
 
     fn validate(&self) -> Result<(), String> {
         let Script { loads, ms, acts, .. } = self;
         if loads.len() != usize::from(NODES) {
-            return Err(format!("This run has {} nodes: here there are {NODES}.", loads.len()));
+            return Err(format!("This run has {} nodes, but exactly {NODES} are required.", loads.len()));
         }
         if *ms > MAX_DURATION_MS {
-            return Err(format!("This run lasts {ms} ms: {MAX_DURATION_MS} ms are the most."));
+            return Err(format!("This run lasts {ms} ms, but the maximum is {MAX_DURATION_MS} ms."));
         }
         if acts.len() > MAX_ACTIONS {
-            return Err(format!("In this run {} things are done: {MAX_ACTIONS} are the most.", acts.len()));
+            return Err(format!("This run has {} actions, but the maximum is {MAX_ACTIONS}.", acts.len()));
         }
         let is_valid_node = |node: &u16| (1..=NODES).contains(node);
         let is_valid_load = |load: &f64| (0.0..=MAX_LOAD).contains(load);
@@ -117,11 +116,8 @@ impl Script {
                 }
         };
         match acts.iter().find(|action| !is_valid_action(action)) {
-            Some(_) => Err(
-                "This run asks for something that cannot be done here: another node, a later moment, a higher load."
-                    .to_owned(),
-            ),
-            None if !loads.iter().all(is_valid_load) => Err(format!("A load is from 0 to {MAX_LOAD} here.")),
+            Some(_) => Err("This run has an invalid action: a node, time or load is out of range.".to_owned()),
+            None if !loads.iter().all(is_valid_load) => Err(format!("Loads must be between 0 and {MAX_LOAD}.")),
             None => Ok(()),
         }
     }

@@ -21,11 +21,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub enum UpgradeError {
     /// A member's binary does not support the new version, so raising it would lock the member out.
     #[error(
-        "not yet: node {node} runs a release older than {level}. Replace its program, or remove the node: client members remove {node}"
+        "node {node} runs a release older than {level}; hint: upgrade its binary, or remove it with `client members \
+         remove {node}`"
     )]
     OutdatedBinary { node: NodeId, level: ClusterVersion },
     /// A member did not respond, so its version is unknown.
-    #[error("not yet: node {node} could not be asked ({error}). Start it, or remove it: client members remove {node}")]
+    #[error(
+        "cannot check the version of node {node} ({error}); hint: start it, or remove it with `client members remove \
+         {node}`"
+    )]
     Unreachable { node: NodeId, error: DialError },
     #[error(transparent)]
     NotCommitted(#[from] ProposeError),
@@ -61,7 +65,7 @@ pub async fn initialize_cluster_version(raft: RaftNode, peers: PeerPool) {
             Ok(_) => return,
             Err(error @ UpgradeError::OutdatedBinary { .. }) => {
                 log::warn!(
-                    "node {}: the cluster begins like {}: {error}",
+                    "node {}: starting with cluster version {}: {error}",
                     raft.group().me().node,
                     raft.cluster_version()
                 );

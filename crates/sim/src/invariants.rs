@@ -130,7 +130,7 @@ impl InvariantChecker {
             for (log_index, entry) in log.range(node.purged_length()..) {
                 let current = node.log.get(log_index);
                 if current != Some(entry) {
-                    let details = format!("{member} leads in term {term} and had {entry:?}, now {current:?}");
+                    let details = format!("{member}, the leader in term {term}, changed {entry:?} to {current:?}");
                     return Err(Violation::new(Invariant::LeaderAppendOnly, details));
                 }
             }
@@ -155,14 +155,14 @@ impl InvariantChecker {
                     self.committed.entry(entry.log_id.index()).or_insert_with(|| (entry.clone(), term));
                 *commit_term = term.min(*commit_term);
                 if first != entry {
-                    return violation(format!("{member} has committed {entry:?}, before it was {first:?}"));
+                    return violation(format!("{member} committed {entry:?}, but {first:?} was already committed"));
                 }
             }
             let Some(applied) = node.applied.as_ref() else { continue };
             let Some(last) = applied.last else { continue };
             let first = self.states.entry(last.index()).or_insert_with(|| applied.clone());
             if first != applied {
-                return violation(format!("{member} has applied {applied:?}, before it was {first:?}"));
+                return violation(format!("{member} applied {applied:?}, but {first:?} was already applied"));
             }
         }
         while self.states.len() > MAX_RETAINED_STATES {
@@ -178,8 +178,9 @@ impl InvariantChecker {
             for (log_index, (entry, _)) in entries.filter(|(_, (_, commit_term))| *commit_term < term) {
                 let actual = node.log.get(log_index);
                 if actual != Some(entry) {
-                    let details =
-                        format!("{member} leads in term {term}, {entry:?} was committed before, it has {actual:?}");
+                    let details = format!(
+                        "{member}, the leader in term {term}, lacks the committed entry {entry:?}; found {actual:?}"
+                    );
                     return Err(Violation::new(Invariant::LeaderCompleteness, details));
                 }
             }

@@ -1,7 +1,7 @@
 //! A deterministic cluster simulator that runs the real election cores and Raft on a simulated network, clock and disk,
 //! plus linearizability checkers. Used by the tests and the `inside` visualizer.
 
-#![allow(clippy::unwrap_used, reason = "a simulation fails by panicking")]
+#![allow(clippy::unwrap_used, reason = "the simulator reports failures by panicking")]
 
 pub mod clients;
 pub mod disk;

@@ -149,7 +149,7 @@ impl RaftTransport for SimTransport {
         let exchange = async move {
             if world.running_group(to).is_none() {
                 SimRuntime::sleep(CONNECTION_REFUSED_DELAY).await;
-                return Err(TransportError::Unreachable("its port refuses".to_owned()));
+                return Err(TransportError::Unreachable("connection refused".to_owned()));
             }
             if !world.transmit(from, to, MessageBody::Request(request.clone())).await || world.epoch(from) != epoch {
                 return std::future::pending().await;
@@ -158,12 +158,12 @@ impl RaftTransport for SimTransport {
             // sender was removed.
             let accepts = |group: &SimGroup| group.me() == receiver && !group.membership().removed.contains(&sender);
             let Some((group, target_epoch)) = world.running_group(to).filter(|(group, _)| accepts(group)) else {
-                return Err(TransportError::Unreachable("its port refuses".to_owned()));
+                return Err(TransportError::Unreachable("connection refused".to_owned()));
             };
             // The receiver handles the request even if the sender has stopped waiting for the response.
             let bytes = request.to_vec();
             let response = SimRuntime::spawn(async move {
-                group.receive(sender, bytes, |_| unreachable!("nobody hands writes on")).await
+                group.receive(sender, bytes, |_| unreachable!("the simulation does not forward writes")).await
             })
             .await;
             let response = response.unwrap_or_default();
@@ -264,13 +264,13 @@ impl World {
         settings.keep_after_snapshot = 5;
         let transport = Arc::new(SimTransport { world: self.clone(), from: index, epoch });
         let disk = self.disk(index);
-        let machine = StateMachine::load(Arc::new(disk.clone())).expect("a simulated snapshot");
+        let machine = StateMachine::load(Arc::new(disk.clone())).expect("simulated snapshots are always readable");
         let group = match SimGroup::start(&settings, SnapshotPolicy::LogsSinceLast(25), transport, disk.open(), machine)
             .await
         {
             Ok(group) => group,
             Err(error) => {
-                let details = format!("node {} does not start: {error}", self.member(index));
+                let details = format!("node {} failed to start: {error}", self.member(index));
                 return self.record_violation(Violation::new(Invariant::Progress, details));
             }
         };
@@ -441,7 +441,7 @@ impl World {
         if result.is_none() {
             self.record_violation(Violation::new(
                 Invariant::BoundedWaits,
-                format!("an election waits longer than {timeout:?}"),
+                format!("an election step took longer than {timeout:?}"),
             ));
         }
         result
@@ -513,15 +513,16 @@ impl World {
                     && log_position(Some(entry.log_id)) == *acked_position
             });
             if !is_intact {
-                let details = format!("{number} was acknowledged at {acked_position}, there is {committed:?}");
+                let details =
+                    format!("command {number} was acknowledged at {acked_position}, but the log has {committed:?}");
                 return Err(Violation::new(Invariant::Durability, details));
             }
         }
         let no_progress = |message: &str| Violation::new(Invariant::Progress, message.to_owned());
-        let (leader, _) = self.leader().ok_or_else(|| no_progress("nobody leads"))?;
+        let (leader, _) = self.leader().ok_or_else(|| no_progress("no leader"))?;
         let membership = self.running_group(leader).map(|(group, _)| group.membership()).unwrap_or_default();
         if membership.is_changing() || membership.voters.len() < NODES {
-            return Err(no_progress("a change of the members is not finished"));
+            return Err(no_progress("a membership change is incomplete"));
         }
         // Skip voters whose disks were lost and not replaced, which Raft cannot repair.
         let voters = membership.voters.iter().filter(|voter| !self.state().lost_members.contains(voter)).copied();
@@ -532,7 +533,7 @@ impl World {
         if states.iter().any(Option::is_none)
             || states[0].as_ref().is_none_or(|applied| applied.state.cluster_id().is_none())
         {
-            return Err(no_progress("a voter is missing, or the cluster has no name"));
+            return Err(no_progress("a voter is missing, or the cluster has no ID"));
         }
         Ok(())
     }

@@ -16,40 +16,32 @@ use crate::support::exit::{CommandError, Exit};
 use crate::support::output::Format;
 use crate::support::target::TargetArguments;
 
-const EXAMPLES: &str = "\
-Examples:
-  client 1 5                                client 1 sends 5 made pictures
-  client register alice                     makes alice's keys and registers her
-  client invite bob                         a line for bob, who runs client join
-  client encrypt --input cat.jpg --owner alice --to bob=3,carol=1 -o locked.png
-  client view --input locked.png --user bob            spends one of bob's views
-  client grant locked.png bob --views 2 --user alice
-  client encrypt --input cat.jpg            for whoever has the cluster's key
-  client decrypt encrypted_lsb_image.png --cluster-key data/cluster/cluster.key
-  client label cat.jpg --to alice,bob --quota 5        a mark in the picture
-  client set color blue                     writes to the store; get reads
-  client incr visits -1 --floor 0           a counter that never goes below 0
-  client status --watch                     all nodes, once a second
-  client members replace 2 127.0.0.1:8012   a new node 2 for the old one
-  client shutdown coordinator               another one takes over; restart
-  client fail coordinator --for 5s          makes the coordinator fail
-  client partition 1,2/3                    cuts node 3 off; heal ends it
+const EXAMPLES: &str = "Examples:\n  client 1 5                                Send 5 test images as client 1\n  client register \
+     alice                     Create keys and register alice\n  client invite bob                         Print an \
+     invitation code for bob\n  client encrypt --input cat.jpg --owner alice --to bob=3,carol=1 -o \
+     locked.png\n  client view --input locked.png --user bob            Use one of bob's views\n  client grant \
+     locked.png bob --views 2 --user alice\n  client encrypt --input cat.jpg            Encrypt with the cluster key \
+     only\n  client decrypt encrypted_lsb_image.png --cluster-key data/cluster/cluster.key\n  client label cat.jpg \
+     --to alice,bob --quota 5        Embed a label\n  client set color blue                     Write a key (read it \
+     with get)\n  client incr visits -1 --floor 0           Decrement a counter, down to 0\n  client status \
+     --watch                     Show all nodes every second\n  client members replace 2 127.0.0.1:8012   Replace \
+     node 2 with a new node\n  client shutdown coordinator               Put it on standby (undo: restart)\n  client \
+     fail coordinator --for 5s          Simulate a coordinator failure\n  client partition \
+     1,2/3                    Isolate node 3 (undo: heal)\n\n`client 1 5` is short for `client send 1 5`.";
 
-`client 1 5` is short for `client send 1 5`: a number in place of a command means send.";
-
-const EXIT_CODES: &str = "\
-Exit codes: 0 done, 1 failed, 2 usage, 3 not found, 4 unavailable, 5 denied, 6 damaged, 130 interrupted. Data goes to stdout, talk to \
-stderr. With -o json an error is JSON as well, in the last line of stderr, unless the arguments cannot be parsed. NO_COLOR and RUST_LOG are respected.";
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 unavailable, 5 denied, 6 corrupt data, 130 \
+     interrupted. Results go to stdout, diagnostics to stderr. With -o json, errors other than argument parsing \
+     errors are printed as JSON on the last line of stderr. NO_COLOR and RUST_LOG are supported.";
 
 /// Subcommand groups for the help text, since clap does not support grouping subcommands.
 const COMMAND_GROUPS: [(&str, &str); 6] = [
     (
-        "Pictures",
+        "Images",
         "encrypt view rights grant quota revoke expire returns burn views images audit lease inspect decrypt label read-label capacity send",
     ),
     ("Sharing", "share album links serve inbox fetch request approve refuse withdraw"),
-    ("People", "join register whoami users invite expel keys"),
-    ("Store", "set get delete list cas incr watch"),
+    ("Users", "join register whoami users invite expel keys"),
+    ("Key-value store", "set get delete list cas incr watch"),
     (
         "Cluster",
         "status dashboard leader log events explain-election members hash backup upgrade shutdown restart shell",
@@ -230,7 +222,7 @@ impl Command {
             Command::Upgrade(arguments) => upgrade::run(&arguments, target).await,
             // `main` starts the shell itself, so this is a nested one.
             Command::Shell(_) => {
-                Err(CommandError::new(Exit::Usage, "this is the shell already: type a command, such as `status`"))
+                Err(CommandError::new(Exit::Usage, "already in a shell; hint: enter a command, such as `status`"))
             }
             Command::Members(arguments) => members::run(&arguments, target).await,
             Command::Partition(arguments) => partition::run(&arguments, target).await,
@@ -496,12 +488,12 @@ mod tests {
     #[test]
     fn lease_and_lease_return_parse() {
         let Ok(Command::Lease(lease)) = parse_line("client lease a.png --views 2 --for 1h") else {
-            panic!("not taken")
+            panic!("expected a lease command")
         };
         assert_eq!((lease.views, lease.time), (Some(2), Some(Duration::from_secs(3600))));
         assert!(lease.command.is_none());
         let Ok(Command::Lease(lease)) = parse_line("client lease return a.png --views 1") else {
-            panic!("not given back")
+            panic!("expected a lease return command")
         };
         assert!(lease.command.is_some());
     }

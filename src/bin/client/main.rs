@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     let format = cli.format;
     let result = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime.block_on(run_until_interrupted(cli)),
-        Err(error) => Err(CommandError::new(Exit::Failure, format!("cannot start: {error}"))),
+        Err(error) => Err(CommandError::new(Exit::Failure, format!("cannot start the async runtime: {error}"))),
     };
     match result {
         Ok(()) => Exit::Success.into(),

@@ -90,7 +90,7 @@ impl Shell {
             LineOutcome::Failed(error.exit)
         };
         let Some(mut words) = split_words(line) else {
-            return fail(CommandError::new(Exit::Usage, "a quote is not closed"), Format::Table);
+            return fail(CommandError::new(Exit::Usage, "unterminated quote"), Format::Table);
         };
         // Accept an optional leading `client`, as in the documentation's examples.
         if words.first().is_none_or(|word| word != "client") {
@@ -163,7 +163,7 @@ mod tests {
     fn shell_flags_become_command_defaults() {
         let line = "client shell --nodes 127.0.0.1:1,127.0.0.1:2 --ca my.pem --user alice --keys k";
         let cli = Cli::parse_from(line.split(' '));
-        let Command::Shell(arguments) = &cli.command else { panic!("no shell") };
+        let Command::Shell(arguments) = &cli.command else { panic!("expected the shell command") };
         let shell = Shell::new(arguments, &cli.target);
         let parse = |line: &str| args::parse_with(shell.command_line.clone(), line.split(' ').map(OsString::from));
         let parse_user = |line: &str| match parse(line).unwrap().command {
@@ -177,6 +177,6 @@ mod tests {
         for line in ["client status --nodes 127.0.0.1:3", "client --nodes 127.0.0.1:3 status"] {
             assert_eq!(parse(line).unwrap().target.nodes, ["127.0.0.1:3"], "{line}");
         }
-        assert!(parse("client expel").is_err(), "`expel` needs the name of a user");
+        assert!(parse("client expel").is_err(), "`expel` should require an explicit user name");
     }
 }

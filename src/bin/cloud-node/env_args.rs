@@ -26,7 +26,7 @@ pub fn command(mut command: Command) -> Command {
     let has_no_args = std::env::args_os().len() == 1;
     if has_no_args && EnvOverrides::new(env_var).is_none() && env_var(PEERS_JSON).is_some_and(|peers| !peers.is_empty())
     {
-        let text = format!("{PEERS_JSON} is set, but not {NODE_ID}: it says which node this is, as in {NODE_ID}=1");
+        let text = format!("{PEERS_JSON} is set but {NODE_ID} is not; set it to this node's ID, e.g. {NODE_ID}=1");
         command.error(ErrorKind::MissingRequiredArgument, text).exit();
     }
     command.mut_arg("node", |node| node.required(EnvOverrides::new(env_var).is_none()))
@@ -48,19 +48,19 @@ impl ArgsWithEnv {
         let mut ignored = Vec::new();
         match (EnvOverrides::new(env_var), args.node) {
             (Some(variables), Some(node)) => {
-                ignored.push(format!("{variables}: not used, since the command line names node {node}"));
+                ignored.push(format!("ignoring {variables}: the command line specifies node {node}"));
             }
             (Some(mut variables), None) => {
                 if is_rust_log_set()
                     && let Some(level) = variables.remove(LOG_LEVEL)
                 {
-                    ignored.push(format!("{LOG_LEVEL}={level}: not used, since RUST_LOG is set"));
+                    ignored.push(format!("ignoring {LOG_LEVEL}={level}: RUST_LOG is set"));
                 }
                 if let (Some(listen), Some(origin)) = (&args.arguments.listen, args.origin("listen"))
                     && let Some(port) = variables.remove(PORT)
                     && port.trim() != listen.port().to_string()
                 {
-                    ignored.push(format!("{PORT}={port}: not used, since {origin} says {listen}"));
+                    ignored.push(format!("ignoring {PORT}={port}: {origin} specifies {listen}"));
                 }
                 args.node = Some(variables.node()?);
                 args.variables = Some(variables);

@@ -30,15 +30,15 @@ pub fn startup_notice(selected: &SelectedCluster, addresses: Option<&[IpAddr]>) 
     let Some(addresses) = addresses else {
         // Removal succeeds only if the marker existed.
         return fs::remove_file(marker).is_ok().then(|| {
-            "only this machine is served now; for the home network too, stop the nodes and add --home".to_owned()
+            "now serving only this machine; to serve the home network too, stop the nodes and start them with --home".to_owned()
         });
     };
     // Best effort: the marker is used only for the warning.
     let _ = fs::write(marker, "");
     let ports: Vec<String> = selected.config.nodes.iter().map(|node| node.http.port().to_string()).collect();
     Some(format!(
-        "the home network is served at {} (ports {})\nto let people in: `client invite NAME` for somebody on another computer, `client \
-         register NAME` on this one",
+        "serving the home network at {} (ports {})\nto add users, run `client invite NAME` for a user on another \
+         computer, or `client register NAME` on this one",
         format_addresses(addresses),
         ports.join(", ")
     ))

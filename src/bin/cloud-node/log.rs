@@ -10,14 +10,12 @@ use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::data_dir::DataDir;
 
 #[derive(clap::Args)]
-#[command(before_help = "\
-Examples:
-  cloud-node log data/node-1                 its last 20 entries
-  cloud-node log data/node-1 data/node-2     side by side
-  cloud-node log data/node-1 --last 100
-
-Reads the files of nodes, also of running ones, and changes nothing. A file knows a little later than its node that an entry is committed. \
-`client log` asks the nodes themselves.")]
+#[command(
+    before_help = "Examples:\n  cloud-node log data/node-1                 the last 20 entries\n  cloud-node log data/node-1 \
+     data/node-2     two logs side by side\n  cloud-node log data/node-1 --last 100\n\nReads the log files without \
+     modifying them, even while the node is running. The commit status in the files can lag slightly behind the node. \
+     To query running nodes, use `client log`."
+)]
 pub struct LogArguments {
     /// Node data directories; multiple logs are shown side by side
     #[arg(required = true, value_name = "DIR")]

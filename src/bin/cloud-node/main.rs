@@ -36,30 +36,22 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
     version,
     subcommand_negates_reqs = true,
     args_conflicts_with_subcommands = true,
-    before_help = "\
-Examples:
-  cloud-node up                    all nodes of the configuration; see also down
-  cloud-node up --home             the same, also for the home network
-  cloud-node 1                     node 1 alone, in this terminal; likewise 2, 3
-  cloud-node 2 --listen 127.0.0.1:8012 --data /tmp/two
-  cloud-node 4 --listen 127.0.0.1:8004 --join
-                                   waits until `client members add` takes it in
-  cloud-node init --out secrets    the secrets of a cluster on several machines
-  cloud-node 1 --secrets node-1    one of its nodes, on the machine for it
-  cloud-node key rotate            a new key; old pictures still open
-  cloud-node reset 2 --yes         deletes what node 2 keeps on this machine
-  cloud-node restore FILE 1        goes on from a backup; see also rescue
-  cloud-node log data/node-1       what its log says, also while it is down
-  cloud-node openapi > api.json    describes the HTTP interface
-  cloud-node config                every setting, and what has set it
-  NODE_ID=1 PORT=8001 PEERS_JSON='{\"2\":\"http://localhost:8002\"}' cloud-node
-                                   node 1 without a file
-  RUST_LOG=debug cloud-node 3",
-    after_help = "\
-After Ctrl-C or SIGTERM a node takes no new jobs, hands over if it coordinates, finishes its jobs, and stops. Another one, half a second \
-later or more, ends it without its jobs.
-
-Exit codes: 0 stopped by Ctrl-C or SIGTERM, 1 failed, 2 usage or configuration, 5 removed from the cluster."
+    before_help = "Examples:\n  cloud-node up                    start all configured nodes; see also down\n  cloud-node up \
+         --home             also serve the home network\n  cloud-node 1                     run node 1 in this \
+         terminal; likewise 2, 3\n  cloud-node 2 --listen 127.0.0.1:8012 --data /tmp/two\n  cloud-node 4 --listen \
+         127.0.0.1:8004 --join\n                                   wait to be added by `client members \
+         add`\n  cloud-node init --out secrets    create secrets for a multi-machine cluster\n  cloud-node 1 \
+         --secrets node-1    run one of its nodes on that node's machine\n  cloud-node key rotate            create a \
+         new key; old images still open\n  cloud-node reset 2 --yes         delete node 2's data on this \
+         machine\n  cloud-node restore FILE 1        restore from a backup; see also rescue\n  cloud-node log \
+         data/node-1       show a node's log, even if it is stopped\n  cloud-node openapi > api.json    export the \
+         HTTP API description\n  cloud-node config                show all settings and their sources\n  NODE_ID=1 \
+         PORT=8001 PEERS_JSON='{\"2\":\"http://localhost:8002\"}' cloud-node\n                                   run \
+         node 1 without a configuration file\n  RUST_LOG=debug cloud-node 3",
+    after_help = "On Ctrl-C or SIGTERM, a node shuts down gracefully: it stops accepting jobs, transfers leadership if it is \
+         the coordinator, finishes its jobs and exits. A second signal at least half a second later makes it exit \
+         without finishing its jobs.\n\nExit codes: 0 stopped by Ctrl-C or SIGTERM, 1 failure, 2 usage or \
+         configuration error, 5 removed from the cluster."
 )]
 struct Arguments {
     #[command(subcommand)]
@@ -82,12 +74,11 @@ enum Command {
     #[command(alias = "status")]
     Ready(up::ReadyArguments),
     /// Create the secrets for a multi-machine cluster: one bundle per node and one for the operator
-    #[command(before_help = "\
-Examples:
-  cloud-node init --out secrets           for the nodes of config/cluster.toml
-  cloud-node init --out secrets --renew   new certificates of the same cluster
-  cloud-node init --out secrets --add 4=10.0.0.4:8001
-                                          the bundle of one more node")]
+    #[command(
+        before_help = "Examples:\n  cloud-node init --out secrets           for the nodes in config/cluster.toml\n  cloud-node \
+         init --out secrets --renew   renew the cluster's certificates\n  cloud-node init --out secrets --add \
+         4=10.0.0.4:8001\n                                          create a bundle for a new node"
+    )]
     Init {
         /// Output directory for the bundles
         #[arg(long, value_name = "DIR")]
@@ -103,12 +94,11 @@ Examples:
         add: Option<ConfiguredNode>,
     },
     /// Delete the local data of one or all nodes; fails if the node is running
-    #[command(before_help = "\
-Examples:
-  cloud-node reset 2             says what would be deleted
-  cloud-node reset 2 --yes       deletes it: the log, the snapshots, the vote
-  cloud-node reset all --yes     the cluster's keys too: no locked picture opens
-                                 any more")]
+    #[command(
+        before_help = "Examples:\n  cloud-node reset 2             show what would be deleted\n  cloud-node reset 2 \
+         --yes       delete the log, snapshots and vote\n  cloud-node reset all --yes     also delete the cluster \
+         keys; encrypted images\n                                 can no longer be opened"
+    )]
     Reset {
         /// Node ID, or `all`
         node: NodeSelector,
@@ -123,12 +113,12 @@ Examples:
     /// Recover the cluster from one node's data after losing a majority of the disks
     Rescue(restore::RescueArguments),
     /// Rotate, retire or list the cluster keys that encrypt images
-    #[command(before_help = "\
-Examples:
-  cloud-node key list                      id, state and date of each
-  cloud-node key rotate                    a new key; old pictures still open
-  cloud-node key retire 1a2b3c4d5e6f7081   nothing under this one opens any more
-  cloud-node key rotate --out secrets      in the bundles of `cloud-node init`")]
+    #[command(
+        before_help = "Examples:\n  cloud-node key list                      show each key's ID, state and date\n  cloud-node key \
+         rotate                    add a new key; old images still open\n  cloud-node key retire \
+         1a2b3c4d5e6f7081   images under this key no longer open\n  cloud-node key rotate --out secrets      update \
+         the `cloud-node init` bundles"
+    )]
     Key {
         #[command(subcommand)]
         action: KeyAction,
@@ -188,7 +178,7 @@ impl KeyArguments {
 
 /// Parses a node ID and address, e.g. `4=10.0.0.4:8001`.
 fn parse_added_node(text: &str) -> Result<ConfiguredNode, String> {
-    let invalid = || format!("\"{text}\" is not a node with its address, as in 4=10.0.0.4:8001");
+    let invalid = || format!("\"{text}\" is not a node ID and address, e.g. 4=10.0.0.4:8001");
     let (id, http) = text.split_once('=').ok_or_else(invalid)?;
     Ok(ConfiguredNode { id: id.parse()?, http: http.parse().map_err(|_| invalid())?, peer: None })
 }
@@ -235,7 +225,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> Result<(), NodeError> {
         }
         (None, _) => node::run(&arguments.node, matches),
         (Some(Command::Up(_) | Command::Down(_) | Command::Restart(_) | Command::Ready(_)), _) => {
-            unreachable!("`main` has done these")
+            unreachable!("handled in `main`")
         }
     }
 }

@@ -29,7 +29,7 @@ const SETTING_OVERRIDES: [(&str, &str); 8] = [
 /// Runs the node specified on the command line or by `NODE_ID`.
 pub fn run(arguments: &NodeArguments, matches: &ArgMatches) -> Result<(), NodeError> {
     let args = ArgsWithEnv::new(arguments, matches)?;
-    let id = args.node.expect("clap demands a node unless a variable names it");
+    let id = args.node.expect("clap requires a node unless NODE_ID is set");
     let options = build_options(id, &args)?;
     if let Some(variables) = &args.variables {
         log::info!("node {id}: configured by {variables}");
@@ -48,8 +48,8 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
     }
     if arguments.secrets.is_some() && !config.has_explicit_nodes() {
         log::warn!(
-            "there is no configuration that lists the nodes, so the others are looked for on this machine: copy cluster.toml from where \
-             `cloud-node init` ran, and put it beside the bundle or name it with --config"
+            "no configuration lists the nodes, so peers are assumed to be on this machine; copy cluster.toml from \
+             where you ran `cloud-node init` and put it next to the bundle, or specify it with --config"
         );
     }
     apply_arguments(&mut config, args);

@@ -22,15 +22,14 @@ use crate::up::ClusterPathArguments;
 const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
-#[command(before_help = "\
-Examples:
-  cloud-node restore cluster.icb 1                  secrets from data/cluster
-  cloud-node restore cluster.icb 1 --secrets kept   with a copy of them
-  cloud-node restore cluster.icb --check            only says what is in it
-
-Node 1 gets all that `client backup` has saved, and is the only member; the command says how the others come. The cluster keeps its id, its \
-users and its keys. What happened after the backup is undone: views that were spent since are there again. It is refused while a former \
-member answers, and without the cluster's keys.")]
+#[command(
+    before_help = "Examples:\n  cloud-node restore cluster.icb 1                  use secrets in data/cluster\n  cloud-node \
+     restore cluster.icb 1 --secrets kept   use a copy of the secrets\n  cloud-node restore cluster.icb \
+     --check            only inspect the backup\n\nRestores everything saved by `client backup` to the given node, \
+     which becomes the only member, and prints the commands to add the others. The cluster keeps its ID, users and \
+     keys. All changes since the backup are rolled back, including spent views. The command fails if a former member \
+     is still running or the cluster keys are missing."
+)]
 pub struct RestoreArguments {
     /// Backup file, or `-` for stdin
     file: PathBuf,
@@ -49,13 +48,13 @@ pub struct RestoreArguments {
 }
 
 #[derive(clap::Args)]
-#[command(before_help = "\
-Examples:
-  cloud-node rescue 3            says what there is
-  cloud-node rescue 3 --yes      goes on with node 3 alone
-
-For a cluster that has lost the data of most nodes for good. If several are left, stop them, and rescue the one whose log ends last. All \
-that stands in it counts. The old directory is kept, under another name. It is refused while another member answers.")]
+#[command(
+    before_help = "Examples:\n  cloud-node rescue 3            show what would be recovered\n  cloud-node rescue 3 \
+     --yes      continue with node 3 as the only member\n\nUse this command when a majority of the nodes have \
+     permanently lost their data. If several nodes remain, stop them and rescue the one with the most recent log. \
+     Every entry in that log is treated as committed. The old data directory is renamed and kept. The command fails \
+     if another member is still running."
+)]
 pub struct RescueArguments {
     /// Node whose data survived
     node: NodeId,
@@ -146,7 +145,8 @@ impl<'a> Recovery<'a> {
             start_command(node, "")
         };
         if self.bundle.is_some() && others().next().is_some() {
-            text += "Then the others, on their machines, each with an empty data directory (`cloud-node reset NODE --yes` empties it):\n";
+            text += "Then start the other nodes on their machines, each with an empty data directory (run `cloud-node \
+                 reset NODE --yes` to clear it):\n";
         }
         for (id, MemberAddresses { http, peer, .. }) in others() {
             if !is_started_by_up(*id) {
@@ -174,8 +174,8 @@ pub fn restore(arguments: &RestoreArguments) -> Result<String, NodeError> {
         let summary = member.describe()?;
         member.execute().await?;
         Ok(format!(
-            "{summary}.\nWhat happened after the backup is undone: views that were spent since are there again, and so are rights that were taken \
-             away. Who became a user since registers again with the same name.\n{}",
+            "{summary}.\nAll changes since the backup are rolled back: spent views and revoked permissions are \
+             restored. Users who registered after the backup must register again with the same name.\n{}",
             recovery.next_commands(node, &addresses)
         ))
     })
@@ -194,9 +194,9 @@ pub fn rescue(arguments: &RescueArguments) -> Result<String, NodeError> {
         if !yes {
             return Err(DisasterRecoveryError::NotConfirmed(summary).into());
         }
-        let mut text = format!("{summary}.\nWhat only the other nodes had is lost.\n");
+        let mut text = format!("{summary}.\nData that existed only on the other nodes is lost.\n");
         if let Some(old_data) = member.execute().await? {
-            let _ = writeln!(text, "Its old data is kept: when the cluster works, delete {}", old_data.display());
+            let _ = writeln!(text, "The old data was kept. Once the cluster is healthy, delete {}", old_data.display());
         }
         Ok(text + &recovery.next_commands(*node, &addresses))
     })
@@ -230,7 +230,7 @@ async fn ensure_no_member_is_running(
     }
     let describe = |RunningNode { address, node }: RunningNode| {
         let subject = node.map_or_else(|| "a node".to_owned(), |node| format!("node {node}"));
-        format!("{subject} answers at {address}")
+        format!("{subject} is running at {address}")
     };
     let nodes = running.into_iter().map(describe).collect::<Vec<_>>().join(", ");
     Err(DisasterRecoveryError::Lives { nodes }.into())

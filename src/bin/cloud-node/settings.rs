@@ -10,14 +10,12 @@ use crate::node_args::NodeArguments;
 use crate::{Arguments, node};
 
 #[derive(clap::Args)]
-#[command(before_help = "\
-Examples:
-  cloud-node config                      what holds for all nodes
-  cloud-node config 2 --workers 3        for `cloud-node 2 --workers 3`
-  cloud-node config > all.toml           for cloud-node 2 --config all.toml
-  cloud-node config -o json | jq '.\"jobs.workers\".value'
-
-Behind each setting stands what has set it: default, the file, a flag or a variable.")]
+#[command(
+    before_help = "Examples:\n  cloud-node config                      cluster-wide settings\n  cloud-node config 2 --workers \
+     3        settings of `cloud-node 2 --workers 3`\n  cloud-node config > all.toml           use with cloud-node 2 \
+     --config all.toml\n  cloud-node config -o json | jq '.\"jobs.workers\".value'\n\nEach setting is followed by its \
+     source: the default, the configuration file, a flag or an environment variable."
+)]
 pub struct ConfigArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -44,7 +42,9 @@ pub fn render_config(arguments: &ConfigArguments, matches: &ArgMatches) -> Resul
         None => {
             let mut origins = ["listen", "peer_listen"].into_iter().filter_map(|argument| args.origin(argument));
             if let Some(flag) = origins.find(|origin| origin.starts_with("--")) {
-                let text = format!("{flag} is about one node: name it, as in cloud-node config 2 {flag} HOST:PORT");
+                let text = format!(
+                    "{flag} applies to a single node; specify the node, e.g. cloud-node config 2 {flag} HOST:PORT"
+                );
                 Arguments::command().error(ErrorKind::MissingRequiredArgument, text).exit()
             }
             node::cluster_config(&args)?

@@ -52,17 +52,15 @@ pub struct ClusterPathArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  cloud-node up                     the nodes of config/cluster.toml
-  cloud-node up -n 5                a new cluster of five nodes
-  cloud-node up --detach            in the background; cloud-node down ends it
-  cloud-node up --home              also for the other computers of a home
-  cloud-node up --nodes 2,3         two of them
-
-Their lines stand in one log, each with its node; in the background that is data/run/nodes.log. A node that dies is started again, unless it \
-stopped as told, cannot work as configured, or was removed from the cluster; one that dies five times before it was ready is left alone. \
-Ctrl-C stops all of them.")]
+#[command(
+    before_help = "Examples:\n  cloud-node up                     start the nodes in config/cluster.toml\n  cloud-node up -n \
+     5                start a new five-node cluster\n  cloud-node up --detach            run in the background until \
+     cloud-node down\n  cloud-node up --home              also serve the home network\n  cloud-node up --nodes \
+     2,3         start only nodes 2 and 3\n\nNode output is merged into one log, prefixed by node; with --detach it \
+     goes to data/run/nodes.log. A node that exits is restarted unless it was stopped on request, has an invalid \
+     configuration or was removed from the cluster. A node that crashes five times before becoming ready is not \
+     restarted again. Ctrl-C stops all nodes."
+)]
 pub struct UpArguments {
     /// Number of nodes to run on this machine, starting at 127.0.0.1:8001
     #[arg(short = 'n', long = "count", value_name = "N", value_parser = value_parser!(u16).range(1..=31))]
@@ -85,12 +83,10 @@ pub struct UpArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  cloud-node down         all nodes that `cloud-node up` started here
-  cloud-node down 2       node 2; the others run on
-
-They hand over, finish their jobs and stop. Their data stays.")]
+#[command(
+    before_help = "Examples:\n  cloud-node down         stop all nodes started here by `cloud-node up`\n  cloud-node down \
+     2       stop only node 2\n\nNodes transfer leadership, finish their jobs and exit. Their data is kept."
+)]
 pub struct DownArguments {
     /// Node IDs, or `all`
     #[arg(value_name = "NODES", value_delimiter = ',', default_value = "all")]
@@ -100,12 +96,10 @@ pub struct DownArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  cloud-node restart 2
-  cloud-node restart all      one after the other, for a new release
-
-The next node is stopped when the one before is ready again, so no request is left without an answer.")]
+#[command(
+    before_help = "Examples:\n  cloud-node restart 2\n  cloud-node restart all      rolling restart, e.g. for a new release\n\n\
+     Each node is stopped only after the previous one is ready again, so the cluster stays available."
+)]
 pub struct RestartArguments {
     /// Node IDs, or `all`
     #[arg(value_name = "NODES", value_delimiter = ',', required = true)]
@@ -118,13 +112,11 @@ pub struct RestartArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  cloud-node ready 1                    for health checks: exit code 0, or 4
-  cloud-node ready                      a line for each node
-  cloud-node ready 1 --secrets node-1   for a node with a bundle
-
-A node is ready when it takes requests.")]
+#[command(
+    before_help = "Examples:\n  cloud-node ready 1                    health check: exit code 0 or 4\n  cloud-node \
+     ready                      one line per node\n  cloud-node ready 1 --secrets node-1   for a node with a secrets \
+     bundle\n\nA node is ready when it accepts requests."
+)]
 pub struct ReadyArguments {
     /// Node ID, or `all`
     #[arg(default_value = "all")]
@@ -205,7 +197,8 @@ pub fn up(arguments: &UpArguments) -> Result<u8, RunnerError> {
             if let Some(home) = &home {
                 if !lan::is_served(&selected, home) {
                     eprintln!(
-                        "these nodes do not serve {}: stop them with `cloud-node down`, then start them with --home",
+                        "the running nodes do not serve {}; hint: stop them with `cloud-node down`, then start them \
+                         with --home",
                         format_addresses(home)
                     );
                     return Ok(EXIT_FAILED);
@@ -260,7 +253,7 @@ async fn build_runner_when_clock_is_set(
                 error @ SecretsError::Certificate { fault: CredentialsError::NotYetValid, .. },
             )) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    log.write_runner_line(&format!("waits until the clock of this machine is set: {error}"));
+                    log.write_runner_line(&format!("waiting for the system clock to be set: {error}"));
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -296,7 +289,7 @@ async fn run_in_foreground(
                 .iter()
                 .flat_map(|notice| notice.lines())
                 .for_each(|line| log.write_runner_line(line));
-            log.write_runner_line("`client status` shows the cluster; Ctrl-C stops the nodes");
+            log.write_runner_line("run `client status` to see the cluster; press Ctrl-C to stop the nodes");
         }
         std::future::pending().await
     };
@@ -309,7 +302,10 @@ async fn run_in_foreground(
 /// Supervises the nodes until all have exited or a signal stops them.
 async fn supervise(runner: &Arc<Runner>, selected: &SelectedCluster) -> Result<u8, RunnerError> {
     let Some(control) = ControlServer::open(&selected.directory())? else {
-        eprintln!("cloud-node: another runner has begun in {}: ask it once more", selected.directory().display());
+        eprintln!(
+            "cloud-node: another runner has just started in {}; run the command again",
+            selected.directory().display()
+        );
         return Ok(EXIT_FAILED);
     };
     let mut signals = ShutdownListener::listen()?;
@@ -381,7 +377,7 @@ async fn detach(
         }
         if now() >= deadline || runner.try_wait()?.is_some() {
             let text = std::fs::read_to_string(log_path(selected)).unwrap_or_default();
-            eprintln!("cloud-node: the runner has not begun: {}", text.lines().last().unwrap_or_default());
+            eprintln!("cloud-node: the runner failed to start: {}", text.lines().last().unwrap_or_default());
             return Ok(EXIT_FAILED);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -405,9 +401,7 @@ async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -
         }
     }
     for (node, (address, configured)) in moved {
-        eprintln!(
-            "node {node} has moved: the members look for it at {address}, and learn that it is at {configured} now"
-        );
+        eprintln!("node {node} moved from {address} to {configured}; the members will update its address");
     }
     Ok(())
 }
@@ -441,10 +435,13 @@ fn quorum_warning(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Resul
         for node in nodes.unwrap_or(&all_nodes) {
             // If the cluster is unreachable, a restart cannot make things worse.
             let Ok(remaining_voters) = cluster.remaining_voters(*node).await else { continue };
-            if remaining_voters.is_degraded() && !remaining_voters.has_quorum() && cluster.ready_for_store(*node).await.is_ok() {
+            if remaining_voters.is_degraded()
+                && !remaining_voters.has_quorum()
+                && cluster.ready_for_store(*node).await.is_ok()
+            {
                 return Ok(Some(format!(
-                    "another node is away, and without node {node} there is no majority: start it first with `cloud-node up`; to restart all \
-                     the same, add --yes"
+                    "another node is down, so restarting node {node} would break quorum; hint: start the other node \
+                     with `cloud-node up` first, or pass --yes to restart anyway"
                 )));
             }
         }
@@ -474,7 +471,10 @@ fn run_control_request(
                 Ok(if succeeded { 0 } else { EXIT_FAILED })
             }
             None => {
-                eprintln!("no node runs here that `cloud-node up` started: that starts them; one in a terminal of its own ends with Ctrl-C");
+                eprintln!(
+                    "No nodes started by `cloud-node up` are running. Run `cloud-node up` to start them. To stop a \
+                     node running in its own terminal, press Ctrl-C there."
+                );
                 Ok(no_runner_exit_code)
             }
         }
@@ -554,7 +554,7 @@ pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
         advice.for_each(|advice| eprintln!("{advice}"));
         // `cloud-node up` does not start nodes that use a secrets bundle.
         if any_unreachable && config.secrets.is_none() {
-            eprintln!("`cloud-node up` starts the nodes");
+            eprintln!("hint: run `cloud-node up` to start the nodes");
         }
         Ok(EXIT_NOT_READY)
     })

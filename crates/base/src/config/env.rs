@@ -52,7 +52,7 @@ impl EnvOverrides {
     /// # Errors
     /// Returns [`ConfigError::Variable`] if `NODE_ID` is missing or invalid.
     pub fn node(&self) -> Result<NodeId, ConfigError> {
-        self.parse_var(NODE_ID, str::parse)?.ok_or_else(|| variable_error(NODE_ID, "it is missing"))
+        self.parse_var(NODE_ID, str::parse)?.ok_or_else(|| variable_error(NODE_ID, "not set"))
     }
 
     /// Returns the log level, if `LOG_LEVEL` is set.
@@ -61,7 +61,8 @@ impl EnvOverrides {
     /// Returns [`ConfigError::Variable`] if the value is not a valid log level.
     pub fn log_level(&self) -> Result<Option<LevelFilter>, ConfigError> {
         self.parse_var(LOG_LEVEL, |text| {
-            text.parse().map_err(|_| format!("\"{text}\" is no level: use error, warn, info, debug, trace or off"))
+            text.parse()
+                .map_err(|_| format!("\"{text}\" is not a log level; hint: use error, warn, info, debug, trace or off"))
         })
     }
 
@@ -83,7 +84,7 @@ impl EnvOverrides {
             match (config.node(id).ok().map(|node_config| node_config.http.port()), &port) {
                 (Some(listed_port), Some((port, source))) if listed_port != *port => {
                     log::warn!(
-                        "node {id}: port {listed_port} from {PEERS_JSON} is not used, since {source} says {port}"
+                        "node {id}: ignoring port {listed_port} from {PEERS_JSON} because {source} specifies {port}"
                     );
                 }
                 (Some(_), _) => {}
@@ -92,14 +93,15 @@ impl EnvOverrides {
                     config.nodes.push(ConfiguredNode { id, http, peer: None });
                 }
                 (None, None) => {
-                    return Err(variable_error(PORT, "it is missing: say where this node listens, as in PORT=8001"));
+                    return Err(variable_error(PORT, "not set; hint: set this node's HTTP port, e.g. PORT=8001"));
                 }
             }
             config.nodes.sort_by_key(|node| node.id);
             let is_local = |node: &ConfiguredNode| node.http.is_loopback();
             if config.node(id).is_ok_and(is_local) && !config.nodes.iter().all(is_local) {
                 let message = format!(
-                    "list node {id} too, where other machines find it, as in \"{id}\":\"https://10.0.0.1:8001\""
+                    "node {id} has no address that other machines can reach; hint: add one, e.g. \
+                     \"{id}\":\"https://10.0.0.1:8001\""
                 );
                 return Err(variable_error(PEERS_JSON, &message));
             }
@@ -129,8 +131,8 @@ impl EnvOverrides {
             return Ok(());
         }
         Err(ConfigError::Variable(format!(
-            "HEARTBEAT_MS {heartbeat}, ELECTION_MIN_MS {election_min} and ELECTION_MAX_MS {election_max} do not fit one another: each must be less than \
-             the next, as in 100, 400 and 600; set all three"
+            "HEARTBEAT_MS ({heartbeat}), ELECTION_MIN_MS ({election_min}) and ELECTION_MAX_MS ({election_max}) must be in \
+             increasing order; hint: set all three, e.g. to 100, 400 and 600"
         )))
     }
 
@@ -155,11 +157,13 @@ fn variable_error(name: &str, reason: &str) -> ConfigError {
 /// Parses the node list in `PEERS_JSON`.
 fn parse_peers_json(text: &str) -> Result<Vec<ConfiguredNode>, String> {
     let urls: BTreeMap<String, String> = serde_json::from_str(text).map_err(|error| {
-        format!("{error}; write it as in '{{\"2\":\"http://localhost:8002\"}}', in a shell with the single quotes")
+        format!(
+            "{error}; hint: use the form '{{\"2\":\"http://localhost:8002\"}}', including the single quotes in a shell"
+        )
     })?;
     // The map keeps only the last URL for a duplicate key, so detect duplicates by counting the URLs in the text.
     if urls.len() < text.matches("://").count() {
-        return Err("a node stands in it twice: give each its own number".to_owned());
+        return Err("a node is listed twice; hint: give each node a unique ID".to_owned());
     }
     let parse_node = |(id, url): (&String, &String)| {
         let id: NodeId = id.parse()?;
@@ -175,17 +179,17 @@ fn parse_node_url(url: &str) -> Result<Address, String> {
     let is_tls = match scheme {
         "http" => false,
         "https" => true,
-        _ => return Err(format!("\"{url}\" is no address of a node: write it as in http://localhost:8002")),
+        _ => return Err(format!("\"{url}\" is not a valid node URL; hint: use the form http://localhost:8002")),
     };
     let address: Address = address.trim_end_matches('/').parse().map_err(|error| format!("{error}"))?;
     // Normalize `localhost` to 127.0.0.1, so that both spellings compare equal.
     let address = address.to_socket_addr().map_or(address, Address::from);
     match address.is_loopback() {
-        true if is_tls => Err(format!("on one machine nodes speak HTTP: write http://{address}")),
+        true if is_tls => Err(format!("nodes on the same machine use plain HTTP; hint: use http://{address}")),
         false if !is_tls => Err(format!(
-            "http://{address} counts as another machine's (this one is localhost), and between machines nodes speak TLS: list all nodes in \
-             config/cluster.toml, make a bundle for each with `cloud-node init --out secrets`, start each with its own (--secrets), and write \
-             https://{address}"
+            "http://{address} is not a loopback address, and nodes on different machines require TLS; hint: list all \
+             nodes in config/cluster.toml, run `cloud-node init --out secrets`, start each node with its own bundle \
+             (--secrets), and use https://{address}"
         )),
         _ => Ok(address),
     }
@@ -245,7 +249,7 @@ mod tests {
                     .election;
             let timings = [election.raft_heartbeat_ms, election.raft_election_min_ms, election.raft_election_max_ms];
             assert_eq!(timings.map(|timing| timing.to_string()), [heartbeat_ms, min_ms, max_ms]);
-            assert_eq!(election.heartbeat_ms, 20, "the heartbeat of the bully strategy is unchanged");
+            assert_eq!(election.heartbeat_ms, 20, "Bully heartbeat interval should be unchanged");
         }
     }
 

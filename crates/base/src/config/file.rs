@@ -30,7 +30,7 @@ const BUNDLE_CONFIG: &str = "cluster.toml";
 /// An error in loading or validating the configuration.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    #[error("cannot read the configuration {path}: {source}; name an existing file with --config")]
+    #[error("cannot read configuration file {path}: {source}; hint: pass an existing file with --config")]
     Unreadable { path: PathBuf, source: std::io::Error },
     #[error("{path}: {reason}")]
     Invalid {
@@ -38,12 +38,15 @@ pub enum ConfigError {
         /// The line number and a description of the problem.
         reason: String,
     },
-    #[error("the configuration cannot work: {0}")]
+    #[error("invalid configuration: {0}")]
     Contradiction(String),
     /// An environment variable such as `NODE_ID` has an invalid value.
     #[error("{0}")]
     Variable(String),
-    #[error("node {node} is not in the configuration, which lists {known}: add it there, or name another node")]
+    #[error(
+        "node {node} is not in the configuration (configured nodes: {known}); hint: add it to the configuration, or \
+         choose another node"
+    )]
     UnknownNode { node: NodeId, known: String },
 }
 

@@ -5,7 +5,7 @@ use thiserror::Error;
 
 /// The file is neither UTF-8 nor UTF-16 with a byte-order mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("line {line} is not UTF-8: save the file in that encoding")]
+#[error("line {line} is not UTF-8; hint: save the file as UTF-8")]
 pub struct EncodingError {
     line: usize,
 }
@@ -51,6 +51,10 @@ mod tests {
     #[test]
     fn invalid_encoding_error_includes_line() {
         assert_eq!(decode(b"one\ntwo\nCaf\xe9\nfour"), Err(EncodingError { line: 3 }));
-        assert_eq!(decode(b"\xff\xfea\0b"), Err(EncodingError { line: 1 }), "the last character is cut off");
+        assert_eq!(
+            decode(b"\xff\xfea\0b"),
+            Err(EncodingError { line: 1 }),
+            "truncated final character should be rejected"
+        );
     }
 }

@@ -9,17 +9,17 @@ pub fn syntax_error_message(text: &str, error: &Error) -> String {
     let without_comment = line.split('#').next().unwrap_or_default();
     let diagnosis = without_comment.chars().find_map(|ch| match ch {
         '“' | '”' | '„' | '‟' | '‘' | '’' | '‚' | '‛' | '«' | '»' => {
-            Some(format!("{ch} is a typographic quotation mark: use \" in its place"))
+            Some(format!("{ch} is a typographic quotation mark; hint: replace it with \""))
         }
-        '\0' => Some("there are zero bytes: save the file as UTF-8".to_owned()),
+        '\0' => Some("file contains NUL bytes; hint: save the file as UTF-8".to_owned()),
         '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => {
-            Some("there is a character that nobody sees: type the line anew".to_owned())
+            Some("found an invisible character; hint: retype the line".to_owned())
         }
         _ if ch.is_whitespace() && !ch.is_ascii() => {
-            Some(format!("there is a special space (U+{:04X}): type an ordinary one in its place", u32::from(ch)))
+            Some(format!("found a non-ASCII space (U+{:04X}); hint: replace it with a regular space", u32::from(ch)))
         }
         '\\' if !without_comment.contains('\'') => {
-            Some("a backslash needs single quotes around the text, as in 'C:\\data'".to_owned())
+            Some("invalid backslash; hint: put the value in single quotes, e.g. 'C:\\data'".to_owned())
         }
         _ => None,
     });
@@ -37,14 +37,16 @@ pub fn value_error_message(text: &str, error: &Error) -> String {
     let unquoted = value.trim_matches(['"', '\'']);
     let diagnosis = match error.message() {
         message if !message.starts_with("invalid type: string") => None,
-        message if message.contains("sequence") => Some(format!("a list stands in brackets, as in [{value}]")),
+        message if message.contains("sequence") => {
+            Some(format!("expected a list; hint: put the value in brackets, e.g. [{value}]"))
+        }
         message
             if unquoted.starts_with(char::is_alphabetic)
                 && ["expected u", "expected f"].iter().any(|pattern| message.contains(pattern)) =>
         {
-            Some(format!("{value} is not a number: write digits only"))
+            Some(format!("{value} is not a number; hint: use digits only"))
         }
-        _ if unquoted.parse::<f64>().is_ok() => Some(format!("a number has no quotation marks: write {unquoted}")),
+        _ if unquoted.parse::<f64>().is_ok() => Some(format!("numbers must not be quoted; hint: write {unquoted}")),
         _ => diagnose_value(&without_comment.replace(value, unquoted)),
     };
     format!("line {line_number}: {}", diagnosis.unwrap_or_else(|| single_line_message(error)))
@@ -73,12 +75,12 @@ fn diagnose_value(line: &str) -> Option<String> {
     }
     let digits = value.trim_end_matches(|ch: char| ch.is_alphabetic() || ch == ' ');
     if digits.is_empty() || !digits.chars().all(|ch| ch.is_ascii_digit() || ".,_' ".contains(ch)) {
-        return Some(format!("text stands between quotation marks, as in {key} = \"{value}\""));
+        return Some(format!("strings must be quoted; hint: write {key} = \"{value}\""));
     }
     let unit = match key {
         _ if key.ends_with("_ms") => " of milliseconds",
         _ if key.ends_with("_s") => " of seconds",
         _ => "",
     };
-    Some(format!("{value} is not a number{unit}: write digits only, with a point before decimals"))
+    Some(format!("{value} is not a number{unit}; hint: use digits only, with a period as the decimal separator"))
 }

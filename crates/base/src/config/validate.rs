@@ -43,7 +43,7 @@ impl ClusterConfig {
         check_leadership_transfer(&self.election)?;
         check_failures(&self.failures)?;
         if !self.jobs.simulated_load.is_finite() || self.jobs.simulated_load < 0.0 {
-            return invalid("jobs.simulated_load must be a number of 0 or more");
+            return invalid("jobs.simulated_load must be a non-negative number");
         }
         check_link_address(self.links.address.as_deref())?;
         check_seconds(self)?;
@@ -58,9 +58,10 @@ fn check_link_address(address: Option<&str>) -> Result<(), ConfigError> {
         host.is_some_and(|host| !host.is_empty() && !host.contains(['#', '?', ' ']))
     };
     match address {
-        Some(address) if !is_base_url(address) => {
-            invalid(format!("links.address is \"{address}\"; use one as in https://photos.example.org"))
-        }
+        Some(address) if !is_base_url(address) => invalid(format!(
+            "links.address \"{address}\" is not a valid base URL; hint: use a URL such as \
+                 https://photos.example.org"
+        )),
         _ => Ok(()),
     }
 }
@@ -68,11 +69,11 @@ fn check_link_address(address: Option<&str>) -> Result<(), ConfigError> {
 /// Checks the node count and that all node IDs and addresses are unique.
 fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
     if nodes.is_empty() {
-        return invalid("it lists no node; add [[nodes]] with id and http");
+        return invalid("no nodes are defined; hint: add a [[nodes]] table with id and http");
     }
     if nodes.len() > MAX_MEMBERS {
         return invalid(format!(
-            "it lists {} nodes, a cluster has at most {MAX_MEMBERS} members: remove some",
+            "{} nodes are defined, but a cluster can have at most {MAX_MEMBERS} members; hint: remove some nodes",
             nodes.len()
         ));
     }
@@ -83,25 +84,26 @@ fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
         if node.peer.is_none() && MemberAddresses::from_http(http).is_none() {
             let port = http.port();
             return invalid(format!(
-                "node {id} has HTTP port {port}, so its node port would be over 65535; name one with peer"
+                "node {id} has HTTP port {port}, so its default peer port would exceed 65535; hint: set peer \
+                 explicitly"
             ));
         }
         if id.0 == 0 || !ids.insert(*id) {
-            return invalid(format!("node id {id} is 0 or stands twice; ids are different numbers from 1"));
+            return invalid(format!("node ID {id} is 0 or a duplicate; hint: use unique IDs, starting at 1"));
         }
         let peer = node.peer_address();
         for address in [http, &peer] {
             if let Some(other) = addresses.insert(address.clone(), *id) {
                 return invalid(format!(
-                    "address {address} of node {id} is taken by node {other}: each node has two ports, that for people and programs, and that for \
-                     other nodes, which is 1000 higher unless it is named"
+                    "address {address} of node {id} is already used by node {other}; hint: give each node two unused \
+                     ports, one for HTTP and one for peers (the HTTP port + 1000 by default)"
                 ));
             }
         }
         // `0.0.0.0` covers every local address, so it conflicts with the node's other address on the same port.
         // Different nodes may share it, because they may run on different machines.
         if http.port() == peer.port() && (http.is_unspecified() || peer.is_unspecified()) {
-            return invalid(format!("http {http} and peer {peer} of node {id} overlap: give them different ports"));
+            return invalid(format!("http {http} and peer {peer} of node {id} overlap; hint: use different ports"));
         }
     }
     Ok(())
@@ -138,14 +140,14 @@ fn check_timeouts(election: &ElectionConfig) -> Result<(), ConfigError> {
     let (min_timeout, max_timeout) = (election.raft_election_min_ms, election.raft_election_max_ms);
     if raft_heartbeat_ms >= min_timeout {
         return invalid(format!(
-            "election.raft_heartbeat_ms {raft_heartbeat_ms} must be less than election.raft_election_min_ms {min_timeout}: a leader would be \
-             replaced before it is heard; a quarter is a good choice"
+            "election.raft_heartbeat_ms {raft_heartbeat_ms} must be less than election.raft_election_min_ms \
+             {min_timeout}, or followers time out between heartbeats; hint: use about a quarter of the election timeout"
         ));
     }
     if min_timeout >= max_timeout {
         return invalid(format!(
-            "election.raft_election_min_ms {min_timeout} must be less than election.raft_election_max_ms {max_timeout}: nodes that wait equally \
-             long vote for themselves again and again"
+            "election.raft_election_min_ms {min_timeout} must be less than election.raft_election_max_ms {max_timeout}, \
+             because identical timeouts cause repeated split votes"
         ));
     }
     Ok(())
@@ -158,14 +160,17 @@ fn check_preferred(election: &ElectionConfig, nodes: &[ConfiguredNode]) -> Resul
     for node in &election.prefer {
         if !known.contains(node) {
             let known: Vec<String> = known.iter().map(ToString::to_string).collect();
-            return invalid(format!("election.prefer names node {node}; the nodes are {}", known.join(", ")));
+            return invalid(format!(
+                "election.prefer lists unknown node {node} (configured nodes: {})",
+                known.join(", ")
+            ));
         }
         if !seen.insert(node) {
-            return invalid(format!("election.prefer names node {node} twice; give each node one place"));
+            return invalid(format!("election.prefer lists node {node} twice; hint: list each node once"));
         }
     }
     if !election.prefer.is_empty() && election.strategy == StrategyName::Raft {
-        return invalid("election.prefer needs strategy \"bully\": with \"raft\" chance decides who leads");
+        return invalid("election.prefer requires strategy \"bully\", because \"raft\" elects a random leader");
     }
     Ok(())
 }
@@ -177,7 +182,9 @@ fn check_leadership_transfer(election: &ElectionConfig) -> Result<(), ConfigErro
     check_range("election.hand_over_hold_s", election.hand_over_hold_s, 0.0..=MAX_SECONDS)?;
     check_range("election.hand_over_cooldown_s", election.hand_over_cooldown_s, 0.0..=MAX_SECONDS)?;
     if election.hand_over_margin == 0.0 {
-        return invalid("election.hand_over_margin is 0: the lead would follow every change of load; use 0.01 or more");
+        return invalid(
+            "election.hand_over_margin is 0, so every load change would move leadership; hint: use 0.01 or more",
+        );
     }
     Ok(())
 }
@@ -189,7 +196,7 @@ fn check_failures(failures: &FailureConfig) -> Result<(), ConfigError> {
     let max_duration = FailCommand::MAX_DURATION.as_secs_f64();
     if !is_probability || !has_valid_durations || failures.max_s > max_duration {
         return invalid(format!(
-            "[failures] needs 0 ≤ probability ≤ 1, every_s > 0 and 0 < min_s ≤ max_s ≤ {max_duration}"
+            "[failures] requires 0 ≤ probability ≤ 1, every_s > 0 and 0 < min_s ≤ max_s ≤ {max_duration}"
         ));
     }
     Ok(())
@@ -232,7 +239,11 @@ fn check_range<N: Display + PartialOrd>(key: &str, value: N, range: RangeInclusi
     if range.contains(&value) {
         return Ok(());
     }
-    invalid(format!("{key} is {value}; use a number from {} to {}", range.start(), range.end()))
+    invalid(format!(
+        "{key} is {value}, which is out of range; hint: use a number from {} to {}",
+        range.start(),
+        range.end()
+    ))
 }
 
 fn invalid(message: impl Into<String>) -> Result<(), ConfigError> {

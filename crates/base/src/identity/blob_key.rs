@@ -30,7 +30,7 @@ impl BlobKey {
     pub fn seal(&self, mut data: Vec<u8>) -> Vec<u8> {
         self.cipher()
             .seal_in_place_append_tag(zero_nonce(), Aad::empty(), &mut data)
-            .expect("a file fits into memory, and so under the cipher's limit");
+            .expect("in-memory file is below the cipher's size limit");
         data
     }
 
@@ -53,10 +53,10 @@ impl BlobKey {
         let hash = blake3::keyed_hash(&nonce_key, content);
         let nonce = &hash.as_bytes()[..NONCE_LEN];
         let mut ciphertext = content.to_vec();
-        let aead_nonce = Nonce::try_assume_unique_for_key(nonce).expect("it has the length of a nonce");
+        let aead_nonce = Nonce::try_assume_unique_for_key(nonce).expect("nonce has the correct length");
         self.cipher()
             .seal_in_place_append_tag(aead_nonce, Aad::empty(), &mut ciphertext)
-            .expect("what fits into memory is under the cipher's limit");
+            .expect("in-memory content is below the cipher's size limit");
         [nonce, &ciphertext].concat()
     }
 
@@ -71,7 +71,7 @@ impl BlobKey {
     }
 
     fn cipher(&self) -> LessSafeKey {
-        LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &self.0).expect("the key has 32 bytes"))
+        LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &self.0).expect("key is 32 bytes"))
     }
 }
 
@@ -89,7 +89,11 @@ mod tests {
         let (alice, bob) = (UserSecret::from_bytes(&[1; 64]), UserSecret::from_bytes(&[2; 64]));
         let (file, other_file) = (FileHash([3; 32]), FileHash([4; 32]));
         let ciphertext = BlobKey::derive(&alice, &file).seal(b"picture".to_vec());
-        assert_eq!(ciphertext, BlobKey::derive(&alice, &file).seal(b"picture".to_vec()), "the same file again");
+        assert_eq!(
+            ciphertext,
+            BlobKey::derive(&alice, &file).seal(b"picture".to_vec()),
+            "encryption should be deterministic"
+        );
         assert_eq!(BlobKey::derive(&alice, &file).open(ciphertext.clone()).as_deref(), Some(&b"picture"[..]));
         assert_eq!(BlobKey::derive(&alice, &other_file).open(ciphertext.clone()), None);
         assert_eq!(BlobKey::derive(&bob, &file).open(ciphertext.clone()), None);

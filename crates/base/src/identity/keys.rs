@@ -57,11 +57,11 @@ impl UserSecret {
 
     pub fn sign(&self, message: &[u8]) -> Signature {
         let signature = self.signing_key_pair().sign(message);
-        signature.as_ref().try_into().expect("an Ed25519 signature has 64 bytes")
+        signature.as_ref().try_into().expect("Ed25519 signature is 64 bytes")
     }
 
     fn signing_key_pair(&self) -> Ed25519KeyPair {
-        Ed25519KeyPair::from_seed_unchecked(&self.signing).expect("any 32 bytes are a seed")
+        Ed25519KeyPair::from_seed_unchecked(&self.signing).expect("any 32 bytes are a valid seed")
     }
 
     pub(super) fn agreement_key(&self) -> &[u8; 32] {
@@ -72,9 +72,9 @@ impl UserSecret {
 impl PublicKey {
     /// Derives the public key from an X25519 private key.
     pub(super) fn from_agreement_secret(secret: &[u8; 32]) -> PublicKey {
-        let secret = PrivateKey::from_private_key(&X25519, secret).expect("any 32 bytes are an X25519 key");
-        let public = secret.compute_public_key().expect("an X25519 key has a public half");
-        PublicKey(public.as_ref().try_into().expect("which has 32 bytes"))
+        let secret = PrivateKey::from_private_key(&X25519, secret).expect("any 32 bytes are a valid X25519 key");
+        let public = secret.compute_public_key().expect("X25519 public key derivation cannot fail");
+        PublicKey(public.as_ref().try_into().expect("X25519 public key is 32 bytes"))
     }
 
     /// Returns whether `signature` is a valid signature of `message` under this key.
@@ -99,7 +99,7 @@ mod tests {
             tampered[byte] ^= 1;
             assert!(!alice.public().signing.verify(b"message", &tampered), "byte {byte}");
         }
-        assert!(!PublicKey([0; 32]).verify(b"message", &[0; 64]), "no signature is valid for a weak key");
+        assert!(!PublicKey([0; 32]).verify(b"message", &[0; 64]), "weak key should not verify any signature");
     }
 
     #[test]

@@ -86,7 +86,7 @@ pub struct Authorization {
 
 /// The `Authorization` header is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("the Authorization header is not of the form {AUTH_SCHEME} user=…,key=…,time=…,body=…,signature=…: {why}")]
+#[error("malformed Authorization header (expected {AUTH_SCHEME} user=…,key=…,time=…,body=…,signature=…): {why}")]
 pub struct AuthorizationError {
     pub why: String,
 }
@@ -106,7 +106,7 @@ impl Authorization {
         let mut parts = parameters.split(',');
         let mut next_param = |name: &str| {
             let part = parts.next().and_then(|part| part.trim().strip_prefix(name)?.strip_prefix('='));
-            part.ok_or_else(|| AuthorizationError { why: format!("{name}= is missing, or not in its place") })
+            part.ok_or_else(|| AuthorizationError { why: format!("{name}= is missing or out of order") })
         };
         let user = next_param("user")?.parse().map_err(|error: String| to_error(&error))?;
         let key = next_param("key")?.parse().map_err(|error: String| to_error(&error))?;
@@ -114,9 +114,9 @@ impl Authorization {
         let body = next_param("body")?.parse().map_err(|error: String| to_error(&error))?;
         let signature = BASE64_STANDARD.decode(next_param("signature")?).map_err(|error| to_error(&error))?;
         let signature =
-            signature.try_into().map_err(|_| to_error(&format!("a signature has {SIGNATURE_BYTES} bytes")))?;
+            signature.try_into().map_err(|_| to_error(&format!("signature must be {SIGNATURE_BYTES} bytes")))?;
         if parts.next().is_some() {
-            return Err(to_error(&"there is more behind the signature"));
+            return Err(to_error(&"unexpected parameters after the signature"));
         }
         Ok(Authorization { user, key, at, body, signature })
     }

@@ -28,7 +28,7 @@ impl LinkSecret {
         let prk = Salt::new(HKDF_SHA256, &[]).extract(&self.0);
         let purpose = [purpose.as_bytes()];
         let result = prk.expand(&purpose, KeyLength).and_then(|result| result.fill(&mut key));
-        result.expect("HKDF makes up to 8,160 bytes");
+        result.expect("32 bytes are within HKDF's 8,160-byte output limit");
         key
     }
 

@@ -20,7 +20,9 @@ pub enum Address {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("\"{0}\" is no address: write host and port, as in 10.0.0.1:8001, [fd00::1]:8001 or node-1.example:8001")]
+#[error(
+    "\"{0}\" is not a valid address (expected HOST:PORT, e.g. 10.0.0.1:8001, [fd00::1]:8001 or node-1.example:8001)"
+)]
 pub struct AddressError(String);
 
 impl Address {

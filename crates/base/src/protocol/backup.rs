@@ -85,7 +85,7 @@ impl RecordCounts {
         format!(
             "{}, {}, {}",
             pluralize(self.users, "user", "users"),
-            pluralize(self.images, "picture with counted views", "pictures with counted views"),
+            pluralize(self.images, "image with tracked views", "images with tracked views"),
             pluralize(self.keys, "key", "keys")
         )
     }
@@ -94,16 +94,17 @@ impl RecordCounts {
 /// An error reading a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum BackupError {
-    #[error("it is not a backup: `client backup` makes one")]
+    #[error("not a backup file; hint: create one with `client backup`")]
     Foreign,
     #[error(
-        "it is a backup of form {0}, and this program reads up to form {FORMAT_VERSION}: use the release that wrote it, or a newer one"
+        "unsupported backup format version {0} (this binary supports up to {FORMAT_VERSION}); hint: use the release that \
+         created the backup, or a newer one"
     )]
     Version(u8),
-    #[error("it is damaged or cut off: use another copy")]
+    #[error("backup is corrupt or truncated; hint: use another copy")]
     Damaged,
     /// The backup is intact, but this release does not support its state format.
-    #[error("it was written by another release: use that one, or a newer one")]
+    #[error("backup was created by an incompatible release; hint: use that release or a newer one")]
     OtherRelease,
 }
 
@@ -229,7 +230,7 @@ mod tests {
             };
             assert_eq!(read(&backup), Err(expected), "byte {offset}");
             backup[offset] ^= 0x10;
-            assert!(read(&backup[..offset]).is_err(), "cut at {offset}");
+            assert!(read(&backup[..offset]).is_err(), "truncated at {offset}");
         }
         backup.push(0);
         assert_eq!(read(&backup), Err(BackupError::Damaged));

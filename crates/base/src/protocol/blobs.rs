@@ -15,7 +15,7 @@ pub const CHUNK_BYTES: u64 = 128 << 10;
 
 hexadecimal_id!(
     /// The BLAKE3-256 hash of an encrypted file.
-    FileHash, 32, "the hash of a file", "^[0-9A-Fa-f]{64}$"
+    FileHash, 32, "a file hash", "^[0-9A-Fa-f]{64}$"
 );
 
 /// A reference to a blob stored in the cluster.

@@ -57,7 +57,7 @@ impl fmt::Display for ClusterVersion {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match RELEASES.iter().find(|(version, _)| version == self) {
             Some((_, release)) => formatter.write_str(release),
-            None => write!(formatter, "a release of level {}", self.0),
+            None => write!(formatter, "an unknown release (protocol version {})", self.0),
         }
     }
 }

@@ -38,7 +38,7 @@ const HASH_BUFFER_BYTES: usize = 64 << 10;
 #[derive(Debug, Error)]
 pub enum CodecError {
     /// The value is too large for a frame.
-    #[error("the message takes {have} bytes, at most {limit} are allowed")]
+    #[error("message is {have} bytes, which exceeds the limit of {limit}")]
     TooLong {
         /// Size of the encoded value in bytes.
         have: usize,
@@ -46,10 +46,10 @@ pub enum CodecError {
         limit: usize,
     },
     /// The bytes are not a valid value of the expected type.
-    #[error("the bytes are not a valid message: {0}")]
+    #[error("malformed message: {0}")]
     Malformed(String),
     /// The input continues after the value.
-    #[error("{extra} bytes follow the message")]
+    #[error("{extra} trailing bytes after the message")]
     TrailingBytes {
         /// Number of trailing bytes.
         extra: usize,

@@ -9,16 +9,16 @@ impl fmt::Display for ElectionCause {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(match self {
             ElectionCause::FirstStart => "first start",
-            ElectionCause::ConnectionRefused => "its connection closed and its port refuses",
+            ElectionCause::ConnectionRefused => "connection refused",
             ElectionCause::Silence => "no heartbeat",
-            ElectionCause::RaftSilence => "heartbeats, but nothing from its Raft",
-            ElectionCause::NoCoordinator => "nobody knows a coordinator",
-            ElectionCause::HandOver => "the coordinator handed over",
-            ElectionCause::LessLoaded => "the coordinator handed over to a much less loaded node",
-            ElectionCause::Preferred => "the coordinator handed over to a preferred node",
-            ElectionCause::PlannedStop => "the coordinator was told to stop and handed over",
-            ElectionCause::MembershipChange => "the coordinator is to leave the membership and handed over",
-            ElectionCause::DiskStall => "the coordinator's disk stalled and it handed over",
+            ElectionCause::RaftSilence => "heartbeats but no Raft appends",
+            ElectionCause::NoCoordinator => "no known coordinator",
+            ElectionCause::HandOver => "leadership transfer",
+            ElectionCause::LessLoaded => "leadership transfer to a less loaded node",
+            ElectionCause::Preferred => "leadership transfer to a preferred node",
+            ElectionCause::PlannedStop => "leadership transfer before shutdown",
+            ElectionCause::MembershipChange => "leadership transfer before a membership change",
+            ElectionCause::DiskStall => "leadership transfer after a disk stall",
         })
     }
 }
@@ -26,8 +26,8 @@ impl fmt::Display for ElectionCause {
 impl fmt::Display for CampaignKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(match self {
-            CampaignKind::Initialise => "initialised the cluster",
-            CampaignKind::AgreedDeath => "agreed death",
+            CampaignKind::Initialise => "cluster bootstrap",
+            CampaignKind::AgreedDeath => "failure confirmed by quorum",
             CampaignKind::PreVote => "pre-vote",
         })
     }
@@ -53,8 +53,8 @@ impl fmt::Display for ElectionResult {
             None => writeln!(formatter)?,
         }
         match self.caller {
-            Some(caller) => write!(formatter, "  Called by node {caller}: {}", self.cause)?,
-            None => write!(formatter, "  Called by Raft's own timeout: {}", self.cause)?,
+            Some(caller) => write!(formatter, "  Started by node {caller}: {}", self.cause)?,
+            None => write!(formatter, "  Started by Raft election timeout: {}", self.cause)?,
         }
         if let Some(vacancy) = self.vacancy {
             write!(formatter, " (node {}, term {})", vacancy.node, vacancy.term)?;
@@ -64,12 +64,12 @@ impl fmt::Display for ElectionResult {
         }
         if !self.votes.is_empty() {
             let voter_ids: Vec<String> = self.votes.iter().map(ToString::to_string).collect();
-            write!(formatter, "; votes of nodes {} ({} of {})", voter_ids.join(", "), self.votes.len(), self.voters)?;
+            write!(formatter, "; votes from nodes {} ({} of {})", voter_ids.join(", "), self.votes.len(), self.voters)?;
         }
         let micros = self.took_micros;
         writeln!(formatter, "; took {}.{} ms", micros / 1000, micros / 100 % 10)?;
         if let Some(successor) = self.handed_over_to {
-            writeln!(formatter, "  Handed over to node {successor}, which was better placed and has caught up")?;
+            writeln!(formatter, "  Leadership transferred to node {successor}, which ranked higher and has caught up")?;
         }
         let mut by_load: Vec<_> = self.standings.iter().collect();
         by_load.sort_by_key(|candidate| (candidate.load, candidate.member.node));

@@ -142,21 +142,25 @@ impl fmt::Display for EventKind {
         match self {
             EventKind::StateChanged { from, to, why } => write!(formatter, "{from} → {to}: {why}"),
             EventKind::Suspected { coordinator, why } => {
-                write!(formatter, "suspects node {}, coordinator of term {}: {why}", coordinator.node, coordinator.term)
+                write!(
+                    formatter,
+                    "suspected failure of coordinator node {} (term {}): {why}",
+                    coordinator.node, coordinator.term
+                )
             }
-            EventKind::Elected(result) => write!(formatter, "won the election of term {}", result.coordinator.term),
+            EventKind::Elected(result) => write!(formatter, "won the election for term {}", result.coordinator.term),
             EventKind::CoordinatorKnown { coordinator } => {
-                write!(formatter, "node {} coordinates in term {}", coordinator.node, coordinator.term)
+                write!(formatter, "node {} is coordinator for term {}", coordinator.node, coordinator.term)
             }
             EventKind::HandedOver { to, cause, took_micros, .. } => {
                 let milliseconds = *took_micros as f64 / 1000.0;
-                write!(formatter, "handed over to node {to}: {cause}; took {milliseconds:.1} ms")
+                write!(formatter, "transferred leadership to node {to} in {milliseconds:.1} ms ({cause})")
             }
             EventKind::CampaignRefused { campaign_term, why } => {
-                write!(formatter, "not confirmed after term {campaign_term}: {why}")
+                write!(formatter, "campaign from term {campaign_term} failed: {why}")
             }
             EventKind::HandOverRefused { coordinator, to, why } => {
-                write!(formatter, "still leads in term {}, node {to} did not take over: {why}", coordinator.term)
+                write!(formatter, "leadership transfer to node {to} failed in term {}: {why}", coordinator.term)
             }
             EventKind::Recovered { from: Some(from), entries, took_ms } => {
                 write!(
@@ -166,21 +170,25 @@ impl fmt::Display for EventKind {
                 )
             }
             EventKind::Recovered { from: None, entries, took_ms } => {
-                write!(formatter, "went on alone: {} in {took_ms} ms", pluralize(*entries, "entry", "entries"))
+                write!(
+                    formatter,
+                    "resumed without state sync: {} in {took_ms} ms",
+                    pluralize(*entries, "entry", "entries")
+                )
             }
             EventKind::LinkFaults { faults } => formatter.write_str(&network_faults::format_faults(faults)),
             EventKind::PeerSilent { peer, for_ms } => {
-                write!(formatter, "node {peer} is silent: no heartbeat for {:.0} s", *for_ms as f64 / 1000.0)
+                write!(formatter, "node {peer} is unreachable: no heartbeat for {:.0} s", *for_ms as f64 / 1000.0)
             }
-            EventKind::PeerBack { peer } => write!(formatter, "node {peer} is heard again"),
+            EventKind::PeerBack { peer } => write!(formatter, "node {peer} is reachable again"),
             EventKind::MembersChanged { voters, learners } => {
                 let format_nodes =
                     |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-                write!(formatter, "the members have changed: nodes {} vote", format_nodes(voters))?;
-                if learners.is_empty() { Ok(()) } else { write!(formatter, ", {} learn", format_nodes(learners)) }
+                write!(formatter, "membership changed: voters {}", format_nodes(voters))?;
+                if learners.is_empty() { Ok(()) } else { write!(formatter, "; learners {}", format_nodes(learners)) }
             }
-            EventKind::Administered { what, from } => write!(formatter, "{what}, by the admin token, from {from}"),
-            EventKind::TokenRefused { from } => write!(formatter, "refused a wrong admin token from {from}"),
+            EventKind::Administered { what, from } => write!(formatter, "{what} by admin ({from})"),
+            EventKind::TokenRefused { from } => write!(formatter, "rejected an invalid admin token from {from}"),
             EventKind::Alarm { text } => write!(formatter, "ALARM: {text}"),
         }
     }

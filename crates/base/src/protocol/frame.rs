@@ -48,8 +48,8 @@ pub fn preamble(version: ClusterVersion) -> [u8; PREAMBLE_BYTES] {
 /// The peer is not using the node protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "the other side does not speak the node protocol (its first bytes are \"{}\"): \
-     is this the HTTP port, or an HTTP request to the node port?",
+    "peer is not using the node protocol (first bytes: \"{}\"); hint: check that the HTTP port and the node port are \
+     not swapped",
     .found.escape_ascii()
 )]
 pub struct UnknownProtocolError {
@@ -75,17 +75,13 @@ pub fn parse_preamble(bytes: [u8; PREAMBLE_BYTES]) -> Result<ClusterVersion, Unk
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum VersionMismatchError {
     /// This node's binary is too old.
-    #[error(
-        "the cluster works like {cluster}, and this program is older: install the release that the other nodes have"
-    )]
+    #[error("this binary is older than cluster version {cluster}; hint: install the same release as the other nodes")]
     TooOldHere {
         /// The cluster version.
         cluster: ClusterVersion,
     },
     /// The peer's binary is too old.
-    #[error(
-        "the cluster works like {cluster}, and the program there is older: install {cluster} or a newer release there"
-    )]
+    #[error("the peer's binary is older than cluster version {cluster}; hint: install {cluster} or later on that node")]
     TooOldThere {
         /// The cluster version.
         cluster: ClusterVersion,
@@ -132,8 +128,8 @@ impl fmt::Display for ConnectionKind {
             ConnectionKind::Heartbeat => "heartbeat",
             ConnectionKind::Control => "control",
             ConnectionKind::Admission => "admission",
-            ConnectionKind::Kept => "kept",
-            ConnectionKind::Pieces => "pieces",
+            ConnectionKind::Kept => "blob",
+            ConnectionKind::Pieces => "blob chunk",
             ConnectionKind::Raft(RaftLane::Vote) => "raft vote",
             ConnectionKind::Raft(RaftLane::Append) => "raft append",
             ConnectionKind::Raft(RaftLane::Lease) => "raft lease",
@@ -197,15 +193,18 @@ pub enum HelloResponse {
 pub enum HandshakeRejection {
     /// The dialer has the listener's ID: the node dialed itself, or two processes share an ID.
     #[error(
-        "node {node} was called by a node with the same id: stop the one that should not be; each node has an id and an address of its \
-         own: before the first start correct config/cluster.toml, later `client members replace {node} ADDRESS`"
+        "node {node} received a connection from a node with the same ID; hint: stop the duplicate and give each node \
+         a unique ID and address, in config/cluster.toml before the first start or with `client members replace \
+         {node} ADDRESS` afterward"
     )]
     SameNode {
         /// The duplicate ID.
         node: NodeId,
     },
     /// The dialer is not in the listener's configuration, which applies until a membership exists.
-    #[error("node {here} knows no node {caller}: add it to config/cluster.toml of every node")]
+    #[error(
+        "node {caller} is not in the configuration of node {here}; hint: add it to config/cluster.toml on every node"
+    )]
     UnknownNode {
         /// The listening node.
         here: NodeId,
@@ -213,15 +212,15 @@ pub enum HandshakeRejection {
         caller: NodeId,
     },
     /// The dialer was removed from the cluster. It shuts down on receiving this rejection.
-    #[error("node {} was removed from the cluster ({caller}): its data directory will not be a member again", .caller.node)]
+    #[error("node {} was removed from the cluster ({caller}), and its data directory cannot rejoin", .caller.node)]
     Removed {
         /// The dialing node.
         caller: MemberId,
     },
     /// The dialer is not in the listener's view of the membership, which may not include a newly added member yet.
     #[error(
-        "{caller} is no member of this cluster: `client members add {} ADDRESS` lets a new node in, `client members replace {} ADDRESS` \
-         a node with an empty disk", .caller.node, .caller.node
+        "{caller} is not a member of this cluster; hint: run `client members add {} ADDRESS` for a new node, or \
+         `client members replace {} ADDRESS` for a node with an empty disk", .caller.node, .caller.node
     )]
     NotAMember {
         /// The dialing node.
@@ -239,7 +238,7 @@ pub enum HandshakeRejection {
         had: LogPosition,
     },
     /// A different incarnation of the node is listening at this address.
-    #[error("node {asked} was expected at this address, node {here} answers: its data directory is another one")]
+    #[error("expected node {asked} at this address, but found node {here}, which has a different data directory")]
     AnotherIncarnation {
         /// The member that the dialer expected.
         asked: MemberId,
@@ -248,8 +247,8 @@ pub enum HandshakeRejection {
     },
     /// A different node is listening at this address.
     #[error(
-        "node {asked} was expected at this address, node {here} answers: before the first start correct config/cluster.toml, later \
-         `client members replace {asked} ADDRESS`"
+        "expected node {asked} at this address, but found node {here}; hint: fix config/cluster.toml before the \
+         first start, or run `client members replace {asked} ADDRESS` afterward"
     )]
     WrongNode {
         /// The node that the dialer expected.
@@ -259,7 +258,8 @@ pub enum HandshakeRejection {
     },
     /// The node ID in the dialer's handshake does not match its certificate.
     #[error(
-        "node {claimed} showed the certificate of node {certified}: give each node the secrets that were made for it"
+        "node {claimed} presented the certificate of node {certified}; hint: give each node the secrets generated \
+         for it"
     )]
     NotCertified {
         /// The node ID in the handshake.

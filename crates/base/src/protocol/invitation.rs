@@ -52,7 +52,7 @@ pub struct Fingerprint([u8; 16]);
 
 impl Fingerprint {
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Fingerprint {
-        Fingerprint(*blake3::hash(certificate).as_bytes().first_chunk().expect("a hash has 32 bytes"))
+        Fingerprint(*blake3::hash(certificate).as_bytes().first_chunk().expect("hash is 32 bytes"))
     }
 }
 
@@ -70,13 +70,13 @@ enum VersionedPayload {
 /// An error parsing an invitation code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ParseInvitationError {
-    #[error("there is no invitation in it: one begins with \"{CODE_PREFIX}\"; copy the whole line that you got")]
+    #[error("no invitation code found; hint: copy the entire code, which starts with \"{CODE_PREFIX}\"")]
     Missing,
     #[error(
-        "a part of the invitation is missing, or was changed on the way: copy the whole line once more, from \"{CODE_PREFIX}\" to its end"
+        "invitation code is incomplete or corrupt; hint: copy the entire code again, from \"{CODE_PREFIX}\" to the end"
     )]
     Incomplete,
-    #[error("the invitation was made by a later release: install that one here, then try again")]
+    #[error("invitation code was created by a newer release; hint: install that release and try again")]
     Newer,
 }
 
@@ -131,7 +131,7 @@ fn decode(digits: &str) -> Result<InvitationCode, ParseInvitationError> {
 }
 
 fn checksum(payload: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    *blake3::hash(payload).as_bytes().first_chunk().expect("a hash has 32 bytes")
+    *blake3::hash(payload).as_bytes().first_chunk().expect("hash is 32 bytes")
 }
 
 #[cfg(test)]

@@ -204,9 +204,11 @@ impl BatchOperation {
                 let value = match (value, value_base64) {
                     (Some(text), None) => Bytes::from(text),
                     (None, Some(encoded)) => Bytes::from(
-                        BASE64.decode(&encoded).map_err(|error| format!("value_base64 of {key:?}: {error}"))?,
+                        BASE64
+                            .decode(&encoded)
+                            .map_err(|error| format!("invalid value_base64 for {key:?}: {error}"))?,
                     ),
-                    _ => return Err(format!("put {key:?}: give either value or value_base64")),
+                    _ => return Err(format!("put {key:?}: exactly one of value and value_base64 is required")),
                 };
                 KvOperation::Put { key: key.into(), value, expires_in_ms }
             }
@@ -217,7 +219,11 @@ impl BatchOperation {
                     (Some(true), None, None) => Expectation::Present,
                     (None, Some(revision), None) => Expectation::ModRevision(revision),
                     (None, None, Some(value)) => Expectation::Value(value.into()),
-                    _ => return Err(format!("require {key:?}: give exactly one of present, mod_revision and value")),
+                    _ => {
+                        return Err(format!(
+                            "require {key:?}: exactly one of present, mod_revision and value is required"
+                        ));
+                    }
                 };
                 KvOperation::Require { key: key.into(), expect }
             }

@@ -46,16 +46,16 @@ pub enum LedgerError {
         /// The revision at which the key was last modified, if it exists.
         mod_revision: Option<u64>,
     },
-    #[error("the value is {value}, the result would be below the floor of {floor}")]
+    #[error("result would be below the floor of {floor} (current value: {value})")]
     BelowFloor { value: i64, floor: i64 },
-    #[error("the value is not a whole number, written with digits only")]
+    #[error("value is not a decimal integer")]
     NotANumber,
-    #[error("the sum does not fit 64 bits")]
+    #[error("result overflows a 64-bit integer")]
     Overflow,
-    #[error("this request id was used for another request: give each request an id of its own")]
+    #[error("request ID was already used for a different request; hint: use a unique ID for each request")]
     IdReused,
     #[error(
-        "the request was not signed within {} s of the cluster's date, {}: set this machine's clock and ask again",
+        "request timestamp is more than {} s from the cluster time ({}); hint: correct this machine's clock and retry",
         MAX_SIGNATURE_SKEW_MS / 1000,
         format_utc(*.now_unix_ms)
     )]
@@ -63,45 +63,52 @@ pub enum LedgerError {
         /// The cluster time, in Unix milliseconds.
         now_unix_ms: u64,
     },
-    #[error("it is signed with keys that were replaced: use the newest ones, wherever they were made")]
+    #[error(
+        "request was signed with keys that have been replaced; hint: use the newest keys, which may be on another \
+         machine"
+    )]
     KeyReplaced,
-    #[error("whoever signed this is no user of this cluster: `client register NAME` makes one")]
+    #[error("signer is not a registered user of this cluster; hint: run `client register NAME`")]
     UnknownCaller,
-    #[error("there is no such user, or they were expelled: `client users` shows who there is")]
+    #[error("user does not exist or was expelled; hint: run `client users` to list users")]
     NoSuchUser,
     #[error("this user was expelled from the cluster")]
     UserExpelled,
-    #[error("this name is taken, perhaps in other capital letters or by somebody who was expelled: take another one")]
-    NameTaken,
-    #[error("these keys are those of a user who has another name, or was expelled: make new ones")]
-    KeysTaken,
     #[error(
-        "registration needs an invitation that was not used yet: whoever administers makes one with `client invite`"
+        "name is already taken (names are case-insensitive, and expelled users keep theirs); hint: choose a \
+         different name"
     )]
+    NameTaken,
+    #[error("keys belong to another user or to an expelled user; hint: generate new keys")]
+    KeysTaken,
+    #[error("registration requires an unused invitation; hint: ask an administrator to run `client invite`")]
     NotInvited,
-    #[error("too many invitations are open: wait until some are used or over")]
+    #[error("too many open invitations; hint: wait until some are used or expire")]
     TooManyInvitations,
     /// The caller has no right to this image, or the image does not exist. The two cases are deliberately
     /// indistinguishable.
-    #[error("no right to open this image: `client request` asks its owner for views")]
+    #[error("you do not have permission to open this image; hint: run `client request` to ask its owner for views")]
     NoRight,
     /// The user named in the owner's command has no right to this image.
-    #[error("that user has no right to this image")]
+    #[error("that user has no permissions for this image")]
     NotNamed,
-    #[error("all views of this image are spent: `client request` asks its owner for more")]
+    #[error("no views left for this image; hint: run `client request` to ask its owner for more")]
     NoneLeft,
-    #[error("the owner has taken the right to open this image back")]
+    #[error("the owner has revoked permission to open this image")]
     RightRevoked,
-    #[error("the right to open this image has expired: its owner may extend it, or lock the original anew")]
+    #[error(
+        "permission to open this image has expired; hint: ask its owner to extend it, or to encrypt the original again"
+    )]
     Expired,
-    #[error("only the owner of the image may do this")]
+    #[error("only the image's owner can do this")]
     NotTheOwner,
-    #[error("an image has at most {MAX_RIGHTS} users with rights")]
+    #[error("an image can have at most {MAX_RIGHTS} recipients")]
     TooManyRights,
-    #[error("1 to {MAX_VIEWS} views of an image can be granted to a user, all grants taken together")]
+    #[error("a user's total granted views of an image must be from 1 to {MAX_VIEWS}")]
     TooManyViews,
     #[error(
-        "the rights and audit chains of this owner's images take as much room as one owner may have: images that expire make room"
+        "this owner's storage quota for permissions and audit entries is full; hint: let images expire to free up \
+         space"
     )]
     OwnerIsFull,
     #[error("{}", format_insufficient_views(*.left))]
@@ -109,23 +116,26 @@ pub enum LedgerError {
         /// Number of remaining views.
         left: u64,
     },
-    #[error("these views cannot be given back: the owner does not allow it, or the lease is over or another's")]
+    #[error(
+        "cannot return these views: the owner does not allow returns, or the lease has expired or belongs to another \
+         user"
+    )]
     NotReturnable,
-    #[error("only who administers the cluster may do this")]
+    #[error("only an administrator can do this")]
     NotAnAdministrator,
     /// The inbox item does not exist, or the caller is neither its sender nor its recipient.
-    #[error("there is no such request or offer, or it is over: `client inbox` shows yours")]
+    #[error("request or offer does not exist or has expired; hint: run `client inbox` to list yours")]
     NoSuchLetter,
     #[error("{}", format_already_resolved(*.state))]
     LetterAnswered { state: InboxItemState },
-    #[error("too many of your requests or offers wait for an answer there: withdraw some, or wait")]
+    #[error("too many pending requests or offers to this user; hint: withdraw some, or wait for a response")]
     TooManyLetters,
     /// The sender requested their own image, or offered an image to themselves.
-    #[error("this picture is your own: you may open it as often as you like")]
+    #[error("you own this image and can open it without limit")]
     ToOneself,
     #[error(
-        "the cluster keeps at most {} for each user: `client withdraw` makes room, also of offers that were fetched (`client inbox --all`), or offer this from your own machine with \
-         `client share --no-keep`",
+        "storage quota of {} per user exceeded; hint: free up space with `client withdraw` (fetched offers also \
+         count, see `client inbox --all`), or serve the image from your own machine with `client share --no-keep`",
         format_size(*.most_bytes)
     )]
     TooMuchKept {
@@ -133,10 +143,10 @@ pub enum LedgerError {
         most_bytes: u64,
     },
     /// The share link does not exist, or does not include the image.
-    #[error("this link does not work any more: it has ended, or was taken back")]
+    #[error("this link has expired or been revoked")]
     NoSuchLink,
     /// The request ID is older than the view TTL.
-    #[error("this view is over: opening the picture again is another one")]
+    #[error("this view has expired, and opening the image again uses another view")]
     ViewOver,
 }
 
@@ -189,28 +199,33 @@ impl LedgerError {
 
 fn format_compare_failure(mod_revision: Option<u64>) -> String {
     match mod_revision {
-        None => "the key is not there".to_owned(),
+        None => "compare failed: key does not exist".to_owned(),
         Some(revision) => format!(
-            "the key is there, but not as expected: it was last changed in revision {revision}; read it, and decide anew"
+            "compare failed: key exists and was last modified at revision {revision}; hint: read the key again \
+             before retrying"
         ),
     }
 }
 
 fn format_insufficient_views(left: u64) -> String {
     match left {
-        0 => "there are no views left".to_owned(),
-        1 => "only 1 view is left: ask for one".to_owned(),
-        left => format!("only {left} views are left: ask for 1 to {left}"),
+        0 => "no views left".to_owned(),
+        1 => "only 1 view left; hint: request 1 view".to_owned(),
+        left => format!("only {left} views left; hint: request 1 to {left} views"),
     }
 }
 
 /// Formats the error for responding to an inbox item that is already resolved.
 fn format_already_resolved(state: InboxItemState) -> String {
     match state {
-        InboxItemState::Open => "it waits for an answer".to_owned(),
-        InboxItemState::Approved { views } => format!("it was approved before: {}", pluralize(views, "view", "views")),
-        InboxItemState::Refused => "it was refused before: `client grant` gives views all the same".to_owned(),
-        InboxItemState::Withdrawn => "it was withdrawn before".to_owned(),
-        InboxItemState::Fetched => "it was fetched before".to_owned(),
+        InboxItemState::Open => "request or offer is still pending".to_owned(),
+        InboxItemState::Approved { views } => {
+            format!("request was already approved for {}", pluralize(views, "view", "views"))
+        }
+        InboxItemState::Refused => {
+            "request or offer was already declined; hint: run `client grant` to grant views anyway".to_owned()
+        }
+        InboxItemState::Withdrawn => "request or offer was already withdrawn".to_owned(),
+        InboxItemState::Fetched => "offer was already fetched".to_owned(),
     }
 }

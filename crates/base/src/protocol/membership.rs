@@ -41,14 +41,16 @@ pub const fn majority(voters: usize) -> usize {
 pub fn cluster_size_warning(voters: usize) -> Option<String> {
     match voters {
         1 => Some(
-            "one voter survives no loss: while it is away the ledger stops, and its disk is the only copy; use 3, 5 or 7 nodes"
+            "a single voter tolerates no failures: the ledger is unavailable while it is down, and its disk is the \
+             only copy; hint: use 3, 5 or 7 nodes"
                 .to_owned(),
         ),
         even if even > 0 && even.is_multiple_of(2) => {
             let (tolerated, quorum) = (even - majority(even), majority(even));
-            let failures = if tolerated == 0 { "no loss".to_owned() } else { format!("the loss of {tolerated}") };
+            let failures = if tolerated == 0 { "0".to_owned() } else { format!("{tolerated}") };
             Some(format!(
-                "{even} voters survive {failures}, no more than {} would, as a majority is {quorum} of them: use an odd number",
+                "{even} voters have a failure tolerance of {failures}, the same as {}, because the quorum is {quorum}; \
+                 hint: use an odd number of voters",
                 even - 1
             ))
         }
@@ -257,10 +259,11 @@ impl MembershipChangeRequest {
 /// Formats the operator message for a permanent loss of quorum, including recovery steps.
 pub fn format_quorum_loss(lost: &[NodeId], left: NodeId) -> String {
     format!(
-        "a majority of the members has lost its data (node {}): nothing can be committed any more, so `client members replace` cannot help. \
-         If their latest data still exists, on old disks or from before a backup was restored, stop these nodes, put it back, and start \
-         them. Otherwise stop all nodes, and go on from one that still has its data: `cloud-node rescue {left}` says what would be left. Where \
-         none has, `cloud-node restore FILE NODE` goes on from a backup",
+        "a majority of the members has lost its data (node {}), so the cluster cannot commit and `client members \
+         replace` will not work; hint: if their latest data still exists (on old disks, or from before a backup was \
+         restored), stop these nodes, put the data back and start them. Otherwise, stop all nodes and run `cloud-node \
+         rescue {left}` to preview recovery from a node that still has its data. If no node has any, run `cloud-node \
+         restore FILE NODE` to restore a backup",
         format_node_ids(lost.iter().copied())
     )
 }

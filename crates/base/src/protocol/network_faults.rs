@@ -52,16 +52,16 @@ pub fn find_partitions(nodes: &BTreeMap<NodeId, BTreeSet<NodeId>>) -> Vec<BTreeS
 /// An invalid link fault.
 #[derive(Clone, Debug, PartialEq, Error)]
 pub enum FaultError {
-    #[error("node {peer}: delay_ms is {have}, at most {} are allowed", LinkFault::MAX_DELAY_MS)]
+    #[error("node {peer}: delay_ms is {have}, which exceeds the maximum of {}", LinkFault::MAX_DELAY_MS)]
     TooLong { peer: NodeId, have: u64 },
     /// The jitter would allow a negative delay.
-    #[error("node {peer}: jitter_ms is {jitter_ms}, which is more than delay_ms, {delay_ms}")]
+    #[error("node {peer}: jitter_ms is {jitter_ms}, which exceeds delay_ms ({delay_ms})")]
     JitterOverDelay { peer: NodeId, jitter_ms: u64, delay_ms: u64 },
-    #[error("node {peer}: loss is {loss}; it is a probability from 0 to 1")]
+    #[error("node {peer}: loss is {loss}, but must be a probability from 0 to 1")]
     NoProbability { peer: NodeId, loss: f64 },
-    #[error("node {peer} is named twice: one entry for each peer")]
+    #[error("node {peer} is listed twice; hint: use one entry per peer")]
     Twice { peer: NodeId },
-    #[error("this node has no link to a node {peer}: its peers are {known}")]
+    #[error("node {peer} is not a peer of this node (peers: {known})")]
     UnknownPeer { peer: NodeId, known: String },
 }
 
@@ -119,7 +119,7 @@ impl fmt::Display for LinkFault {
             result
         };
         match (self.cut_out, self.cut_in) {
-            (true, true) => write_part("cut both ways".to_owned())?,
+            (true, true) => write_part("cut in both directions".to_owned())?,
             (true, false) => write_part("cut outbound".to_owned())?,
             (false, true) => write_part("cut inbound".to_owned())?,
             (false, false) => {}
@@ -129,7 +129,7 @@ impl fmt::Display for LinkFault {
             write_part(format!("delay {}{jitter} ms", self.delay_ms))?;
         }
         if self.loss > 0.0 {
-            write_part(format!("loss {} %", (self.loss * 1e4).round() / 1e2))?;
+            write_part(format!("loss {}%", (self.loss * 1e4).round() / 1e2))?;
         }
         if self.is_none() {
             write_part("no fault".to_owned())?;

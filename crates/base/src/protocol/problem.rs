@@ -186,14 +186,15 @@ impl Problem {
 
     /// Creates a redirect to `leader` at the URL `base_url`.
     pub fn not_leader(leader: NodeId, base_url: String) -> Self {
-        let detail = format!("node {leader} leads: ask {base_url}");
+        let detail = format!("node {leader} is the leader; hint: send the request to {base_url}");
         Problem { leader: Some(base_url), leader_id: Some(leader), ..Problem::new(ProblemCode::NotLeader, detail) }
     }
 
     /// Creates the error for a request ID reused with different content, where replaying the cached response would be
     /// wrong.
     pub fn reused_id(id: RequestId) -> Self {
-        let detail = format!("the request id {id} was used for another request: give each request an id of its own");
+        let detail =
+            format!("request ID {id} was already used for a different request; hint: use a unique ID for each request");
         Problem::new(ProblemCode::BadRequest, detail)
     }
 }

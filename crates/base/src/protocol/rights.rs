@@ -212,7 +212,7 @@ pub struct AuditEntry {
 
 crate::id::hexadecimal_id!(
     /// A BLAKE3-256 hash in an image's audit chain.
-    Link, 32, "a link of an audit chain", "^[0-9A-Fa-f]{64}$"
+    Link, 32, "an audit chain hash", "^[0-9A-Fa-f]{64}$"
 );
 
 impl AuditEntry {

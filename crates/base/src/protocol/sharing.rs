@@ -270,26 +270,29 @@ pub fn parse_rights(text: &str) -> Result<Vec<(String, u64)>, String> {
     let mut rights: Vec<(String, u64)> = Vec::new();
     for part in text.split([',', ';']).map(str::trim).filter(|part| !part.is_empty()) {
         if rights.len() == MAX_RIGHTS {
-            return Err(format!("a picture has at most {MAX_RIGHTS} readers: name fewer"));
+            return Err(format!("too many recipients: an image can have at most {MAX_RIGHTS}"));
         }
         let escaped = part.escape_debug();
         let (name, views) = part
             .split_once('=')
-            .ok_or_else(|| format!("\"{escaped}\" lacks a number of views, as in bob=3 or bob=1000"))?;
+            .ok_or_else(|| format!("\"{escaped}\" is missing a view count (e.g. bob=3 or bob=1000)"))?;
         let name = name.trim();
         if name.parse::<UserId>().is_err() {
             super::user::check_name(name)?;
         }
         let views = integer_parser(1..=MAX_VIEWS)(views).map_err(|_| {
-            format!("\"{escaped}\" needs 1 to {MAX_VIEWS} views, and a comma before the next user, as in bob=3,carol=1")
+            format!(
+                "\"{escaped}\" has an invalid view count (expected 1 to {MAX_VIEWS} views, with users separated by \
+                 commas, e.g. bob=3,carol=1)"
+            )
         })?;
         if rights.iter().any(|(existing, _)| existing.to_lowercase() == name.to_lowercase()) {
-            return Err(format!("\"{}\" is named twice", name.escape_debug()));
+            return Err(format!("\"{}\" is listed twice", name.escape_debug()));
         }
         rights.push((name.to_owned(), views));
     }
     match rights.len() {
-        0 => Err("nobody is named: give at least one user, as in bob=3,carol=1".to_owned()),
+        0 => Err("at least one recipient is required (e.g. bob=3,carol=1)".to_owned()),
         _ => Ok(rights),
     }
 }
@@ -303,7 +306,7 @@ mod tests {
         for text in ["bob=3,carol=1", "bob=3, carol=1", "bob=3; carol=1", " bob = 3 ;carol= 1;"] {
             assert_eq!(parse_rights(text).unwrap(), [("bob".to_owned(), 3), ("carol".to_owned(), 1)], "{text}");
         }
-        assert!(parse_rights(&format!("{}=1", "0".repeat(64))).is_ok(), "an id");
+        assert!(parse_rights(&format!("{}=1", "0".repeat(64))).is_ok(), "user ID should be accepted");
         let too_many = (0..65).map(|number| format!("user{number}=1")).collect::<Vec<_>>().join(",");
         for invalid in [
             "",

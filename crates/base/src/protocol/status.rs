@@ -86,8 +86,9 @@ impl StaleData {
     pub fn recovery_message(&self, node: NodeId, address: &str) -> String {
         let StaleData { has, had } = self;
         format!(
-            "node {node} has an older copy of its data (its log ends at {has}, and it had confirmed {had}), so it keeps out. Stop it, delete \
-             the copy with `cloud-node reset {node} --yes`, start it, and take it in with `client members replace {node} {address}`"
+            "node {node} cannot join the cluster because its data is stale (log ends at {has}, but it had \
+             acknowledged {had}); hint: stop the node, delete its data with `cloud-node reset {node} --yes`, start it \
+             again, then run `client members replace {node} {address}`"
         )
     }
 }
@@ -262,7 +263,7 @@ impl fmt::Display for ClockSkew {
         let (unit_secs, unit) =
             units.into_iter().find(|(unit_secs, _)| seconds >= 2 * unit_secs).unwrap_or((1, "seconds"));
         let direction = if ahead_ms > 0 { "ahead" } else { "behind" };
-        write!(formatter, "the clock of node {node} is {} {unit} {direction}", (seconds + unit_secs / 2) / unit_secs)
+        write!(formatter, "node {node}'s clock is {} {unit} {direction}", (seconds + unit_secs / 2) / unit_secs)
     }
 }
 

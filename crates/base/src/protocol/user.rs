@@ -17,12 +17,12 @@ hexadecimal_id!(
 );
 hexadecimal_id!(
     /// The hash of an invitation secret. Redeeming the invitation requires the secret itself.
-    InvitationId, 32, "the hash of an invitation", "^[0-9A-Fa-f]{64}$"
+    InvitationId, 32, "an invitation hash", "^[0-9A-Fa-f]{64}$"
 );
 
 hexadecimal_id!(
     /// The BLAKE3-256 hash of a signed request's body.
-    BodyHash, 32, "the hash of a body", "^[0-9A-Fa-f]{64}$"
+    BodyHash, 32, "a body hash", "^[0-9A-Fa-f]{64}$"
 );
 
 impl BodyHash {
@@ -57,7 +57,7 @@ impl UserKeys {
     /// Derives the ID of this key pair.
     pub fn id(&self) -> UserKeyId {
         let hash = self.hash("image-cloud 2026 user key id v1");
-        UserKeyId(*hash.first_chunk().expect("a hash has 32 bytes"))
+        UserKeyId(*hash.first_chunk().expect("hash is 32 bytes"))
     }
 
     fn hash(&self, context: &str) -> [u8; 32] {
@@ -143,15 +143,16 @@ pub fn resolve_recipient(name_or_id: &str, found_user: Option<User>) -> Result<U
     let escaped = name_or_id.escape_debug();
     match found_user {
         Some(user) if user.is_expelled => Err(format!(
-            "{} was expelled from the cluster, and opens nothing any more: name somebody else",
+            "{} was expelled from the cluster and cannot open images; hint: choose a different recipient",
             user.name.escape_debug()
         )),
         Some(user) => Ok(user),
         None if name_or_id.parse::<UserId>().is_ok() => {
-            Err(format!("there is no user {escaped}: `client users` shows who there is"))
+            Err(format!("user {escaped} not found; hint: run `client users` to list users"))
         }
         None => Err(format!(
-            "there is no user {escaped}: `client invite {escaped}` lets them in, or `client register {escaped}` on the cluster's own machine"
+            "user {escaped} not found; hint: run `client invite {escaped}`, or `client register {escaped}` on the \
+             cluster's machine"
         )),
     }
 }
@@ -165,19 +166,19 @@ pub fn check_name(name: &str) -> Result<(), String> {
     let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '.' | '_' | '-' | '@' | '+');
     let escaped = name.escape_debug();
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
-        return Err(format!("a user name has 1 to {MAX_NAME_BYTES} bytes, \"{escaped}\" has {}", name.len()));
+        return Err(format!("user name must be 1 to {MAX_NAME_BYTES} bytes long, but \"{escaped}\" is {}", name.len()));
     }
     if let Some(ch) = name.chars().find(|ch| !is_allowed(*ch)) {
         return Err(format!(
-            "a user name has the letters a to z, digits and . _ - @ +, but \"{escaped}\" has \"{}\"",
+            "user name \"{escaped}\" contains invalid character \"{}\" (allowed: letters a to z, digits and . _ - @ +)",
             ch.escape_debug()
         ));
     }
     if !name.starts_with(|ch: char| ch.is_ascii_alphanumeric()) {
-        return Err(format!("a user name begins with a letter or a digit, \"{escaped}\" does not"));
+        return Err(format!("user name \"{escaped}\" must start with a letter or digit"));
     }
     if name.parse::<UserId>().is_ok() {
-        return Err(format!("\"{escaped}\" is a user id: take a name that cannot be mistaken for one"));
+        return Err(format!("user name \"{escaped}\" looks like a user ID; hint: choose a different name"));
     }
     Ok(())
 }
@@ -198,7 +199,10 @@ mod tests {
         );
         assert!(resolve_recipient("eve", None).unwrap_err().contains("`client register eve`"));
         let unknown_id_error = resolve_recipient(&"0".repeat(64), None).unwrap_err();
-        assert!(!unknown_id_error.contains("register"), "nobody can register under an id: {unknown_id_error}");
+        assert!(
+            !unknown_id_error.contains("register"),
+            "error should not suggest registering an ID: {unknown_id_error}"
+        );
     }
 
     #[test]

@@ -25,7 +25,7 @@ const SEPARATORS: [char; 7] = [',', ' ', '\'', '_', '’', '\u{a0}', '\u{202f}']
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let invalid = || {
         let escaped = text.escape_debug();
-        format!("\"{escaped}\" is not a duration: use numbers with ms, s, m, h, d or w, as in 5s, 1.5h or 1h30m")
+        format!("\"{escaped}\" is not a duration (expected a number with ms, s, m, h, d or w, e.g. 5s, 1.5h or 1h30m)")
     };
     let (mut rest, mut total_ms, mut last_unit) = (text.trim(), 0.0, f64::INFINITY);
     loop {
@@ -68,7 +68,7 @@ where
         let number = strip_separators(text.trim()).and_then(|digits| digits.parse().ok());
         number.filter(|number| range.contains(number)).ok_or_else(|| {
             let (escaped, min, max) = (text.escape_debug(), range.start(), range.end());
-            format!("\"{escaped}\" is not a whole number from {min} to {max}, written with digits only")
+            format!("\"{escaped}\" is not an integer from {min} to {max}")
         })
     }
 }

@@ -138,7 +138,7 @@ impl Announcer {
     async fn post_batch(&self, batch: &[PendingAnnouncement]) -> Result<Vec<EncryptionResponse>, AttemptError> {
         let requests: Vec<EncryptionRequest> = batch.iter().map(|item| item.request.clone()).collect();
         let body = serde_json::to_vec(&Announcement { requests })
-            .map_err(|error| AttemptError::BadAnswer(format!("the announcement cannot be written: {error}")))?;
+            .map_err(|error| AttemptError::BadAnswer(format!("cannot encode the announcement: {error}")))?;
         let url = format!("{}{}", self.node.url, route::ANNOUNCEMENTS);
         let request = self.http.post(&url);
         let request = match batch.first() {
@@ -166,7 +166,7 @@ impl Announcer {
         };
         let request_ids = batch.iter().map(|item| item.request.request_id);
         if !responses.iter().map(|response| response.request_id).eq(request_ids) {
-            return Err(AttemptError::BadAnswer("other requests were answered than were announced".into()));
+            return Err(AttemptError::BadAnswer("the responses do not match the announced requests".into()));
         }
         Ok(responses)
     }

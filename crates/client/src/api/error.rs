@@ -13,13 +13,13 @@ use thiserror::Error;
 #[derive(Clone, Debug, Error)]
 pub enum AttemptError {
     /// No node that accepts jobs responded to the announcement.
-    #[error("no node takes jobs at present: `client status` shows all nodes")]
+    #[error("no node is currently accepting jobs (see `client status`)")]
     NoNode,
     /// The node rejected the request.
     #[error("{0}")]
     Refused(Box<Problem>),
     /// The request timed out.
-    #[error("no answer within {} ms", .0.as_millis())]
+    #[error("no response within {} ms", .0.as_millis())]
     Timeout(Duration),
     /// The connection could not be established.
     #[error("connection failed: {0}")]
@@ -28,16 +28,16 @@ pub enum AttemptError {
     #[error("{0}")]
     Certificate(String),
     /// The connection was lost, possibly after the request arrived.
-    #[error("connection broke off: {0}")]
+    #[error("connection lost: {0}")]
     Broken(String),
     /// An HTTP error without problem details, from a proxy or a server that is not a cloud node.
-    #[error("HTTP status {0} without a reason: is that address a cloud node?")]
+    #[error("HTTP status {0} without error details (the address may not be a cloud node)")]
     Status(u16),
     /// The response does not have the format expected for the route.
-    #[error("unexpected answer: {0}")]
+    #[error("unexpected response: {0}")]
     BadAnswer(String),
     /// The response exceeds the client's size limit.
-    #[error("the answer takes {}, the limit is {}", format_size(*.have), format_size(*.limit))]
+    #[error("response of {} exceeds the limit of {}", format_size(*.have), format_size(*.limit))]
     AnswerTooLarge {
         /// The response size in bytes, as far as it is known.
         have: u64,
@@ -112,9 +112,9 @@ impl AttemptError {
         let cause = root_cause(error);
         if cause.contains("invalid peer certificate") {
             let hint = if cause.contains("UnknownIssuer") {
-                ": is --ca the ca.pem of that cluster?"
+                " (check that --ca is this cluster's ca.pem)"
             } else if cause.contains("not valid for name") {
-                ": call the node by a name or address in its certificate"
+                " (use a host name or address listed in the node's certificate)"
             } else {
                 ""
             };
@@ -136,28 +136,33 @@ fn root_cause(error: &dyn Error) -> String {
 /// The failure of a call to the cluster. Image jobs use [`JobError`](crate::JobError) instead.
 #[derive(Clone, Debug, Error)]
 pub enum ClientError {
-    #[error("no node is named: use --nodes 127.0.0.1:8001,127.0.0.1:8002, CLOUD_NODES or config/cluster.toml")]
+    #[error(
+        "no nodes specified; hint: pass --nodes 127.0.0.1:8001,127.0.0.1:8002, set CLOUD_NODES, or list them in \
+         config/cluster.toml"
+    )]
     NoNodes,
     #[error(
-        "\"{address}\" is not a node address ({reason}): use http://HOST:PORT or https://HOST:PORT, as in http://127.0.0.1:8001"
+        "\"{address}\" is not a node address ({reason}); hint: use http://HOST:PORT or https://HOST:PORT, e.g. \
+         http://127.0.0.1:8001"
     )]
     BadAddress { address: String, reason: String },
     #[error(
-        "{address} is served with TLS: name the cluster's ca.pem with --ca, CLOUD_CA or secrets in the configuration"
+        "{address} uses TLS, but no CA is configured; hint: pass the cluster's ca.pem with --ca or CLOUD_CA, or set \
+         secrets in the configuration"
     )]
     NoAuthority { address: String },
     /// `Cluster::new` was called outside a tokio runtime, which its announcers need.
-    #[error("the client must be made inside a tokio runtime")]
+    #[error("the client must be created inside a tokio runtime")]
     NoRuntime,
     #[error("cannot set up the HTTP client: {0}")]
     Setup(String),
-    #[error("no node {node} is known; the nodes that answer or are configured are {known}")]
+    #[error("unknown node {node} (configured or responding nodes: {known})")]
     UnknownNode { node: NodeId, known: String },
-    #[error("node {node} is {state} after {seconds} s: `client status` shows how it goes on")]
+    #[error("node {node} is still {state} after {seconds} s; hint: run `client status` to follow its progress")]
     NotYet { node: NodeId, state: NodeState, seconds: u64 },
-    #[error("no confirmed coordinator at present: `client status` shows the nodes, and why")]
+    #[error("there is currently no confirmed coordinator; hint: run `client status` to see why")]
     NoCoordinator,
-    #[error("no node answered at {addresses} ({why}): {advice}")]
+    #[error("no node responded at {addresses} ({why}); hint: {advice}")]
     NobodyAnswers { addresses: String, why: String, advice: &'static str },
     #[error("node at {address}: {source}")]
     Exchange { address: String, source: AttemptError },
@@ -191,10 +196,10 @@ impl ClientError {
             {
                 (address, source.to_string())
             }
-            ClientError::NobodyAnswers { addresses, .. } => (addresses, "no node answered".to_owned()),
+            ClientError::NobodyAnswers { addresses, .. } => (addresses, "no node responded".to_owned()),
             other => return other,
         };
-        let detail = format!("{cause}; the request may have been done all the same: repeat it with {retry_ids}");
+        let detail = format!("{cause}, but the request may still have been applied; hint: retry with {retry_ids}");
         let source = AttemptError::Refused(Box::new(Problem::new(ProblemCode::OutcomeUnknown, detail)));
         ClientError::Exchange { address, source }
     }

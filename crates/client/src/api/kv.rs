@@ -86,7 +86,7 @@ impl Cluster {
         let has_writes = requests.iter().any(|request| matches!(request, BulkRequest::Write { .. }));
         let result = self.post_to_leader(route::BULK, None, http::to_json(&BulkBody { requests })?).await;
         result.map(|response: BulkResponse| response.answers).map_err(|failure| match has_writes {
-            true => failure.into_write_error("the same ids"),
+            true => failure.into_write_error("the same request IDs"),
             false => failure.error,
         })
     }
@@ -235,5 +235,5 @@ async fn parse_value(response: Response) -> Result<VersionedValue, AttemptError>
 
 fn parse_u64_header(headers: &HeaderMap, name: &str) -> Result<u64, AttemptError> {
     let value = headers.get(name).and_then(|value| value.to_str().ok()?.parse().ok());
-    value.ok_or_else(|| AttemptError::BadAnswer(format!("the header {name} is missing")))
+    value.ok_or_else(|| AttemptError::BadAnswer(format!("the {name} header is missing")))
 }

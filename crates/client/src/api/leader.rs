@@ -85,7 +85,8 @@ impl Cluster {
                 && scheme(leader) != scheme(&address)
             {
                 // Requests carry credentials, so a node must not be able to redirect the client from TLS to plain HTTP.
-                let message = format!("it sends to {leader}, which is not {}: that is not followed", scheme(&address));
+                let message =
+                    format!("not following the redirect to {leader}, which does not use {}", scheme(&address));
                 (action, error) = (RetryAction::Fail, AttemptError::BadAnswer(message));
             }
             if let RetryAction::Redirect(leader) = &action

@@ -115,7 +115,7 @@ mod tests {
         search.record_result(1, timeout_error());
         assert_eq!([search.next_node(), search.next_node()], [2, 0]);
         search.record_result(0, timeout_error());
-        assert_eq!([search.next_node(), search.next_node()], [2, 2], "only node 2 is not ruled out");
+        assert_eq!([search.next_node(), search.next_node()], [2, 2], "only node 2 is still eligible");
     }
 
     #[test]
@@ -152,7 +152,7 @@ mod tests {
         let mut search = three_node_search();
         search.record_result(0, timeout_error());
         search.record_result(2, no_quorum_error());
-        assert!(search.check_exhausted().is_none(), "node 1 is not ruled out");
+        assert!(search.check_exhausted().is_none(), "node 1 is still eligible");
         search.record_result(1, timeout_error());
         assert!(matches!(search.check_exhausted(), Some(SearchFailure::Rejected(2, _))));
     }

@@ -106,7 +106,11 @@ mod tests {
             node.record_placement(MonotonicTime::from_millis(milliseconds));
         }
         assert_eq!(node.unreported_jobs(MonotonicTime::from_millis(1000)), 4);
-        assert_eq!(node.unreported_jobs(MonotonicTime::from_millis(1130)), 3, "placed 40 ms before: on its way");
+        assert_eq!(
+            node.unreported_jobs(MonotonicTime::from_millis(1130)),
+            3,
+            "a job placed 40 ms earlier may still be in transit"
+        );
         assert_eq!(node.unreported_jobs(MonotonicTime::from_millis(1300)), 0);
     }
 

@@ -350,8 +350,14 @@ impl Cluster {
     pub(super) fn unreachable_error(&self, cause: Option<&AttemptError>) -> ClientError {
         let addresses: Vec<&str> = self.shared.nodes.iter().map(|node| node.url.as_str()).collect();
         let advice = match self.shared.settings.nodes.iter().all(NodeAddress::is_local) {
-            true => "`cloud-node up` starts those of this directory; --nodes or CLOUD_NODES names others",
-            false => "do they run, and can this machine reach them? If one has a new address, name it with --nodes",
+            true => {
+                "run `cloud-node up` to start the nodes in this directory, or specify other nodes with --nodes or \
+                 CLOUD_NODES"
+            }
+            false => {
+                "check that the nodes are running and reachable from this machine, and pass any changed address with \
+                 --nodes"
+            }
         };
         let why = cause.map_or_else(|| "no connection".to_owned(), ToString::to_string);
         ClientError::NobodyAnswers { addresses: addresses.join(", "), why, advice }

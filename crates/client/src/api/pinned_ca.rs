@@ -57,9 +57,11 @@ async fn find_ca(nodes: &[Address], fingerprint: Fingerprint) -> Result<Certific
         let (address, source) = failures.swap_remove(index);
         return Err(ClientError::Exchange { address, source });
     }
-    let why = failures.first().map_or_else(|| "it names no node".to_owned(), |(_, error)| error.to_string());
+    let why =
+        failures.first().map_or_else(|| "the invitation lists no nodes".to_owned(), |(_, error)| error.to_string());
     let addresses = nodes.iter().map(https_url).collect::<Vec<_>>().join(", ");
-    let advice = "is this computer in the same network as the cluster, and does that run? The invitation stays good";
+    let advice =
+        "check that the cluster is running and this computer is on the same network (the invitation is still valid)";
     Err(ClientError::NobodyAnswers { addresses, why, advice })
 }
 
@@ -79,11 +81,12 @@ async fn fetch_ca(url: &str, fingerprint: Fingerprint) -> Result<CertificateDer<
     match (verifier.matched_ca.lock().take(), result) {
         (Some(Some(ca_cert)), _) => Ok(ca_cert),
         (Some(None), _) => {
-            let message = "another cluster than that of the invitation answers there, and was told nothing: ask for a new invitation";
+            let message = "this node belongs to a different cluster than the invitation, so no data was sent; hint: ask for a \
+                 new invitation";
             Err(AttemptError::Certificate(message.to_owned()))
         }
         (None, Err(error)) => Err(AttemptError::from_transport(&error)),
-        (None, Ok(_)) => Err(connection_error(&"it shows no certificate")),
+        (None, Ok(_)) => Err(connection_error(&"the server presented no certificate")),
     }
 }
 
@@ -98,7 +101,7 @@ struct PinnedCaVerifier {
 }
 
 fn abort_handshake<T>() -> Result<T, Error> {
-    Err(Error::General("only the certificates were wanted".to_owned()))
+    Err(Error::General("handshake aborted after reading the certificate chain".to_owned()))
 }
 
 impl ServerCertVerifier for PinnedCaVerifier {

@@ -80,7 +80,7 @@ impl Cluster {
         let upgrade = async {
             let response = http::send(request).await?;
             let node = response.headers().get(NODE).and_then(|node| node.to_str().ok()?.parse().ok());
-            let node = node.ok_or_else(|| AttemptError::BadAnswer("it does not say which node it is".to_owned()))?;
+            let node = node.ok_or_else(|| AttemptError::BadAnswer("the node ID header is missing".to_owned()))?;
             let stream = response.upgrade().await.map_err(|error| AttemptError::from_transport(&error))?;
             Ok((node, stream))
         };

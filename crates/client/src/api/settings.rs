@@ -41,10 +41,10 @@ impl FromStr for NodeAddress {
         let full_url = if has_scheme { text.to_owned() } else { format!("http://{}", with_host_and_port(text)) };
         let mut url = Url::parse(&full_url).map_err(|error| invalid(error.to_string()))?;
         if !["http", "https"].contains(&url.scheme()) {
-            return Err(invalid(format!("nodes speak http and https, not {}", url.scheme())));
+            return Err(invalid(format!("the scheme must be http or https, not {}", url.scheme())));
         }
         if url.path() != "/" || url.query().is_some() || url.fragment().is_some() || !url.username().is_empty() {
-            return Err(invalid("only host and port are expected".into()));
+            return Err(invalid("expected only a host and port".into()));
         }
         if !has_scheme && !is_loopback(&url) {
             url = Url::parse(&full_url.replacen("http", "https", 1)).map_err(|error| invalid(error.to_string()))?;

@@ -141,7 +141,7 @@ impl Watch {
                     verbose!("watch at {address}: {error}");
                     last_error = Some(error);
                 }
-                Err(_) => verbose!("watch at {address}: no answer"),
+                Err(_) => verbose!("watch at {address}: no response"),
             }
             self.node_index += 1;
         }
@@ -163,7 +163,8 @@ impl Watch {
             let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
             if let Some(data) = field("data: ") {
                 let change = serde_json::from_str(data);
-                self.pending.push(change.map_err(|error| AttemptError::BadAnswer(format!("no change: {error}")))?);
+                self.pending
+                    .push(change.map_err(|error| AttemptError::BadAnswer(format!("invalid change event: {error}")))?);
             }
             // Everything up to this revision has been received.
             if let Some(revision) = field("id: ").and_then(|id| id.parse().ok()) {

@@ -97,7 +97,7 @@ fn job_url(url: &str, job: &Job) -> Result<Url, AttemptError> {
         }
     };
     Url::parse_with_params(&format!("{url}{route}"), params)
-        .map_err(|error| AttemptError::BadAnswer(format!("{url} is no address: {error}")))
+        .map_err(|error| AttemptError::BadAnswer(format!("invalid URL {url}: {error}")))
 }
 
 fn seal_params(form: SealFormat, name: &str) -> Vec<(&'static str, String)> {
@@ -119,9 +119,13 @@ pub(super) fn validate_usernames(work: &JobSpec) -> Result<(), AttemptError> {
     };
     let message = match usernames.iter().find(is_invalid) {
         Some(name) => {
-            format!("\"{}\" cannot be a user name: no commas, control characters or outer spaces", name.escape_debug())
+            format!(
+                "invalid user name \"{}\": must not be empty or contain commas, control characters, or leading or \
+                 trailing spaces",
+                name.escape_debug()
+            )
         }
-        None if usernames.is_empty() => "a label names at least one user".into(),
+        None if usernames.is_empty() => "a label requires at least one user".into(),
         None => return Ok(()),
     };
     Err(AttemptError::Refused(Box::new(Problem::new(ProblemCode::BadRequest, message))))

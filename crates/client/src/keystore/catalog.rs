@@ -50,7 +50,7 @@ impl Identity {
         if entry.original.is_none() {
             entry.original = self.catalog_entry(entry.image)?.and_then(|existing| existing.original);
         }
-        let json = serde_json::to_string(&entry).expect("names and ids are JSON");
+        let json = serde_json::to_string(&entry).expect("catalog entry should serialize to JSON");
         self.directory.child(CATALOG_DIRECTORY)?.write(&entry.image.to_string(), &json)
     }
 
@@ -67,7 +67,7 @@ impl Identity {
     }
 
     pub(crate) fn save_retired_record(&self, record: &CatalogEntry) -> Result<(), SecretsError> {
-        let json = serde_json::to_string(record).expect("names and ids are JSON");
+        let json = serde_json::to_string(record).expect("catalog entry should serialize to JSON");
         self.directory.child(RETIRED_DIRECTORY)?.write(&record.image.to_string(), &json)
     }
 

@@ -70,7 +70,7 @@ impl KeyStore {
 
     /// Durably saves a cluster's connection details.
     pub(super) fn save_cluster(&self, joined: &JoinedCluster) -> Result<(), SecretsError> {
-        let json = serde_json::to_string(joined).expect("texts are JSON");
+        let json = serde_json::to_string(joined).expect("cluster record should serialize to JSON");
         let _lock = self.0.lock()?;
         self.0.write(&format!("{}{FILE_SUFFIX}", KeyStore::cluster_dir_name(joined.cluster)), &json)
     }

@@ -56,7 +56,8 @@ impl JournalEntry {
         if let Some(JournalRecord { id, action }) = read_record(&mut file).map_err(io_error)? {
             return Ok(JournalEntry { directory, name, id, action, is_repeated: true, _file: file });
         }
-        let mut line = serde_json::to_vec(&JournalRecord { id: new_id, action }).expect("ids and numbers are JSON");
+        let mut line =
+            serde_json::to_vec(&JournalRecord { id: new_id, action }).expect("journal record should serialize to JSON");
         line.push(b'\n');
         let write = |file: &mut File| {
             file.set_len(0)?;

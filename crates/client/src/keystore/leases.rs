@@ -30,19 +30,22 @@ pub enum LeaseError {
     #[error(transparent)]
     Store(#[from] SecretsError),
     #[error(
-        "the lease of image {image} was altered, or is not for these keys: lease anew, or view where a node is reached"
+        "the lease for image {image} is corrupt or belongs to different keys; hint: create a new lease, or view the \
+         image online"
     )]
     Unreadable { image: ImageId },
-    #[error("no views of this image are leased here: `client lease IMAGE --views 2 --for 24h` pays some in advance")]
+    #[error(
+        "no leased views found for this image; hint: run `client lease IMAGE --views 2 --for 24h` to reserve views"
+    )]
     None,
-    #[error("the lease ended at {}: lease anew, or view where a node is reached", format_local(.until.0))]
+    #[error("the lease expired at {}; hint: create a new lease, or view the image online", format_local(.until.0))]
     Expired { until: UnixMillis },
     /// Another process replaced the keys after they were loaded.
-    #[error("the keys of {name} were changed meanwhile: call once more")]
+    #[error("the keys for {name} were changed by another process; hint: run the command again")]
     KeysReplaced { name: String },
-    #[error("all leased views of this image are spent: lease more, or view where a node is reached")]
+    #[error("no leased views are left for this image; hint: lease more views, or view the image online")]
     Spent,
-    #[error("{} left of this lease, not {asked}", pluralize(*.left, "view is", "views are"))]
+    #[error("only {} left in this lease ({asked} requested)", pluralize(*.left, "view is", "views are"))]
     NotSoMany { left: u64, asked: u64 },
 }
 

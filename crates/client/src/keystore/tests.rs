@@ -12,7 +12,7 @@ const CLUSTER: ClusterId = ClusterId([0xab; 32]);
 const IMAGE: ImageId = ImageId([5; 32]);
 
 fn no_passphrase(name: &str) -> Result<Passphrase, SecretsError> {
-    panic!("asked for the passphrase of {name}")
+    panic!("unexpected passphrase prompt for {name}")
 }
 
 fn temp_store() -> (tempfile::TempDir, KeyStore) {
@@ -51,7 +51,7 @@ fn keys_are_private_and_never_overwritten() {
 fn pending_registration_reuses_keys() {
     let (_directory, store) = temp_store();
     let first = store.prepare(CLUSTER, "alice", None, &no_passphrase).unwrap();
-    assert!(store.names(CLUSTER).unwrap().is_empty(), "the cluster does not know the user yet");
+    assert!(store.names(CLUSTER).unwrap().is_empty(), "the user is not registered yet");
     let second = store.prepare(CLUSTER, "alice", None, &no_passphrase).unwrap();
     assert_eq!(first.user(), second.user());
     second.abandon_registration().unwrap();
@@ -81,14 +81,14 @@ fn interrupted_rotation_resumes_with_new_keys() {
     // Simulate a crash at a point where the cluster may or may not have the new keys.
     let mut alice = store.load(CLUSTER, "alice", &no_passphrase).unwrap();
     assert_eq!((alice.signer().keys(), alice.next()), (old_keys, Some(new_keys)));
-    assert_eq!(alice.prepare_rotation().unwrap(), new_keys, "the new keys are used again");
+    assert_eq!(alice.prepare_rotation().unwrap(), new_keys, "the pending keys should be reused");
     alice.finish_rotation().unwrap();
 
     let alice = store.load(CLUSTER, "alice", &no_passphrase).unwrap();
     assert_eq!((alice.signer().keys(), alice.next()), (new_keys, None));
-    assert_eq!(alice.user(), old_keys.user(), "it is still the same user");
+    assert_eq!(alice.user(), old_keys.user(), "the user ID should not change");
     let stored = LeaseStore::open(&alice).unwrap().get(IMAGE).unwrap().unwrap();
-    assert_eq!(stored.leases[0].left, 2, "leases open under the new keys");
+    assert_eq!(stored.leases[0].left, 2, "leases should be readable with the new keys");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn passphrase_is_required_and_survives_rotation() {
     alice.finish_rotation().unwrap();
     let rotated = store.load(CLUSTER, "alice", &prompt).unwrap();
     assert!(rotated.file().is_encrypted() && rotated.user() == user);
-    assert!(rotated.replaced() == [old_secret], "what was encrypted to the old keys still opens");
+    assert!(rotated.replaced() == [old_secret], "the old keys should be retained");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn journal_lock_serializes_concurrent_requests() {
         first.close().unwrap();
         waiter.join().unwrap()
     });
-    assert_eq!(second, RequestId([2; 16]), "each process spends a view of its own");
+    assert_eq!(second, RequestId([2; 16]), "each process should spend its own view");
 }
 
 fn view_key() -> ViewKey {
@@ -191,12 +191,12 @@ fn stale_keys_cannot_write_leases() {
     current.finish_rotation().unwrap();
     assert!(
         matches!(mid_rotation.finish_rotation(), Err(LeaseError::KeysReplaced { .. })),
-        "another program has finished this rotation"
+        "another process has finished this rotation"
     );
     current.prepare_rotation().unwrap();
     assert!(
         matches!(mid_rotation.finish_rotation(), Err(LeaseError::KeysReplaced { .. })),
-        "another rotation has begun"
+        "another rotation has started"
     );
     let current = store.load(CLUSTER, "bob", &no_passphrase).unwrap();
     let lease = Lease { id: RequestId([2; 16]), views: 1, left: 1, until: UnixMillis(1_000), returning: None };
@@ -205,7 +205,7 @@ fn stale_keys_cannot_write_leases() {
         assert!(leases.add(IMAGE, view_key(), lease.clone()).is_err());
         assert!(spend(&leases, 1).is_err());
     }
-    assert_eq!(spend(&LeaseStore::open(&current).unwrap(), 1).unwrap(), 1, "nothing was lost");
+    assert_eq!(spend(&LeaseStore::open(&current).unwrap(), 1).unwrap(), 1, "no views should be lost");
 }
 
 #[test]
@@ -216,13 +216,13 @@ fn leased_views_are_spendable_until_expiry() {
     assert!(matches!(spend(&leases, 0), Err(LeaseError::None)));
     add_lease(&bob, 1, 2, UnixMillis(1000));
     add_lease(&bob, 1, 2, UnixMillis(1000));
-    assert_eq!(spend(&leases, 0).unwrap(), 1, "the same lease is stored only once");
+    assert_eq!(spend(&leases, 0).unwrap(), 1, "a duplicate lease should be ignored");
     let result = leases.spend(IMAGE, UnixMillis(0), |_| Err::<(), _>(LeaseError::Spent));
-    assert!(result.is_err(), "the picture was not opened");
-    assert_eq!(leases.get(IMAGE).unwrap().unwrap().leases[0].left, 1, "so no view was spent");
+    assert!(result.is_err(), "the callback's error should be propagated");
+    assert_eq!(leases.get(IMAGE).unwrap().unwrap().leases[0].left, 1, "a failed open should not spend a view");
     assert!(matches!(spend(&leases, 1000), Err(LeaseError::Expired { until: UnixMillis(1000) })));
     add_lease(&bob, 2, 1, UnixMillis(3000));
-    assert_eq!(spend(&leases, 2000).unwrap(), 0, "spent from the lease that is still valid");
+    assert_eq!(spend(&leases, 2000).unwrap(), 0, "the view should come from the unexpired lease");
     assert!(matches!(spend(&leases, 2000), Err(LeaseError::Expired { .. })));
     assert_eq!(spend(&leases, 999).unwrap(), 0);
     assert!(matches!(spend(&leases, 999), Err(LeaseError::Spent)));
@@ -256,7 +256,7 @@ fn returned_views_are_withheld_and_restored_on_rejection() {
     assert_eq!((lease.id, request, views), (RequestId([1; 16]), RequestId([8; 16]), 2));
     assert_eq!(spend(&leases, 0).unwrap(), 0);
     let (_, request, views) = begin_return(1, 9).unwrap();
-    assert_eq!((request, views), (RequestId([8; 16]), 2), "the unfinished return continues first");
+    assert_eq!((request, views), (RequestId([8; 16]), 2), "the pending return should be resumed first");
     leases.finish_return(IMAGE, request, false).unwrap();
     assert_eq!(leases.get(IMAGE).unwrap().unwrap().leases[0].left, 2);
     let (_, request, _) = begin_return(2, 9).unwrap();

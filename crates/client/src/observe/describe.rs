@@ -10,7 +10,7 @@ use image_cloud_base::units::format::format_list;
 /// Describes in one sentence which node became coordinator, in which term, and why.
 pub fn describe_coordinator(result: &ElectionResult) -> String {
     let Leadership { term, node } = result.coordinator;
-    format!("Node {node} leads since term {term}{}.", describe_election_reason(result))
+    format!("Node {node} became coordinator in term {term}{}.", describe_election_reason(result))
 }
 
 /// Describes the cause of the election and why the winner won. The text continues a sentence such as "Node 3 became
@@ -18,20 +18,21 @@ pub fn describe_coordinator(result: &ElectionResult) -> String {
 pub fn describe_election_reason(result: &ElectionResult) -> String {
     let ElectionResult { coordinator, vacancy, cause, .. } = result;
     if !cause.is_leadership_transfer() && vacancy.is_some_and(|vacancy| vacancy.node == coordinator.node) {
-        return ": the others had missed it for a moment, and elected it again".to_owned();
+        return ": it was briefly unreachable and was re-elected".to_owned();
     }
-    let win_reason = describe_win(result)
-        .map_or_else(String::new, |win_reason| format!(", and node {} {win_reason}", coordinator.node));
-    let previous = vacancy.map_or_else(|| "the leader before".to_owned(), |vacancy| format!("node {}", vacancy.node));
-    format!(", because {}{win_reason}", describe_cause(*cause, &previous))
+    let win_reason =
+        describe_win(result).map_or_else(String::new, |win_reason| format!("; node {} {win_reason}", coordinator.node));
+    let previous =
+        vacancy.map_or_else(|| "the previous coordinator".to_owned(), |vacancy| format!("node {}", vacancy.node));
+    format!(" because {}{win_reason}", describe_cause(*cause, &previous))
 }
 
 /// Describes the election's initiator, vote count and duration.
 pub fn describe_election(result: &ElectionResult) -> String {
     let initiator = match (result.caller, result.cause.is_leadership_transfer()) {
-        (Some(caller), false) => format!("Node {caller} called the election"),
-        (Some(caller), true) => format!("Node {caller} asked for it"),
-        (None, _) => "Raft elected by itself".to_owned(),
+        (Some(caller), false) => format!("Node {caller} started the election"),
+        (Some(caller), true) => format!("Node {caller} requested the transfer"),
+        (None, _) => "Raft started the election".to_owned(),
     };
     let votes = match result.votes.len() {
         0 => String::new(),
@@ -52,17 +53,17 @@ fn format_micros(micros: u64) -> String {
 /// Describes the cause of an election. `previous` names the previous coordinator.
 pub fn describe_cause(cause: ElectionCause, previous: &str) -> String {
     match cause {
-        ElectionCause::FirstStart => "the cluster began".to_owned(),
-        ElectionCause::NoCoordinator => "nobody led".to_owned(),
-        ElectionCause::ConnectionRefused => format!("{previous} had ended"),
-        ElectionCause::Silence => format!("{previous} fell silent"),
-        ElectionCause::RaftSilence => format!("{previous} confirmed nothing any more"),
-        ElectionCause::HandOver => format!("{previous} handed over"),
-        ElectionCause::LessLoaded => format!("{previous} handed over to a much less loaded node"),
-        ElectionCause::Preferred => format!("{previous} handed over to a preferred node"),
-        ElectionCause::PlannedStop => format!("{previous} was told to stop"),
-        ElectionCause::DiskStall => format!("the disk of {previous} stalled"),
-        ElectionCause::MembershipChange => format!("{previous} leaves the cluster"),
+        ElectionCause::FirstStart => "the cluster started".to_owned(),
+        ElectionCause::NoCoordinator => "there was no coordinator".to_owned(),
+        ElectionCause::ConnectionRefused => format!("{previous} exited"),
+        ElectionCause::Silence => format!("{previous} stopped responding"),
+        ElectionCause::RaftSilence => format!("{previous} stopped sending Raft heartbeats"),
+        ElectionCause::HandOver => format!("{previous} transferred leadership"),
+        ElectionCause::LessLoaded => format!("{previous} transferred leadership to a much less loaded node"),
+        ElectionCause::Preferred => format!("{previous} transferred leadership to a preferred node"),
+        ElectionCause::PlannedStop => format!("{previous} was shut down"),
+        ElectionCause::DiskStall => format!("the disk on {previous} stalled"),
+        ElectionCause::MembershipChange => format!("{previous} was leaving the cluster"),
     }
 }
 
@@ -77,21 +78,21 @@ pub fn describe_win(result: &ElectionResult) -> Option<String> {
     };
     let rivals = || result.standings.iter().filter(is_eligible);
     let Some(min_load) = rivals().map(|standing| standing.load).min() else {
-        return Some("was the only one left to lead".to_owned());
+        return Some("was the only eligible candidate".to_owned());
     };
-    let compare_loads = |min_load: Load| format!("{} against {min_load}", winner.load);
+    let compare_loads = |min_load: Load| format!("{} vs. {min_load}", winner.load);
     Some(match winner.load.cmp(&min_load) {
-        std::cmp::Ordering::Less => format!("had the lowest load, {}", compare_loads(min_load)),
-        std::cmp::Ordering::Equal => format!("was the first of those with the lowest load, {min_load}"),
+        std::cmp::Ordering::Less => format!("had the lowest load ({})", compare_loads(min_load)),
+        std::cmp::Ordering::Equal => format!("won the tie for the lowest load ({min_load})"),
         std::cmp::Ordering::Greater => {
             let is_behind =
                 |standing: &CandidateStatus| standing.load < winner.load && standing.last_log < winner.last_log;
             // Standings are sorted by rank, in which a configured preference outranks load.
             let top_ranked = result.standings.iter().find(|standing| *standing == winner || is_eligible(standing));
             match (rivals().any(is_behind), top_ranked == Some(winner)) {
-                (true, _) => "had all the data, which a less loaded node lacked".to_owned(),
-                (false, true) => format!("was preferred, with a load of {}", compare_loads(min_load)),
-                (false, false) => "got the votes, which a less loaded node did not".to_owned(),
+                (true, _) => "had a more up-to-date log than a less loaded node".to_owned(),
+                (false, true) => format!("was the preferred node (load {})", compare_loads(min_load)),
+                (false, false) => "won the vote over a less loaded node".to_owned(),
             }
         }
     })
@@ -103,13 +104,13 @@ pub fn describe_event(event: &Event) -> Option<String> {
     match &event.what {
         EventKind::Elected(result) => Some(describe_coordinator(result)),
         EventKind::StateChanged { from, to, why: reason } => match (from, to) {
-            (_, NodeState::Failed) => Some(format!("Node {node} fails: {reason}.")),
-            (NodeState::Failed, NodeState::Recovering) => Some(format!("Node {node} is back, and catches up.")),
+            (_, NodeState::Failed) => Some(format!("Node {node} failed: {reason}.")),
+            (NodeState::Failed, NodeState::Recovering) => Some(format!("Node {node} is back and catching up.")),
             (_, NodeState::Recovering) => None,
-            (_, NodeState::Active) => Some(format!("Node {node} takes part.")),
-            (_, NodeState::Stopping) => Some(format!("Node {node} stops: {reason}.")),
+            (_, NodeState::Active) => Some(format!("Node {node} is active.")),
+            (_, NodeState::Stopping) => Some(format!("Node {node} is stopping: {reason}.")),
         },
-        EventKind::LinkFaults { faults } if faults.is_empty() => Some("All links work again.".to_owned()),
+        EventKind::LinkFaults { faults } if faults.is_empty() => Some("All link faults were cleared.".to_owned()),
         // Both ends of a network link report its faults, so use only the report from the lower node ID.
         EventKind::LinkFaults { faults } => {
             let local_faults: Vec<LinkFault> = faults.iter().filter(|fault| fault.peer > node).copied().collect();

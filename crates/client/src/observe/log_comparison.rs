@@ -65,8 +65,8 @@ impl LogTable {
         let node_header = format!("NODE {}", node_labels.join("  "));
         let column_width = width.map_or(usize::MAX, |width| width.saturating_sub(15 + node_header.len()).max(12));
         let max_len = self.entries.iter().map(|row| row.does.chars().count()).max().unwrap_or_default();
-        let column_width = column_width.min(max_len).max("WHAT IT DOES".len());
-        let mut lines = vec![format!("{:>5} {:>5}  {:<column_width$}  {node_header}", "ENTRY", "TERM", "WHAT IT DOES")];
+        let column_width = column_width.min(max_len).max("OPERATION".len());
+        let mut lines = vec![format!("{:>5} {:>5}  {:<column_width$}  {node_header}", "ENTRY", "TERM", "OPERATION")];
         for LogRow { entry, term, does: operation, nodes } in &self.entries {
             let operation = if operation.chars().count() > column_width {
                 operation.chars().take(column_width - 1).chain(['…']).collect()
@@ -78,7 +78,7 @@ impl LogTable {
                 symbols.map(|(label, status)| format!("{:>1$}", status.symbol(), label.len())).collect();
             lines.push(format!("{entry:>5} {:>5}  {operation:<column_width$}       {}", term.0, symbols.join("  ")));
         }
-        lines.push("✓ committed  ? not known to be committed  – not there".to_owned());
+        lines.push("✓ committed  ? not known to be committed  – missing".to_owned());
         lines
     }
 }

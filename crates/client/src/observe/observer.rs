@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(
             events_after(&last, vec![event(900, 200)]),
             Some(vec![event(900, 200)]),
-            "the node has dropped older events"
+            "older events were evicted"
         );
         assert_eq!(
             events_after(&last, vec![event(7, 300), event(8, 301)]),

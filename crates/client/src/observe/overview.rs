@@ -77,7 +77,7 @@ impl Overview {
         }
         let standby_advice = statuses().filter(|status| status.stands_by && self.coordinator.is_none());
         let standby_advice = standby_advice.map(|NodeStatus { node, .. }| {
-            format!("node {node} stands by: `client restart {node}` lets it take part again")
+            format!("node {node} is on standby: run `client restart {node}` to reactivate it")
         });
         let clock_warnings = statuses().flat_map(|status| &status.wrong_clocks).map(ToString::to_string);
         let upgrade = self.upgrade().and_then(|upgrade| upgrade.describe());
@@ -103,7 +103,7 @@ impl Overview {
             }
         }
         nodes_by_warning.into_iter().map(|(text, (nodes, since))| {
-            let verb = if nodes.len() == 1 { "warns" } else { "warn" };
+            let verb = if nodes.len() == 1 { "has reported" } else { "have reported" };
             format!("{} {verb} since {}: {text}", describe::format_nodes(&nodes), format_local(since))
         })
     }
@@ -116,9 +116,10 @@ impl Overview {
             let (coordinator, no_quorum_ms) = (self.coordinator?.node, status.without_quorum_ms?);
             let problem = status.peers.iter().find(|peer| peer.node == coordinator)?.problem.as_ref();
             let reason = problem.map(|problem| format!("it cannot reach node {coordinator}: {problem}"));
-            let reason = reason.unwrap_or_else(|| format!("it does not hear node {coordinator}, which coordinates"));
+            let reason =
+                reason.unwrap_or_else(|| format!("it receives no heartbeats from the coordinator, node {coordinator}"));
             (status.node != coordinator).then(|| {
-                format!("node {} has had no coordinator for {} s, as {reason}", status.node, no_quorum_ms / 1000)
+                format!("node {} has had no coordinator for {} s because {reason}", status.node, no_quorum_ms / 1000)
             })
         })
     }
@@ -134,8 +135,8 @@ impl Overview {
         let reachable_addresses = reachable_addresses.collect::<Vec<_>>().join(",");
         unreachable.filter(|node| !self.is_member(*node)).map(move |node| {
             format!(
-                "node {node} does not answer, and is no member: if it was removed, take its address out of the configuration, or name the \
-                 others: `export CLOUD_NODES={reachable_addresses}`"
+                "node {node} is unreachable and not a member: if it was removed, delete its address from the \
+                 configuration or run `export CLOUD_NODES={reachable_addresses}`"
             )
         })
     }
@@ -204,17 +205,17 @@ impl Overview {
             Some(stale_data) => stale_data.recovery_message(*node, address),
             None if *role == RaftRole::Learner => {
                 format!(
-                    "node {node} catches up with the log: should it stay a learner, repeat the command that took it in"
+                    "node {node} is catching up on the log: if it remains a learner, rerun the command that added it"
                 )
             }
             None if all_outsiders => {
-                format!("node {node} keeps out of the cluster: ask again when one of the other nodes answers")
+                format!("node {node} has not joined the cluster: check again when another node is reachable")
             }
             None if self.is_member(*node) => format!(
-                "node {node} keeps out: its data is not that of the node {node} which the cluster has. `client members replace {node} \
-                 {address}` puts it in the place of that one"
+                "node {node} has not joined: its data does not match that of the existing member {node}. Run `client \
+                 members replace {node} {address}` to replace that member"
             ),
-            None => format!("node {node} is new, and waits: `client members add {node} {address}` takes it in"),
+            None => format!("node {node} is new and waiting to join: run `client members add {node} {address}`"),
         })
     }
 
@@ -222,9 +223,9 @@ impl Overview {
     pub fn heading(&self) -> String {
         match self.coordinator {
             Some(Leadership { term, node }) => {
-                let reason = self
-                    .cause
-                    .map_or_else(String::new, |cause| format!(" ({})", describe_cause(cause, "the one before")));
+                let reason = self.cause.map_or_else(String::new, |cause| {
+                    format!(" ({})", describe_cause(cause, "the previous coordinator"))
+                });
                 format!("coordinator: node {node} since term {term}{reason}")
             }
             None => format!("coordinator: none{}", self.no_coordinator_reason()),
@@ -235,7 +236,8 @@ impl Overview {
     fn no_coordinator_reason(&self) -> String {
         let statuses: Vec<&NodeStatus> = self.nodes.iter().filter_map(|row| row.status.as_ref()).collect();
         if !statuses.is_empty() && statuses.iter().all(|status| status.term.0 == 0) {
-            return ", and no node that answers knows of any: a cluster begins when all configured nodes answer one another"
+            return ", and none was ever elected on the reachable nodes: a new cluster starts once all configured nodes \
+                 can reach each other"
                 .to_owned();
         }
         match statuses.iter().filter_map(|status| status.without_quorum_ms).min() {

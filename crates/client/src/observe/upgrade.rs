@@ -79,7 +79,7 @@ impl UpgradeStatus {
             format!("{} {} release {release}", format_nodes(ids), if ids.len() == 1 { "runs" } else { "run" })
         };
         let unavailable = (!self.away.is_empty()).then(|| {
-            format!("{} {} no part", format_nodes(&self.away), if self.away.len() == 1 { "takes" } else { "take" })
+            format!("{} {} unavailable", format_nodes(&self.away), if self.away.len() == 1 { "is" } else { "are" })
         });
         releases.iter().rev().map(format_group).chain(unavailable).collect::<Vec<_>>().join(", ")
     }
@@ -97,14 +97,16 @@ impl UpgradeStatus {
         if !outdated.is_empty() {
             let verb = if outdated.len() == 1 { "runs" } else { "run" };
             return Some(format!(
-                "not yet: {} {verb} a release older than {}. Replace the program, or remove the node with `client members remove`",
+                "cannot finish the upgrade: {} {verb} a release older than {}; hint: upgrade the binary, or remove \
+                 the node with `client members remove`",
                 format_nodes(&outdated),
                 self.newest
             ));
         }
         let node = self.away.first().filter(|_| self.level < self.newest)?;
         Some(format!(
-            "not yet: node {node} takes no part. Start it again; if it is gone for good, remove it: `client members remove {node}`"
+            "cannot finish the upgrade: node {node} is unavailable; hint: start the node, or run `client members \
+             remove {node}` if it is permanently lost"
         ))
     }
 
@@ -114,7 +116,8 @@ impl UpgradeStatus {
         let (incompatible, outdated, releases) = (self.older_than(*version), self.older_than(*newest), self.releases());
         if let Some(node) = incompatible.first() {
             return Some(format!(
-                "node {node} takes part in nothing: {releases}, and the cluster works like {version}. Install {version} on node {node}"
+                "node {node} is incompatible: {releases}, and the cluster version is {version}. Install {version} on \
+                 node {node}"
             ));
         }
         if version == newest {
@@ -123,11 +126,13 @@ impl UpgradeStatus {
             return has_mixed_releases.then_some(releases);
         }
         let next_step = match (self.away.first(), outdated.first()) {
-            (Some(node), _) => format!("start node {node} again, and stop no other node before it is ready"),
+            (Some(node), _) => format!("start node {node}, and do not stop another node until it is ready"),
             (None, Some(outdated)) => format!("restart node {outdated} with release {newest}"),
-            (None, None) => "when you are content, `client upgrade finish`".to_owned(),
+            (None, None) => "verify the cluster, then run `client upgrade finish`".to_owned(),
         };
-        Some(format!("{releases}; the cluster works like {version}, so each can go back. Next: {next_step}"))
+        Some(format!(
+            "{releases}; the cluster version is {version}, so every node can still be rolled back. Next: {next_step}"
+        ))
     }
 }
 

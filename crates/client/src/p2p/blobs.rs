@@ -39,10 +39,10 @@ pub async fn fetch_from_cluster(
     progress: &ProgressFn<'_>,
 ) -> Result<PathBuf, BlobFetchError> {
     let unavailable = |unavailable: &str| BlobFetchError::Unavailable(unavailable.to_owned());
-    let blob = offer.blob.as_ref().ok_or_else(|| unavailable("there is none"))?;
+    let blob = offer.blob.as_ref().ok_or_else(|| unavailable("the image is not stored in the cluster"))?;
     let key = session.unseal_blob_key(offer.image, blob);
-    let key = key.ok_or_else(|| unavailable("it is for keys that are not on this machine"))?;
-    let mut last_error = unavailable("no node sends it");
+    let key = key.ok_or_else(|| unavailable("it is encrypted for keys that are not on this machine"))?;
+    let mut last_error = unavailable("no node can serve it");
     for _ in 0..MAX_ATTEMPTS {
         let mut partial = PartialDownload::open(path, blob.file.hash, blob.file.bytes)?;
         let result = download_remaining(session, offer.number, &mut partial, progress).await;
@@ -67,7 +67,7 @@ pub async fn fetch_from_cluster(
         let metadata_start = usize::try_from(metadata_offset(offer.bytes)).unwrap_or(usize::MAX).min(content.len());
         let metadata = PreviewMetadata::open(&content.split_off(metadata_start), &key);
         let Some(image) = key.open(content) else {
-            last_error = unavailable("it is damaged");
+            last_error = unavailable("it is corrupt");
             continue;
         };
         let mut output = PartialDownload::open(path, offer.hash, offer.bytes)?;
@@ -79,7 +79,7 @@ pub async fn fetch_from_cluster(
             return Ok(output.finish(path)?);
         }
         output.delete();
-        return Err(unavailable("it is another file than was offered"));
+        return Err(unavailable("it does not match the offer"));
     }
     Err(last_error)
 }
@@ -97,13 +97,12 @@ async fn download_remaining(
     let response = session.cluster.download_blob(session.signer(), number, partial.received()).await;
     let mut response = response.map_err(|error| BlobFetchError::Unavailable(error.reason()))?;
     if response.content_length() != Some(partial.remaining()) {
-        return Err(BlobFetchError::Unavailable("a node sends more or less than was offered".to_owned()));
+        return Err(BlobFetchError::Unavailable("its size does not match the offer".to_owned()));
     }
     let connection_error =
-        |cause: &dyn std::fmt::Display| BlobFetchError::Unavailable(format!("the connection broke off: {cause}"));
+        |cause: &dyn std::fmt::Display| BlobFetchError::Unavailable(format!("connection lost: {cause}"));
     loop {
-        let chunk =
-            timeout(READ_TIMEOUT, response.chunk()).await.map_err(|_| connection_error(&"a node fell silent"))?;
+        let chunk = timeout(READ_TIMEOUT, response.chunk()).await.map_err(|_| connection_error(&"read timed out"))?;
         let Some(chunk) = chunk.map_err(|error| connection_error(&error))? else { return Ok(()) };
         partial.append(&chunk)?;
         if progress(partial.received()) == ControlFlow::Break(()) {

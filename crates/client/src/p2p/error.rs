@@ -16,40 +16,43 @@ pub enum TransferError {
     People(#[from] SharingError),
     #[error(transparent)]
     Sink(#[from] SinkError),
-    #[error("{number} offers you no picture: `client inbox` shows what does")]
+    #[error("inbox item {number} is not an offer to you; hint: run `client inbox` to list your offers")]
     NoOffer { number: u64 },
-    #[error("{number} is over: {why}")]
+    #[error("offer {number} is closed: {why}")]
     Over { number: u64, why: String },
-    #[error("{owner} is away; the offer stays until {until}: `client inbox` shows who is here")]
+    #[error("{owner} is offline (the offer is valid until {until}); hint: run `client inbox` to see who is online")]
     Away { owner: String, until: String },
     #[error(
-        "the cluster's copy did not come ({why}), and {owner} is away; the offer stays until {until}: run this again later"
+        "cannot download the cluster's copy ({why}), and {owner} is offline; hint: try again later (the offer is \
+         valid until {until})"
     )]
     NoCopy { owner: String, why: String, until: String },
-    #[error("{owner} was not reached ({why}); the offer stays until {until}{kept}: run this again later")]
+    #[error("cannot reach {owner} ({why}); hint: try again later (the offer is valid until {until}{kept})")]
     NotReached { owner: String, why: String, until: String, kept: String },
     #[error(
-        "who answers in {owner}'s place does not have {owner}'s key: nothing was taken from there; run this again when {owner} is reached"
+        "the peer at {owner}'s address did not present {owner}'s key, so nothing was downloaded; hint: try again \
+         when {owner} is reachable"
     )]
     SomebodyElse { owner: String },
     #[error(
-        "{owner}'s program does not hand it out to you: was the offer withdrawn, or were keys replaced? `client whoami` and `client inbox` tell"
+        "{owner}'s client denied the download; hint: run `client inbox` and `client whoami` to check whether the \
+         offer was withdrawn or your keys were replaced"
     )]
     Denied { owner: String },
     #[error(
-        "{owner} has moved, changed or deleted the file on the computer that answers: run this again when {owner}'s other computers are on, or \
-         ask {owner} to share it again"
+        "the file was moved, changed or deleted on the computer that {owner} is serving from; hint: try again when \
+         {owner}'s other computers are online, or ask {owner} to share it again"
     )]
     Gone { owner: String },
-    #[error("{owner} {what}; the copy was deleted: ask {owner} to share it again")]
+    #[error("{owner} {what}, so the download was discarded; hint: ask {owner} to share it again")]
     Wrong { owner: String, what: String },
-    #[error("cannot write {}: {source}; {missing} are missing: {}, and run this again to go on", .path.display(), remedy(.source))]
+    #[error("cannot write {}: {source} ({missing} remaining); hint: {}, then run the command again to resume", .path.display(), remedy(.source))]
     Disk { path: PathBuf, source: io::Error, missing: String },
-    #[error("it was stopped after {}: run this again to go on", format::format_size(*.have))]
+    #[error("download interrupted after {}; hint: run the command again to resume", format::format_size(*.have))]
     Stopped { have: u64 },
-    #[error("another program fetches this picture at the moment, and writes {}: wait for it, or end it", .path.display())]
+    #[error("another process is downloading this image to {}; hint: wait for it to finish, or stop it", .path.display())]
     Twice { path: PathBuf },
-    #[error("cannot listen on port {port}: {source}; choose another one with --port")]
+    #[error("cannot listen on port {port}: {source}; hint: choose another port with --port")]
     Port { port: u16, source: io::Error },
     #[error("cannot set up TLS: {0}")]
     Tls(String),
@@ -58,7 +61,7 @@ pub enum TransferError {
 /// Suggests a fix for a write error.
 fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => "make room for them",
-        _ => "name another directory with -o",
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => "free up disk space",
+        _ => "choose another directory with -o",
     }
 }

@@ -83,7 +83,7 @@ pub async fn fetch(
     };
     // The download has succeeded even if the notification fails.
     if let Err(error) = session.send_inbox_request(&InboxRequest::Fetched { number: offer.number }).await {
-        log::warn!("{} is fetched, and the cluster does not know it: {error}", offer.number);
+        log::warn!("downloaded offer {} but could not notify the cluster: {error}", offer.number);
     }
     Ok(path)
 }
@@ -99,8 +99,8 @@ async fn fetch_from_owner(
     let mut partial = PartialDownload::open(path, offer.hash, offer.bytes)?;
     let result = download_remaining(session, clients, offer, &mut partial, progress).await;
     let verify_hash = || partial.has_hash(offer.hash).then_some(());
-    let verified =
-        result.and_then(|()| verify_hash().ok_or_else(|| offer.bad_response("sent another file than was offered")));
+    let verified = result
+        .and_then(|()| verify_hash().ok_or_else(|| offer.bad_response("sent a file that does not match the offer")));
     if let Err(error) = verified {
         if partial.received() == 0 || matches!(error, TransferError::Wrong { .. }) {
             partial.delete();
@@ -138,8 +138,8 @@ impl From<reqwest::Error> for AttemptError {
             true if details.contains("InvalidCertificate") || details.contains("InvalidMessage") => {
                 AttemptError::KeyMismatch
             }
-            false if error.is_timeout() => AttemptError::BadResponse("sends nothing"),
-            false if details.contains("Parse(") => AttemptError::BadResponse("sends nonsense"),
+            false if error.is_timeout() => AttemptError::BadResponse("stopped sending data"),
+            false if details.contains("Parse(") => AttemptError::BadResponse("sent an invalid response"),
             _ => AttemptError::Connection(root_cause(&error)),
         }
     }
@@ -167,7 +167,7 @@ async fn download_remaining(
     let presence = presence.ok_or_else(|| TransferError::Away { owner: owner(), until: offer.until.clone() })?;
     let http = clients.client_for(&offer.owner.keys.signing, session)?;
     let (mut reason, mut is_key_mismatch, mut is_file_missing, mut bad_response) =
-        ("no way leads there".to_owned(), false, false, None);
+        ("no route to the owner".to_owned(), false, false, None);
     for route in find_routes(session, presence).await {
         while partial.remaining() > 0 {
             let received_before = partial.received();
@@ -203,7 +203,7 @@ async fn download_remaining(
     }
     let resume_note = match partial.received() {
         0 => String::new(),
-        received => format!(", and the {} that have come are kept", format::format_size(received)),
+        received => format!(", and the download will resume from {}", format::format_size(received)),
     };
     Err(TransferError::NotReached { owner: owner(), why: reason, until: offer.until.clone(), kept: resume_note })
 }
@@ -220,7 +220,7 @@ impl fmt::Display for Route {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Route::Direct(address) => write!(formatter, "{address}"),
-            Route::Relay(node) => write!(formatter, "through node {node}"),
+            Route::Relay(node) => write!(formatter, "via node {node}"),
         }
     }
 }
@@ -273,12 +273,12 @@ async fn download_via(
         StatusCode::FORBIDDEN => return Err(TransferError::Denied { owner: owner() }.into()),
         StatusCode::GONE => return Err(AttemptError::FileMissing),
         StatusCode::SERVICE_UNAVAILABLE => {
-            return Err(AttemptError::Connection("the program there reaches no node".to_owned()));
+            return Err(AttemptError::Connection("the owner's client cannot reach the cluster".to_owned()));
         }
-        status => return Err(offer.bad_response(format!("answers with status {status}")).into()),
+        status => return Err(offer.bad_response(format!("responded with status {status}")).into()),
     }
     if response.content_length() != Some(partial.remaining()) {
-        return Err(offer.bad_response("sends more or less than was offered").into());
+        return Err(offer.bad_response("sent a file whose size does not match the offer").into());
     }
     let (mut window_start, mut window_start_bytes) = (now(), partial.received());
     while let Some(chunk) = response.chunk().await? {
@@ -289,7 +289,7 @@ async fn download_via(
         let (window, min_bytes) = MIN_THROUGHPUT;
         if now().since(window_start) >= window {
             if partial.received() - window_start_bytes < min_bytes {
-                return Err(offer.bad_response("sends too slowly").into());
+                return Err(offer.bad_response("sent data too slowly").into());
             }
             (window_start, window_start_bytes) = (now(), partial.received());
         }

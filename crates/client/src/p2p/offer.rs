@@ -51,8 +51,8 @@ impl IncomingOffer {
         let closed = |reason: &str| Err(TransferError::Over { number, why: reason.to_owned() });
         match state {
             InboxItemState::Open | InboxItemState::Fetched => {}
-            InboxItemState::Refused => return closed("you have declined it"),
-            _ => return closed(&format!("{} has withdrawn it", from.name)),
+            InboxItemState::Refused => return closed("you declined it"),
+            _ => return closed(&format!("{} withdrew it", from.name)),
         }
         let original = item.picture.clone().unwrap_or_else(|| image.to_string()[..12].to_owned());
         let stem = Path::new(&original).file_stem().unwrap_or_default().to_string_lossy();

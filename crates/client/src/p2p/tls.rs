@@ -74,7 +74,7 @@ impl RawKeyVerifier {
 }
 
 fn reject_tls12() -> Result<HandshakeSignatureValid, Error> {
-    Err(Error::General("only TLS 1.3 is spoken here".to_owned()))
+    Err(Error::General("only TLS 1.3 is supported".to_owned()))
 }
 
 impl ServerCertVerifier for RawKeyVerifier {

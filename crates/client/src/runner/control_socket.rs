@@ -80,7 +80,7 @@ impl ControlServer {
             match self.listener.accept().await {
                 Ok((stream, _)) => drop(tokio::spawn(handle_connection(stream, runner.clone()))),
                 Err(error) => {
-                    log::warn!("the runner cannot be asked: {error}");
+                    log::warn!("cannot accept a connection on the control socket: {error}");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
@@ -111,7 +111,9 @@ async fn handle_connection(stream: UnixStream, runner: Arc<Runner>) -> io::Resul
             Ok(request) => dispatch(&runner, &request, &progress).await,
             Err(error) => {
                 let _ = progress
-                    .send(format!("this runner does not know what is asked ({error}): is it of another release?"))
+                    .send(format!(
+                        "the runner cannot parse the request ({error}): it may be running a different release"
+                    ))
                     .await;
                 false
             }

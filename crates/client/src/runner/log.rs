@@ -72,7 +72,7 @@ impl CombinedLog {
                 log.push_tail(node, &text);
                 let gap = match dropped {
                     0 => String::new(),
-                    _ => format!("node {node} | ({dropped} lines left out here)\n"),
+                    _ => format!("node {node} | ({dropped} lines dropped)\n"),
                 };
                 match log.sender.try_send(LogCommand::Line(format!("{gap}node {node} | {text}\n"))) {
                     Ok(()) => dropped = 0,

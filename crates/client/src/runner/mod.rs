@@ -43,15 +43,15 @@ pub enum RunnerError {
     Secrets(#[from] SecretsError),
     #[error(transparent)]
     Client(#[from] ClientError),
-    #[error("cannot use {}: {source}{}", .path.display(), ownership_hint(.path, .source))]
+    #[error("cannot access {}: {source}{}", .path.display(), ownership_hint(.path, .source))]
     File { path: PathBuf, source: std::io::Error },
     #[error(
-        "{} is of a cluster with {known} nodes: add nodes to it (docs/cluster.md), or delete it with `cloud-node reset all`, after which no \
-         locked picture opens any more",
+        "{} belongs to a cluster with {known} nodes; hint: add nodes to it (see docs/cluster.md), or delete it with \
+         `cloud-node reset all`, which makes all of its encrypted images unreadable",
         .data.display()
     )]
     FewerNodes { data: PathBuf, known: usize },
-    #[error("the system refuses: {0}")]
+    #[error("system error: {0}")]
     System(#[from] std::io::Error),
 }
 
@@ -64,7 +64,10 @@ fn ownership_hint(path: &Path, source: &io::Error) -> String {
     let owner = path.ancestors().find_map(|path| Some((path, std::fs::metadata(path).ok()?.uid())));
     owner.map_or_else(String::new, |(path, uid)| {
         let path = path.display();
-        format!("; {path} belongs to user {uid}: run this as that user, or take the directory over with `sudo chown -R $USER {path}`")
+        format!(
+            "; hint: {path} is owned by user {uid}, so run this command as that user or run `sudo chown -R $USER \
+             {path}`"
+        )
     })
 }
 

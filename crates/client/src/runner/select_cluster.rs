@@ -92,7 +92,7 @@ mod tests {
         let node_count = |selected: Result<SelectedCluster, RunnerError>| selected.unwrap().config.nodes.len();
         let load = || SelectedCluster::load(None, Some(&data));
         let with_nodes = |count| SelectedCluster::with_nodes(None, Some(&data), count);
-        assert_eq!(node_count(load()), 3, "as configured");
+        assert_eq!(node_count(load()), 3, "the default configuration has three nodes");
         assert_eq!((node_count(with_nodes(5)), node_count(load())), (5, 3), "the new cluster has no data yet");
         fs::create_dir(data.join("node-1")).unwrap();
         assert_eq!((node_count(load()), node_count(with_nodes(5)), node_count(with_nodes(3))), (5, 5, 3));

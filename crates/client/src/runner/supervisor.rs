@@ -161,7 +161,7 @@ impl Runner {
             state.nodes.iter().filter(|(_, supervised)| is_due(supervised)).map(|(node, _)| *node).collect();
         for node in due {
             if let Err(error) = self.spawn(&mut state, node) {
-                self.options.log.write_runner_line(&format!("node {node} cannot be started: {error}"));
+                self.options.log.write_runner_line(&format!("cannot start node {node}: {error}"));
             }
         }
     }
@@ -171,17 +171,17 @@ impl Runner {
         supervised.has_failed = true;
         let (action, phase) = match supervised.restarts.on_exit(status.code()) {
             RestartDecision::RestartAfter(delay) if self.options.restarts => {
-                ("it is started again".to_owned(), NodePhase::Backoff(now() + delay))
+                ("restarting".to_owned(), NodePhase::Backoff(now() + delay))
             }
             RestartDecision::RestartAfter(_) | RestartDecision::StayDown => {
-                ("it stays down".to_owned(), NodePhase::Down)
+                ("not restarting".to_owned(), NodePhase::Down)
             }
             RestartDecision::GiveUp => {
                 let tail = self.options.log.last_lines(node);
-                (format!("as often before it was ready: it is left alone; its last lines:\n{tail}"), NodePhase::Down)
+                (format!("giving up after repeated failed starts; last log lines:\n{tail}"), NodePhase::Down)
             }
         };
-        self.options.log.write_runner_line(&format!("node {node} has ended ({status}), {action}"));
+        self.options.log.write_runner_line(&format!("node {node} exited ({status}), {action}"));
         phase
     }
 
@@ -226,36 +226,36 @@ impl Runner {
     async fn start_node(&self, node: NodeId) -> Result<Option<String>, String> {
         let node_config = self.options.config.node(node).map_err(|error| error.to_string())?;
         let shutdown_message =
-            || format!("node {node} was not started: all nodes are being stopped; try again in a moment");
+            || format!("cannot start node {node}: all nodes are shutting down; try again in a moment");
         if self.state().is_shutting_down {
             return Err(shutdown_message());
         }
         if self.phase(node) == NodePhase::Stopping {
-            return Err(format!("node {node} is being stopped; try again in a moment"));
+            return Err(format!("node {node} is shutting down; try again in a moment"));
         }
         let pid = self.state().processes.pid(node);
         if let Some(pid) = pid {
             let reports = self.client.status().await;
             let mut statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
             let standby_note = match statuses.any(|status| status.node == node && status.stands_by) {
-                true => format!(", and stands by: `client restart {node}` lets it take part again"),
+                true => format!(" but is on standby: run `client restart {node}` to reactivate it"),
                 false => String::new(),
             };
-            return Ok(Some(format!("node {node} runs already (pid {pid}){standby_note}")));
+            return Ok(Some(format!("node {node} is already running (pid {pid}){standby_note}")));
         }
         if is_listening(&node_config.http) {
             let address = &node_config.http;
             let reports = self.client.status().await;
             if reports.iter().any(|report| report.node == Some(node) && report.result.is_ok()) {
-                return Ok(Some(format!("node {node} runs already on {address}, and was started elsewhere")));
+                return Ok(Some(format!("node {node} is already running on {address} (not started by this runner)")));
             }
             if let Some(error) = self.client.non_retryable_error() {
-                return Err(format!("node {node} was not started: {error}"));
+                return Err(format!("cannot start node {node}: {error}"));
             }
             let failed = SupervisedNode { phase: NodePhase::Down, has_failed: true, ..SupervisedNode::default() };
             self.state().nodes.insert(node, failed);
             return Err(format!(
-                "node {node} was not started: another program listens on {address}; free it, then `cloud-node up` again"
+                "cannot start node {node}: address {address} is in use; free it, then run `cloud-node up` again"
             ));
         }
         let mut state = self.state();
@@ -263,7 +263,7 @@ impl Runner {
             return Err(shutdown_message());
         }
         state.nodes.insert(node, SupervisedNode::default());
-        self.spawn(&mut state, node).map_err(|error| format!("node {node} cannot be started: {error}"))?;
+        self.spawn(&mut state, node).map_err(|error| format!("cannot start node {node}: {error}"))?;
         Ok(None)
     }
 
@@ -308,11 +308,11 @@ impl Runner {
                 return Some((format!("node {node} ready on {url} (pid {pid})"), true));
             }
             NodePhase::Down | NodePhase::Stopping if self.state().is_shutting_down => {
-                return Some((format!("node {node} was stopped meanwhile"), false));
+                return Some((format!("node {node} was stopped before it became ready"), false));
             }
             NodePhase::Down | NodePhase::Stopping => {
                 let tail = self.options.log.last_lines(node);
-                return Some((format!("node {node} did not start; its last lines:\n{tail}"), false));
+                return Some((format!("node {node} failed to start; last log lines:\n{tail}"), false));
             }
             NodePhase::Starting | NodePhase::Backoff(_) => {}
         }
@@ -332,7 +332,7 @@ impl Runner {
         let seconds = READY_TIMEOUT.as_secs();
         Some((
             format!(
-                "node {node} is not ready after {seconds} s{coordinator_note}, and runs on; its last lines:\n{tail}"
+                "node {node} is running but not ready after {seconds} s{coordinator_note}; last log lines:\n{tail}"
             ),
             false,
         ))
@@ -350,13 +350,11 @@ impl Runner {
             for &node in nodes.unwrap_or(&all_nodes) {
                 let Some(supervised) = state.nodes.get_mut(&node) else {
                     success = false;
-                    lines.push(format!(
-                        "node {node} does not run here; one that was started elsewhere is stopped there"
-                    ));
+                    lines.push(format!("node {node} is not managed by this runner; stop it where it was started"));
                     continue;
                 };
                 if supervised.phase == NodePhase::Down {
-                    lines.extend(nodes.map(|_| format!("node {node} is stopped already")));
+                    lines.extend(nodes.map(|_| format!("node {node} is already stopped")));
                     continue;
                 }
                 stopping.push(node);
@@ -376,7 +374,7 @@ impl Runner {
         for node in stopping {
             if timeout(deadline.since(now()), self.wait_until_stopped(node)).await.is_err() {
                 self.options.log.write_runner_line(&format!(
-                    "node {node} has not stopped after {} s, and is killed",
+                    "node {node} did not stop within {} s, killing it",
                     stop_timeout.as_secs()
                 ));
                 let _ = self.state().processes.signal(node, Signal::KILL);
@@ -399,10 +397,10 @@ impl Runner {
     /// Kills a node with SIGKILL, simulating a power failure. The usual restart policy applies.
     pub async fn kill(&self, node: NodeId, progress: &ProgressSender) -> bool {
         let killed = self.state().processes.signal(node, Signal::KILL).is_ok();
-        let action = if self.options.restarts { "it is started again" } else { "it stays down" };
+        let action = if self.options.restarts { "will be restarted" } else { "will not be restarted" };
         let line = match killed {
-            true => format!("node {node} is killed, and {action}"),
-            false => format!("node {node} does not run here"),
+            true => format!("node {node} was killed and {action}"),
+            false => format!("node {node} is not running under this runner"),
         };
         let _ = progress.send(line).await;
         killed
@@ -442,7 +440,7 @@ impl Runner {
             let phase = match supervised.phase {
                 NodePhase::Ready => "ready",
                 NodePhase::Starting => "not ready",
-                NodePhase::Backoff(_) => "died, starts again",
+                NodePhase::Backoff(_) => "crashed, restarting",
                 NodePhase::Stopping => "stopping",
                 NodePhase::Down => "down",
             };

@@ -62,7 +62,7 @@ impl Identity {
 
     /// Durably saves an album.
     pub fn save_album(&self, album: &Album) -> Result<(), SecretsError> {
-        let json = serde_json::to_string(album).expect("names and ids are JSON");
+        let json = serde_json::to_string(album).expect("album should serialize to JSON");
         self.directory.child(ALBUMS_DIRECTORY)?.write(&album_file_name(&album.name), &json)
     }
 

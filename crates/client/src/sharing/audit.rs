@@ -33,21 +33,21 @@ pub struct ReportedImage {
 /// An audit chain verification failure.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum AuditError {
-    #[error("entry {wanted} is missing: entry {found} stands in its place")]
+    #[error("entry {wanted} is missing: found entry {found} instead")]
     LeftOut { wanted: u64, found: u64 },
-    #[error("the chain has {found} entries, but the cluster speaks of {told}")]
+    #[error("the chain has {found} entries, but the cluster reports {told}")]
     Entries { found: u64, told: u64 },
-    #[error("entry {number} does not follow from the one before: it was altered, or something was left out")]
+    #[error("hash mismatch at entry {number}: the entry was altered or an earlier entry is missing")]
     Broken { number: u64 },
-    #[error("entry {number} could not be done: {why}")]
+    #[error("entry {number} is invalid: {why}")]
     NotAllowed { number: u64, why: &'static str },
-    #[error("entry {number} tells a right that does not follow from the entries before")]
+    #[error("entry {number} records permissions that do not match the preceding entries")]
     WrongRight { number: u64 },
-    #[error("user {user}: granted is not left + spent + revoked + burnt + leased")]
+    #[error("view counts of user {user} do not add up: granted != left + spent + revoked + burnt + leased")]
     NotConserved { user: UserId },
-    #[error("the rights that the cluster tells do not follow from the chain{}", .user.map_or(String::new(), |user| format!(": user {user}")))]
+    #[error("the permissions reported by the cluster do not match the chain{}", .user.map_or(String::new(), |user| format!(": user {user}")))]
     WrongEnd { user: Option<UserId> },
-    #[error("the last link is not the one that the cluster tells")]
+    #[error("the last hash in the chain does not match the hash reported by the cluster")]
     WrongLink,
 }
 
@@ -69,7 +69,10 @@ pub fn verify(report: &ReportedImage) -> Result<(), AuditError> {
         }
         link = entry.link;
         if entry.commit < commit {
-            return Err(AuditError::NotAllowed { number, why: "it stands before an earlier one in the log" });
+            return Err(AuditError::NotAllowed {
+                number,
+                why: "its log index is lower than that of the previous entry",
+            });
         }
         commit = entry.commit;
         let right = replay.apply(entry).map_err(|reason| AuditError::NotAllowed { number, why: reason })?;
@@ -131,7 +134,7 @@ impl Replay {
     fn apply(&mut self, entry: &AuditEntry) -> ReplayResult {
         let actor = entry.by;
         if entry.action.is_owner_only() && actor != self.owner {
-            return Err("only the owner may do it");
+            return Err("only the owner can perform this action");
         }
         let right = match entry.action {
             ImageAction::View => self.spend(entry, 1, |right| right.spent += 1)?,
@@ -150,7 +153,7 @@ impl Replay {
             ImageAction::Return { lease, views } => self.return_views(entry, lease, views)?,
             ImageAction::Grant { user, views } => {
                 let left = self.rights.get(&user).map_or(0, |right| right.left);
-                self.set_left(user, left.checked_add(views).ok_or("more views than there can be")?)?
+                self.set_left(user, left.checked_add(views).ok_or("the view count overflows")?)?
             }
             ImageAction::SetQuota { user, left } => self.set_left(user, left)?,
             ImageAction::Revoke { user } => {
@@ -172,7 +175,7 @@ impl Replay {
     }
 
     fn right_mut(&mut self, user: UserId) -> Result<&mut Right, &'static str> {
-        self.rights.get_mut(&user).ok_or("the user has no right")
+        self.rights.get_mut(&user).ok_or("the user has no permission")
     }
 
     fn spend(
@@ -182,11 +185,11 @@ impl Replay {
         charge: impl FnOnce(&mut Right),
     ) -> Result<Right, &'static str> {
         if self.expires.is_some_and(|expires| expires <= entry.at) {
-            return Err("the rights had ended");
+            return Err("the permissions had expired");
         }
         let right = self.right_mut(entry.by)?;
         if views == 0 || views > right.left {
-            return Err("not so many views were left");
+            return Err("not enough views were left");
         }
         right.left -= views;
         charge(right);
@@ -195,20 +198,20 @@ impl Replay {
 
     fn return_views(&mut self, entry: &AuditEntry, lease: RequestId, views: u64) -> Result<Right, &'static str> {
         if !self.leases_returnable {
-            return Err("leases could not be given back");
+            return Err("returning leased views was not allowed");
         }
         let expires = self.expires;
-        let record = self.leases.get_mut(&(entry.by, lease)).ok_or("there was no such lease")?;
+        let record = self.leases.get_mut(&(entry.by, lease)).ok_or("the lease does not exist")?;
         let expires_at = UnixMillis(record.created_at.0.saturating_add(record.duration_ms));
         if expires.map_or(expires_at, |expires| expires.min(expires_at)) <= entry.at {
-            return Err("the lease was over");
+            return Err("the lease had expired");
         }
         if views == 0 || views > record.outstanding {
-            return Err("not so many views were leased");
+            return Err("not enough views were leased");
         }
         record.outstanding -= views;
         let right = self.right_mut(entry.by)?;
-        right.leased = right.leased.checked_sub(views).ok_or("not so many views were leased")?;
+        right.leased = right.leased.checked_sub(views).ok_or("not enough views were leased")?;
         let counter = if right.is_revoked { &mut right.revoked } else { &mut right.left };
         *counter = counter.saturating_add(views);
         Ok(*right)
@@ -217,7 +220,7 @@ impl Replay {
     fn set_left(&mut self, user: UserId, left: u64) -> Result<Right, &'static str> {
         let right = self.rights.entry(user).or_default();
         let added = left.saturating_sub(right.left);
-        right.granted = right.granted.checked_add(added).ok_or("more views than there can be")?;
+        right.granted = right.granted.checked_add(added).ok_or("the view count overflows")?;
         right.revoked = right.revoked.saturating_add(right.left.saturating_sub(left));
         right.left = left;
         right.is_revoked = right.is_revoked && added == 0;
@@ -311,7 +314,7 @@ mod tests {
         for index in 0..long_chain.audit.len() {
             let mut missing_entry = long_chain.clone();
             missing_entry.audit.remove(index);
-            assert!(verify(&missing_entry).is_err(), "entry {} left out", index + 1);
+            assert!(verify(&missing_entry).is_err(), "missing entry {} was not detected", index + 1);
             let mut altered = long_chain.clone();
             altered.audit[index].at.0 += 1;
             assert_eq!(verify(&altered), Err(AuditError::Broken { number: index as u64 + 1 }));

@@ -31,46 +31,51 @@ pub enum SharingError {
     #[error(transparent)]
     Sink(#[from] SinkError),
     /// The image was unsealed but could not be saved. Retrying the same request does not spend another view.
-    #[error("{0}; the view is not lost: call once more")]
+    #[error("{0}; hint: run the command again, which will not use another view")]
     NotKept(SinkError),
 
-    #[error("there is no user {}: `client users` shows who there is", .name.escape_debug())]
+    #[error("user {} not found; hint: run `client users` to list users", .name.escape_debug())]
     NoSuchUser { name: String },
     /// A recipient is unknown or expelled.
     #[error("{0}")]
     NoReader(String),
-    #[error("{name} is named twice, by name and by id")]
+    #[error("{name} is listed twice, by name and by ID")]
     NamedTwice { name: String },
     #[error(
-        "{} has no keys for this cluster here: `client register NAME` makes keys, `client keys import` takes them",
+        "no keys found for {} in this cluster; hint: run `client register NAME` to create keys, or `client keys \
+         import` to import them",
         .name.escape_debug()
     )]
     NoKeysOf { name: String },
     #[error(
-        "there are no keys for this cluster here: `client register NAME` makes keys, `client keys import` takes them"
+        "no keys found for this cluster; hint: run `client register NAME` to create keys, or `client keys import` to \
+         import them"
     )]
     NoKeys,
-    #[error("there are keys of {} here: say whose to use with --user", .names.join(", "))]
+    #[error("found keys for multiple users ({}); hint: select one with --user", .names.join(", "))]
     KeysOfSeveral { names: Vec<String> },
 
     #[error(
-        "this cluster takes only who is invited: ask its administrator for `client invite`, and use --invitation-file"
+        "this cluster requires an invitation; hint: ask an administrator to run `client invite`, then pass \
+         --invitation-file"
     )]
     NeedsInvitation,
     #[error(
-        "the invitation for {name} ended on {}: ask for another one, which `client invite {name}` makes",
+        "the invitation for {name} expired on {}; hint: ask an administrator to run `client invite {name}` again",
         format_local(.until.0)
     )]
     InvitationEnded { name: String, until: UnixMillis },
     #[error(
-        "{name} has joined already, with this invitation or another one: if that was you on another computer, bring your keys from there with \
-         `client keys export` and `client keys import`; otherwise ask for an invitation with another name"
+        "{name} has already joined with this or another invitation; hint: if that was you on another computer, \
+         transfer your keys with `client keys export` and `client keys import`, otherwise ask for an invitation with \
+         a different name"
     )]
     JoinedAlready { name: String },
-    #[error("{name} was expelled from this cluster: take another name")]
+    #[error("{name} was expelled from this cluster; hint: choose a different name")]
     Expelled { name: String },
     #[error(
-        "{name} is registered already, with keys on this machine: go on with them, as in `client whoami --user {name}`"
+        "{name} is already registered with keys on this machine; hint: use the existing keys, e.g. `client whoami \
+         --user {name}`"
     )]
     Registered { name: String },
 
@@ -78,38 +83,44 @@ pub enum SharingError {
     /// instead, or the error from saving it.
     #[error("{why}{}", format_cover_suffix(.cover))]
     Denied { why: String, cover: Result<Option<String>, SinkError> },
-    #[error("the answer holds no key for this user and this image; nothing is lost: call once more")]
+    #[error(
+        "the response contains no key for this user and image; hint: run the command again, which will not use \
+         another view"
+    )]
     NoKeyInAnswer,
     #[error(
-        "there is no request or offer {number} from you or for you, or it is over: `client inbox --all` shows them"
+        "request or offer {number} was not found in your inbox or is closed; hint: run `client inbox --all` to list \
+         requests and offers"
     )]
     NoSuchLetter { number: u64 },
-    #[error("only the owner of an image sees this; `client rights` tells your own")]
+    #[error("only the image's owner can see this; hint: run `client rights` to see your own permissions")]
     NotTheOwner,
     #[error(
-        "a lease of this image has no answer yet: finish it first, with --views {views} --for {}; it is not paid twice",
+        "an earlier lease request for this image is still pending; hint: rerun with --views {views} --for {} to \
+         complete it without being charged twice",
         format::format_duration(*.time)
     )]
     UnfinishedLease { views: u64, time: Duration },
     #[error(
-        "links need a cluster that keeps pictures: finish its upgrade with `client upgrade finish`, or set limits.kept_user_mib"
+        "share links require a cluster that stores images; hint: run `client upgrade finish`, or set \
+         limits.kept_user_mib"
     )]
     KeepsNone,
-    #[error("a link has at most {MAX_IMAGES_PER_LINK} pictures, not {have}: make several links")]
-    LargeLink { have: usize },
-    #[error("a link works for at most a year: give a shorter time with --expires")]
-    LongLink,
     #[error(
-        "the list of link {number} does not come, or cannot be read with the keys that are here: try again, or make another link"
+        "too many images for one share link: {have} (maximum {MAX_IMAGES_PER_LINK}); hint: split them across several links"
     )]
+    LargeLink { have: usize },
+    #[error("a share link cannot be valid for more than a year; hint: pass a shorter duration to --expires")]
+    LongLink,
+    #[error("cannot fetch or decrypt the image list of share link {number}; hint: try again, or create a new link")]
     NoList { number: u64 },
-    #[error("nothing can be encrypted to the public key that this cluster names: is it an Image Cloud?")]
+    #[error("the cluster's public key is invalid; hint: check that the address belongs to an Image Cloud cluster")]
     NoClusterKey,
 }
 
 fn format_cover_suffix(cover: &Result<Option<String>, SinkError>) -> String {
     match cover {
-        Ok(Some(path)) => format!("; saved the Access Denied picture as {path}"),
+        Ok(Some(path)) => format!("; saved the Access Denied image as {path}"),
         Ok(None) => String::new(),
         Err(error) => format!("; {error}"),
     }

@@ -12,16 +12,18 @@ use thiserror::Error;
 /// An error from writing to a destination.
 #[derive(Debug, Error)]
 pub enum SinkError {
-    #[error("cannot {what} {}: {source}; choose another {instead}", .path.display())]
+    #[error("cannot {what} {}: {source}; hint: choose another {instead}", .path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error, instead: &'static str },
-    #[error("{} exists; choose another file, or replace it with --force", .path.display())]
+    #[error("{} already exists; hint: choose another file, or pass --force to overwrite it", .path.display())]
     Exists { path: PathBuf },
-    #[error("{} is a directory; name a file", .path.display())]
+    #[error("{} is a directory; hint: specify a file path", .path.display())]
     Directory { path: PathBuf },
-    #[error("the result is no text for a terminal: name a file, or pipe the output into a program")]
+    #[error(
+        "refusing to write binary output to a terminal; hint: specify a file, or pipe the output to another command"
+    )]
     Terminal,
     /// The read end of the pipe was closed.
-    #[error("nobody reads the result")]
+    #[error("broken pipe")]
     Closed,
 }
 
@@ -338,7 +340,7 @@ pub fn ensure_output_directory(path: &Path) -> Result<bool, SinkError> {
     if !path.as_os_str().as_encoded_bytes().ends_with(b"/") {
         return Ok(path.is_dir());
     }
-    let create_error = |source| SinkError::Io { what: "make", path: path.to_owned(), source, instead: "directory" };
+    let create_error = |source| SinkError::Io { what: "create", path: path.to_owned(), source, instead: "directory" };
     fs::create_dir_all(path).map_err(create_error)?;
     Ok(true)
 }

@@ -56,7 +56,7 @@ impl PreviewMetadata {
 
     /// Seals the metadata for appending to the blob.
     pub(super) fn seal(&self, image_key: &BlobKey) -> Vec<u8> {
-        let json = serde_json::to_vec(self).expect("names are JSON");
+        let json = serde_json::to_vec(self).expect("preview metadata should serialize to JSON");
         image_key.metadata_key().seal_with_nonce(&json)
     }
 

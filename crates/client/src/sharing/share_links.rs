@@ -290,7 +290,7 @@ impl UserSession {
             let link = Some((secret.id(), options.name.clone()));
             records.push(CatalogEntry { image, name, file: None, header: header_base64, original, link });
         }
-        let manifest_json = serde_json::to_vec(&manifest).expect("names and ids are JSON");
+        let manifest_json = serde_json::to_vec(&manifest).expect("manifest should serialize to JSON");
         let manifest_blob =
             self.cluster.upload_blob(self.signer(), secret.list_key().seal_with_nonce(&manifest_json).into()).await?;
         let request = CreateShareLinkRequest {
@@ -326,7 +326,7 @@ impl UserSession {
             [first, others @ ..] => format!("{first} and {}", pluralize(others.len() as u64, "other", "others")),
         };
         let note = OwnerNote { secret: secret.encode(), name: manifest.to.clone(), pictures: summary };
-        let note = serde_json::to_vec(&note).expect("names are JSON");
+        let note = serde_json::to_vec(&note).expect("note should serialize to JSON");
         let sealed =
             seal(&note, &self.signer().keys().agreement, &self.note_context()).ok_or(SharingError::NoClusterKey)?;
         Ok(BASE64_STANDARD.encode(sealed))
@@ -345,7 +345,7 @@ impl UserSession {
             let note: Option<OwnerNote> = note.and_then(|note| serde_json::from_slice(&note).ok());
             let url = note.as_ref().map(|note| format!("{}#{}", response.address, note.secret));
             let (name, summary) = note.map(|note| (note.name, note.pictures)).unzip();
-            let summary = summary.unwrap_or_else(|| pluralize(link.pictures.len() as u64, "picture", "pictures"));
+            let summary = summary.unwrap_or_else(|| pluralize(link.pictures.len() as u64, "image", "images"));
             let (number, until, opened, id) = (link.number, link.until, link.opened, link.id);
             DecryptedShareLink { number, name, pictures: summary, url, until, rights: link.pictures, opened, id }
         });

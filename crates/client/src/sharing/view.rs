@@ -108,7 +108,7 @@ impl UserSession {
         let denied = |reason: String| SharingError::Denied { why: reason, cover: Ok(None) };
         let image_cluster = file.header.public.cluster_id;
         if image_cluster != self.signer().cluster {
-            return Err(denied(format!("the image belongs to cluster {image_cluster}, not to this one")));
+            return Err(denied(format!("the image belongs to a different cluster ({image_cluster})")));
         }
         let entry = JournalEntry::acquire(&self.identity, file.image, ImageAction::View, id)?;
         // Retain the journal entry on error: the request may have committed with its response lost, and if the file is
@@ -339,23 +339,23 @@ mod tests {
         let pending = new_file.open_pending().unwrap();
         let view_key =
             ViewKey { data_key: [0; 32], media_type: "image/jpeg".to_owned(), name: "../holiday.jpg".to_owned() };
-        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "the draft is there");
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "the temporary file should exist");
         new_file.write(pending, b"dog", &view_key, COVER).unwrap();
         new_file.write_cover(COVER).unwrap();
         assert_eq!(std::fs::read(directory.path().join("dog.jpg")).unwrap(), b"dog");
         assert_eq!(std::fs::read(directory.path().join("dog.png")).unwrap(), b"cover");
         let existing_output = output("dog.png", OverwritePolicy::Replace);
         std::fs::write(directory.path().join("dog.png"), "the original").unwrap();
-        let cover = existing_output.write_cover(COVER).unwrap().expect("it gets the next number");
+        let cover = existing_output.write_cover(COVER).unwrap().expect("the cover should get a numeric suffix");
         assert!(cover.ends_with("dog-2.png") && std::fs::read(&cover).unwrap() == COVER, "{cover}");
         assert_eq!(std::fs::read(directory.path().join("dog.png")).unwrap(), b"the original");
         std::fs::remove_file(cover).unwrap();
         let default_named = ViewOutput { naming: OutputNaming::Default, ..output("cat", OverwritePolicy::Refuse) };
         std::fs::remove_file(directory.path().join("cat.jpg")).unwrap();
         std::fs::write(directory.path().join("cat.png"), "cover").unwrap();
-        assert!(default_named.check(COVER).is_ok(), "the cover that an earlier refusal has left is replaced");
+        assert!(default_named.check(COVER).is_ok(), "a cover from an earlier denial should be replaceable");
         std::fs::write(directory.path().join("cat.png"), "mine").unwrap();
-        assert!(default_named.check(COVER).is_ok(), "the picture gets the next number");
+        assert!(default_named.check(COVER).is_ok(), "the image should get a numeric suffix");
         let original_named = ViewOutput::with_original_name(
             directory.path(),
             OverwritePolicy::Refuse,
@@ -369,6 +369,10 @@ mod tests {
             std::fs::read(directory.path().join(name)).unwrap();
         }
         drop(output("cow.jpg", OverwritePolicy::Refuse).open_pending().unwrap());
-        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 5, "an unfinished draft is deleted");
+        assert_eq!(
+            std::fs::read_dir(directory.path()).unwrap().count(),
+            5,
+            "an unpublished temporary file should be deleted"
+        );
     }
 }

@@ -123,7 +123,10 @@ impl Election {
     }
 
     /// Makes this node a candidate. The campaign starts as soon as the backoff allows.
-    #[expect(clippy::too_many_arguments, reason = "the fields of a candidacy, and the step's own two")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "takes the candidacy's fields plus the current time and the effect buffer"
+    )]
     pub(super) fn become_candidate(
         &mut self,
         now: MonotonicTime,

@@ -206,6 +206,10 @@ impl Election {
     /// Formats the alarm text for a round in which no responder could win.
     pub(super) fn describe_failed_round(&self, ranked: &[CandidateStatus]) -> String {
         let nodes: Vec<NodeId> = ranked.iter().map(|standing| standing.member.node).collect();
-        format!("{} of {} voters answered {nodes:?}, and none of them could win", ranked.len(), self.raft.voters.len())
+        format!(
+            "{} of {} voters responded ({nodes:?}), but none could win the election",
+            ranked.len(),
+            self.raft.voters.len()
+        )
     }
 }

@@ -47,9 +47,9 @@ impl Election {
         if self.raft.voters.is_empty() && self.eligibility == Eligibility::Eligible {
             let node = self.local_id();
             let reason = format!(
-                "node {node} has an empty data directory ({}), with which it is no member: `client members replace {node} ADDRESS` takes it \
-                 in with this node's HTTP address, or `client members add` if there was no node {node} before; if a majority of the \
-                 members has lost its data, `client status` says what is left to do",
+                "node {node} has an empty data directory ({}) and is not a cluster member; hint: run `client members \
+                 replace {node} ADDRESS` with this node's HTTP address, or `client members add` if node {node} is \
+                 new. If a majority of the members lost their data, run `client status` for recovery steps",
                 self.settings.me
             );
             self.exclude(Eligibility::NonMember, reason, effects);

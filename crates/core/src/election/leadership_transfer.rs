@@ -92,7 +92,7 @@ impl Election {
                     if is_leader {
                         self.stuck_transfer_term = Some(term);
                         let message =
-                            format!("the hand-over to node {} did not come off: another election is called", to.node);
+                            format!("leadership transfer to node {} timed out; starting a new election", to.node);
                         self.raise_alarm(now, message, effects);
                     }
                     self.finish_transfer(now, None, effects);

@@ -64,11 +64,11 @@ fn unresponsive_node_is_suspected_on_second_tick() {
 fn local_pause_raises_no_suspicion() {
     let mut detector = detector_with_live_peer();
     assert_eq!(run_ticks(&mut detector, 0, 100), []);
-    assert_eq!(detector.step(ms(400), Input::Tick), [], "300 ms late: look again");
+    assert_eq!(detector.step(ms(400), Input::Tick), [], "a tick that is 300 ms late raises no suspicion");
     assert_eq!(
         detector.step(ms(400), Input::Asked { round: round(1), node: NODE_1 }),
         [probe(0)],
-        "heartbeats that came during the pause may still be unread"
+        "heartbeats that arrived during the pause may still be unread"
     );
     detector.step(ms(401), Input::Heard { node: NODE_1 });
     assert_eq!(detector.step(ms(401), probe_result(ProbeOutcome::Connected)), [verdict_effect(1, ProbeVerdict::Alive)]);
@@ -104,7 +104,7 @@ fn closed_connection_is_probed_until_refused() {
         assert_eq!(still_listening.step(ms(now), probe_result(ProbeOutcome::Connected)), [probe(2)]);
     }
     assert_eq!(still_listening.step(ms(16), probe_result(ProbeOutcome::Connected)), [], "the fourth probe is the last");
-    assert_eq!(still_listening.step(ms(17), probe_result(ProbeOutcome::Refused)), [], "no probe is under way");
+    assert_eq!(still_listening.step(ms(17), probe_result(ProbeOutcome::Refused)), [], "no probe is in flight");
 }
 
 /// A peer that recovers while being probed is not suspected.
@@ -127,12 +127,12 @@ fn verdict_reflects_local_observations() {
     assert_eq!(
         detector.step(ms(11), probe_result(ProbeOutcome::Refused)),
         [suspected(ElectionCause::ConnectionRefused), verdict_effect(1, ProbeVerdict::Gone)],
-        "the port refuses, though the connection was not yet seen to close"
+        "the probe is refused before the connection is seen to close"
     );
 
     let mut detector = detector_with_live_peer();
     detector.step(ms(10), request_verdict(1));
-    assert_eq!(detector.step(ms(10), request_verdict(2)), [], "one probe serves both");
+    assert_eq!(detector.step(ms(10), request_verdict(2)), [], "one probe serves both requests");
     assert_eq!(detector.step(ms(11), probe_result(ProbeOutcome::Connected)), [verdict_effect(2, ProbeVerdict::Alive)]);
 
     let mut detector = detector_with_live_peer();
@@ -173,13 +173,13 @@ fn leader_without_appends_is_suspected() {
         detector.step(ms(now), Input::Heard { node: NODE_1 });
         effects.extend(detector.step(ms(now), Input::Tick).into_iter().map(|effect| (now, effect)));
     }
-    assert_eq!(effects, [(310, suspected(ElectionCause::RaftSilence))], "heartbeats do not end this suspicion");
+    assert_eq!(effects, [(310, suspected(ElectionCause::RaftSilence))], "heartbeats do not clear this suspicion");
     let mut hung = detector.clone();
     assert_eq!(detector.step(ms(401), Input::Appended), [Effect::Trusted { node: NODE_1 }]);
     assert_eq!(
         run_ticks(&mut hung, 400, 600),
         [(560, suspected(ElectionCause::Silence))],
-        "its heartbeats have stopped, too"
+        "the heartbeats have also stopped"
     );
 }
 
@@ -196,7 +196,7 @@ fn leader_without_any_heartbeat_is_suspected_as_unresponsive() {
     assert_eq!(
         detector.step(ms(405), Input::Tick),
         [suspected(ElectionCause::RaftSilence)],
-        "the leader is heard, but appends nothing"
+        "the leader sends heartbeats but no appends"
     );
 }
 

@@ -95,7 +95,7 @@ mod tests {
         for now in (start_ms..=end_ms).step_by(100) {
             let wall_time = LedgerTime((START + now).saturating_add_signed(skew_ms));
             let stamp = clock.stamp(Term(term), at(now), wall_time, ledger_time);
-            assert!(stamp >= ledger_time, "it never goes back");
+            assert!(stamp >= ledger_time, "ledger time must be monotonic");
             ledger_time = stamp;
         }
         ledger_time

@@ -104,12 +104,12 @@ fn request_can_be_approved_only_once() {
     assert_eq!(harness.submit(CAROL, request(9, 5)), Ok(Some((1, InboxItemState::Open))));
     for non_owner in [BOB, CAROL] {
         let approved = harness.submit(non_owner, InboxAction::Approve { number: 1, views: None });
-        assert_eq!(approved, Err(LedgerError::NoSuchLetter), "only the owner gives views");
+        assert_eq!(approved, Err(LedgerError::NoSuchLetter), "only the owner can grant views");
     }
     let approval = InboxAction::Approve { number: 1, views: Some(3) };
     let approved = Ok(Some((1, InboxItemState::Approved { views: 3 })));
     assert_eq!(harness.submit_with_id(ALICE, 7, approval.clone()), approved);
-    assert_eq!(harness.submit_with_id(ALICE, 7, approval), approved, "the same request is answered again");
+    assert_eq!(harness.submit_with_id(ALICE, 7, approval), approved, "a retry gets the same result");
     assert_eq!(harness.views_left(9, CAROL), 3);
     let error = harness.submit(ALICE, InboxAction::Approve { number: 1, views: None }).unwrap_err();
     assert_eq!(error, LedgerError::LetterAnswered { state: InboxItemState::Approved { views: 3 } });
@@ -125,7 +125,11 @@ fn request_can_be_approved_only_once() {
 fn duplicate_items_are_merged_and_open_items_are_limited() {
     let mut harness = Harness::new();
     assert_eq!(harness.submit(CAROL, request(0, 1)), Ok(Some((1, InboxItemState::Open))));
-    assert_eq!(harness.submit(CAROL, request(0, 1)), Ok(Some((1, InboxItemState::Open))), "the same letter");
+    assert_eq!(
+        harness.submit(CAROL, request(0, 1)),
+        Ok(Some((1, InboxItemState::Open))),
+        "a duplicate maps to the same item"
+    );
     // Alice has seen Carol's request for one view. Approving that number must not grant a million.
     assert_eq!(harness.submit(CAROL, request(0, 1_000_000)), Ok(Some((2, InboxItemState::Open))));
     let superseded = LedgerError::LetterAnswered { state: InboxItemState::Withdrawn };
@@ -134,7 +138,7 @@ fn duplicate_items_are_merged_and_open_items_are_limited() {
         harness.submit(CAROL, request(image, 1)).unwrap();
     }
     assert_eq!(harness.submit(CAROL, request(99, 1)), Err(LedgerError::TooManyLetters));
-    assert!(harness.submit(BOB, request(99, 1)).is_ok(), "others may ask");
+    assert!(harness.submit(BOB, request(99, 1)).is_ok(), "the limit is per sender");
     assert_eq!(harness.submit(CAROL, InboxAction::Close { number: 2 }), Ok(Some((2, InboxItemState::Withdrawn))));
     assert!(harness.submit(CAROL, request(99, 1)).is_ok());
     assert_eq!(harness.submit(ALICE, request(1, 1)), Err(LedgerError::ToOneself));
@@ -148,9 +152,9 @@ fn offer_can_be_fetched_declined_or_withdrawn() {
         (2, InboxAction::Close { number: 2 }, InboxItemState::Refused),
     ] {
         assert_eq!(harness.submit(ALICE, offer(BOB, number as u8)), Ok(Some((number, InboxItemState::Open))));
-        assert!(harness.submit(CAROL, action.clone()).is_err(), "it is for bob");
+        assert!(harness.submit(CAROL, action.clone()).is_err(), "the offer is addressed to Bob");
         assert_eq!(harness.submit(BOB, action.clone()), Ok(Some((number, state))));
-        assert_eq!(harness.submit(BOB, action), Ok(Some((number, state))), "nothing changes");
+        assert_eq!(harness.submit(BOB, action), Ok(Some((number, state))), "the action is idempotent");
     }
     assert_eq!(harness.submit(ALICE, InboxAction::Close { number: 1 }), Ok(Some((1, InboxItemState::Withdrawn))));
     assert!(harness.submit(BOB, InboxAction::Fetched { number: 1 }).is_err());
@@ -211,17 +215,17 @@ fn blob_is_retained_while_an_offer_references_it() {
     assert_eq!(
         harness.submit(ALICE, offer_with_blob(BOB, 2, large, 100)),
         over_quota,
-        "a file counts once, whoever it is for"
+        "a blob counts once, regardless of the number of recipients"
     );
     assert_eq!(blobs(&harness), [small]);
 
     harness.submit(BOB, InboxAction::Fetched { number: 1 }).unwrap();
-    assert_eq!(harness.ledger.find_blob(user(BOB), 1), Some(small), "he may fetch it again");
-    assert_eq!(harness.ledger.find_blob(user(CAROL), 1), None, "the offer is for bob");
+    assert_eq!(harness.ledger.find_blob(user(BOB), 1), Some(small), "Bob can fetch the blob again");
+    assert_eq!(harness.ledger.find_blob(user(CAROL), 1), None, "the offer is addressed to Bob");
     harness.submit(ALICE, InboxAction::Close { number: 1 }).unwrap();
     assert_eq!((blobs(&harness), harness.ledger.find_blob(user(BOB), 1)), (vec![small], None));
     harness.submit_with_id(ALICE, 7, offer_with_blob(BOB, 1, small, 100)).unwrap();
-    assert_eq!(harness.ledger.find_blob(user(BOB), 1), None, "a late copy of the request changes nothing");
+    assert_eq!(harness.ledger.find_blob(user(BOB), 1), None, "a delayed duplicate has no effect");
     harness.submit(CAROL, InboxAction::Close { number: 2 }).unwrap();
     assert_eq!(blobs(&harness), []);
 
@@ -233,7 +237,7 @@ fn blob_is_retained_while_an_offer_references_it() {
     assert_eq!((blobs(&expelled), expelled.ledger.find_blob(user(BOB), 3)), (vec![], None));
     harness.now += INBOX_ITEM_TTL_MS;
     harness.submit(ALICE, InboxAction::Appear(Presence::default())).unwrap();
-    assert_eq!(blobs(&harness), [], "the offer has ended");
+    assert_eq!(blobs(&harness), [], "the offer has expired");
 }
 
 #[test]

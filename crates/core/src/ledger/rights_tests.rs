@@ -143,10 +143,14 @@ fn retry_spends_no_view_while_record_exists() {
     let first = harness.submit_with_id(BOB, 7, ImageAction::View).unwrap();
     assert!(harness.submit(BOB, ImageAction::View).is_ok());
     harness.now += 365 * 24 * 3_600_000;
-    assert_eq!(harness.submit_with_id(BOB, 7, ImageAction::View), Ok(first), "signed anew, a year later");
+    assert_eq!(
+        harness.submit_with_id(BOB, 7, ImageAction::View),
+        Ok(first),
+        "the same request, signed again a year later"
+    );
     assert_eq!(harness.views_left(BOB), 1);
     assert_eq!(harness.submit_with_id(BOB, 7, ImageAction::Burn), Err(LedgerError::IdReused));
-    assert!(harness.submit_with_id(CAROL, 7, ImageAction::View).is_ok(), "another user may use the same id");
+    assert!(harness.submit_with_id(CAROL, 7, ImageAction::View).is_ok(), "request IDs are scoped per user");
     harness.assert_invariants();
 }
 
@@ -159,7 +163,11 @@ fn request_outside_signature_window_is_rejected() {
     harness.now += 1;
     assert_eq!(harness.outcome(&view), Err(LedgerError::NotOfThisTime { now_unix_ms: harness.now }));
     harness.now = NOW - MAX_SIGNATURE_SKEW_MS - 1;
-    assert_eq!(harness.outcome(&view), Err(LedgerError::NotOfThisTime { now_unix_ms: harness.now }), "from the future");
+    assert_eq!(
+        harness.outcome(&view),
+        Err(LedgerError::NotOfThisTime { now_unix_ms: harness.now }),
+        "the signature is from the future"
+    );
     assert_eq!(harness.views_left(BOB), 2);
 }
 
@@ -169,7 +177,7 @@ fn past_clock_skew_does_not_lock_users_out() {
     harness.now += 24 * 3_600_000;
     harness.ledger.advance(LedgerTime(0), UnixMillis(harness.now));
     harness.now = NOW + 5;
-    assert!(harness.submit(BOB, ImageAction::View).is_ok(), "the next leader's clock is right");
+    assert!(harness.submit(BOB, ImageAction::View).is_ok(), "the next leader's clock is correct");
 }
 
 #[test]
@@ -179,12 +187,12 @@ fn rotated_keys_and_expelled_users_are_rejected() {
     let old_view = harness.write(BOB, 7, ImageAction::View);
     assert!(harness.outcome(&old_view).is_ok());
     assert_eq!(harness.user_command(Caller::User(user(BOB)), signed, UserCommand::Rotate { to: keys(50) }), Ok(()));
-    assert_eq!(harness.outcome(&old_view), Err(LedgerError::KeyReplaced), "the first answer is not repeated either");
+    assert_eq!(harness.outcome(&old_view), Err(LedgerError::KeyReplaced), "the cached result is not returned either");
     let LedgerRequest::Image(mut command) = old_view.request.clone() else { unreachable!() };
     command.signed.key = keys(50).id();
     assert!(
         harness.outcome(&WriteCommand { request: LedgerRequest::Image(command), ..old_view }).is_ok(),
-        "the user is the same"
+        "the user ID is unchanged"
     );
     assert_eq!(harness.ledger.user(user(BOB)).unwrap().keys, keys(50));
 
@@ -238,9 +246,9 @@ fn no_op_commands_are_not_recorded() {
     let view = harness.write(CAROL, 2, ImageAction::View);
     assert!(harness.ledger.has_capacity_for(&revoke, 0) && !harness.ledger.has_capacity_for(&view, 0));
     assert!(harness.outcome(&view).is_ok());
-    assert!(harness.ledger.has_capacity_for(&view, 0), "it was done already");
+    assert!(harness.ledger.has_capacity_for(&view, 0), "a duplicate needs no space");
     let owner_view = harness.write(ALICE, 3, ImageAction::View);
-    assert!(harness.ledger.has_capacity_for(&owner_view, 0), "the owner's view leaves nothing");
+    assert!(harness.ledger.has_capacity_for(&owner_view, 0), "an owner's view needs no space");
     assert!(
         !harness.ledger.has_capacity_for(&harness.write(ALICE, 4, ImageAction::Expire { at: Some(UnixMillis(1)) }), 0)
     );
@@ -264,7 +272,7 @@ fn owner_views_are_not_counted() {
     assert_eq!(
         harness.submit(ALICE, ImageAction::View),
         Ok(ImageOutcome { right: None, until: None }),
-        "expired or not"
+        "the owner can view an expired image"
     );
     assert!(harness.ledger.image(IMAGE).is_none());
 }
@@ -320,14 +328,18 @@ fn expired_image_stays_expired_after_record_removal() {
     assert!(harness.submit(ALICE, ImageAction::Expire { at: Some(UnixMillis(NOW + 10)) }).is_ok());
     harness.now += 20;
     assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::Expired));
-    assert!(harness.ledger.image(IMAGE).is_some(), "without the record, the wrap would still give views");
+    assert!(harness.ledger.image(IMAGE).is_some(), "without the record, the wrap would still grant views");
     harness.now = NOW + 1_000_000;
     assert!(harness.ledger.has_expired_images(UnixMillis(harness.now)));
     assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::Expired));
     assert!(harness.ledger.image(IMAGE).is_none());
     let extend = ImageAction::Expire { at: None };
-    assert_eq!(harness.submit(ALICE, extend), Err(LedgerError::Expired), "not even the owner can make a new record");
-    assert_eq!(harness.submit(MALLORY, ImageAction::View), Err(LedgerError::NoRight), "and strangers learn nothing");
+    assert_eq!(harness.submit(ALICE, extend), Err(LedgerError::Expired), "not even the owner can recreate the record");
+    assert_eq!(
+        harness.submit(MALLORY, ImageAction::View),
+        Err(LedgerError::NoRight),
+        "the expiry is not revealed to unlisted users"
+    );
 }
 
 #[test]
@@ -363,7 +375,7 @@ fn lease_is_charged_up_front_and_returnable_only_if_allowed() {
     assert!(harness.submit_with_id(BOB, 7, ImageAction::Lease { views: 2, for_ms: 1_000 }).is_ok());
     assert!(harness.submit(BOB, return_views(1)).is_ok(), "the wrap allows returns");
     assert!(harness.submit(ALICE, ImageAction::AllowReturns { allowed: false }).is_ok());
-    assert_eq!(harness.submit(BOB, return_views(1)), Err(LedgerError::NotReturnable), "the owner may change that");
+    assert_eq!(harness.submit(BOB, return_views(1)), Err(LedgerError::NotReturnable), "the owner can disallow returns");
     harness.assert_invariants();
 }
 
@@ -386,7 +398,7 @@ fn views_returned_to_a_revoked_right_count_as_revoked() {
 fn delayed_duplicate_of_unrecorded_command_has_no_effect() {
     let mut harness = Harness::new(None);
     let quota = ImageAction::SetQuota { user: user(BOB), left: 3 };
-    assert!(harness.submit_with_id(ALICE, 1, quota).is_ok(), "bob has three views already");
+    assert!(harness.submit_with_id(ALICE, 1, quota).is_ok(), "Bob already has three views");
     let lease = ImageAction::Lease { views: 4, for_ms: 1_000 };
     assert_eq!(harness.submit_with_id(BOB, 2, lease), Err(LedgerError::NotSoMany { left: 3 }));
     assert!(harness.submit(BOB, ImageAction::View).is_ok());
@@ -404,10 +416,10 @@ fn delayed_duplicate_of_unrecorded_command_has_no_effect() {
     assert!(harness.submit_with_id(ALICE, 1, quota).is_ok());
     assert_eq!(harness.views_left(BOB), 7);
     let bytes = codec::encode(&harness.ledger).unwrap();
-    assert_eq!(codec::decode::<Ledger>(&bytes).unwrap(), harness.ledger, "also from a snapshot");
+    assert_eq!(codec::decode::<Ledger>(&bytes).unwrap(), harness.ledger, "the cached results survive a snapshot");
     harness.now += 2 * MAX_SIGNATURE_SKEW_MS;
     harness.ledger.advance(LedgerTime(harness.now), UnixMillis(harness.now));
-    assert_eq!(harness.ledger.dedup_len(), 0, "they are forgotten in the end");
+    assert_eq!(harness.ledger.dedup_len(), 0, "the cached results eventually expire");
     harness.assert_invariants();
 }
 
@@ -429,10 +441,7 @@ fn lease_returns_are_limited_to_64_per_user() {
     assert_eq!(rounds, 64);
     assert!(harness.submit_with_id(CAROL, 1_000, ImageAction::Lease { views: 1, for_ms: 1_000_000 }).is_ok());
     let return_views = ImageAction::Return { lease: RequestId(1_000_u128.to_be_bytes()), views: 1 };
-    assert!(
-        harness.submit(CAROL, return_views).is_ok(),
-        "each user has a limit of their own, and leases of their own under the same id"
-    );
+    assert!(harness.submit(CAROL, return_views).is_ok(), "the limit and lease IDs are scoped per user");
     harness.assert_invariants();
 }
 
@@ -461,14 +470,14 @@ fn quota_is_enforced_per_owner() {
     assert_eq!(first_error, Some(LedgerError::OwnerIsFull));
     assert!(harness.ledger.images.footprint_bytes() <= 64 << 20);
     assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::OwnerIsFull));
-    assert!(harness.submit(ALICE, ImageAction::Revoke { user: user(BOB) }).is_ok(), "rights can still be taken away");
+    assert!(harness.submit(ALICE, ImageAction::Revoke { user: user(BOB) }).is_ok(), "rights can still be revoked");
     assert!(harness.submit(CAROL, ImageAction::Burn).is_ok());
     harness.terms.owner = user(MALLORY);
     let other_image = ImageId([77; 32]);
     let mut write = harness.write(BOB, 5, ImageAction::View);
     let LedgerRequest::Image(command) = &mut write.request else { unreachable!() };
     command.image = other_image;
-    assert!(harness.outcome(&write).is_ok(), "another owner's share is free");
+    assert!(harness.outcome(&write).is_ok(), "another owner's quota is unaffected");
 }
 
 /// A node that has seen the record omits the terms. If the record was removed, the command must neither recreate it nor
@@ -502,7 +511,7 @@ fn full_ledger_allows_revocation_but_no_new_records() {
 fn names_are_unique_and_invitations_are_single_use() {
     let mut harness = Harness::new(None);
     assert_eq!(harness.register(10, "Alice", Admission::Open), Err(LedgerError::NameTaken));
-    assert_eq!(harness.register(ALICE, "alice", Admission::Open), Ok(()), "repeating a registration succeeds");
+    assert_eq!(harness.register(ALICE, "alice", Admission::Open), Ok(()), "registration is idempotent");
     assert_eq!(harness.register(ALICE, "alicia", Admission::Open), Err(LedgerError::KeysTaken));
     let invitation = InvitationId([5; 32]);
     let invited = Admission::Invited(invitation);
@@ -510,16 +519,16 @@ fn names_are_unique_and_invitations_are_single_use() {
     assert_eq!(
         harness.register(10, "alice", invited),
         Err(LedgerError::NotInvited),
-        "strangers do not learn which names are taken"
+        "uninvited callers cannot probe for names"
     );
     let invite = UserCommand::Invite { invitation, until: UnixMillis(NOW + 10) };
     assert!(harness.user_command(Caller::Anyone, None, invite.clone()).is_err());
     assert_eq!(harness.user_command(Caller::Administrator, None, invite.clone()), Ok(()));
     assert_eq!(harness.register(10, "dave", invited), Ok(()));
-    assert_eq!(harness.register(11, "erin", invited), Err(LedgerError::NotInvited), "used");
+    assert_eq!(harness.register(11, "erin", invited), Err(LedgerError::NotInvited), "the invitation was already used");
     assert_eq!(harness.user_command(Caller::Administrator, None, invite), Ok(()));
     harness.now += 10;
-    assert_eq!(harness.register(11, "erin", invited), Err(LedgerError::NotInvited), "expired");
+    assert_eq!(harness.register(11, "erin", invited), Err(LedgerError::NotInvited), "the invitation has expired");
     let registration = UserCommand::Register { name: "eve".into(), keys: keys(12), admission: Admission::Open };
     let signed = Some(harness.signed(MALLORY));
     assert_eq!(
@@ -554,7 +563,7 @@ fn tampering_breaks_audit_chain() {
     let mut tampered = entries[0].clone();
     tampered.by = user(CAROL);
     assert_ne!(tampered.compute_link(first), entries[0].link);
-    assert_ne!(entries[1].compute_link(first), entries[1].link, "an entry was left out");
+    assert_ne!(entries[1].compute_link(first), entries[1].link, "an entry was skipped");
     assert_ne!(genesis_link(IMAGE, &WrapTerms { expires: Some(UnixMillis(0)), ..harness.terms.clone() }), first);
     assert_ne!(genesis_link(IMAGE, &WrapTerms { leases_returnable: true, ..harness.terms.clone() }), first);
     assert_eq!(harness.ledger.audit(IMAGE, 1, 10), entries[1..]);

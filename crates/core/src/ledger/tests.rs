@@ -54,7 +54,7 @@ impl Harness {
     }
 
     fn expect_rejection(&mut self, operations: Vec<KvOperation>) -> (u32, LedgerError) {
-        let error = self.write(operations).outcome.expect_err("it must be refused");
+        let error = self.write(operations).outcome.expect_err("the write should be rejected");
         (error.operation, error.why)
     }
 
@@ -81,7 +81,7 @@ fn revisions_follow_etcd_semantics() {
     assert_eq!((no_op.revision, no_op.kv()), (3, Ok(&[KvResult::Deleted(false)][..])), "nothing changed");
     harness.write(vec![put("color", "green")]);
     let color = harness.ledger.get(b"color").unwrap();
-    assert_eq!((color.create_revision, color.mod_revision, color.version), (4, 4, 1), "the key begins anew");
+    assert_eq!((color.create_revision, color.mod_revision, color.version), (4, 4, 1), "the key is recreated");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn commands_are_atomic() {
     assert_eq!(rejection, (3, LedgerError::NotAsExpected { mod_revision: None }));
     assert_eq!((harness.value("a").as_deref(), harness.value("b")), (Some("1"), None));
     assert_eq!((harness.ledger.revision(), harness.ledger.size_bytes()), (before.revision(), before.size_bytes()));
-    assert!(!harness.ledger.has_expired_keys(LedgerTime(u64::MAX)), "the refused key does not expire later");
+    assert!(!harness.ledger.has_expired_keys(LedgerTime(u64::MAX)), "the rejected key is not in the expiry index");
 }
 
 #[test]
@@ -142,8 +142,12 @@ fn retry_gets_cached_result_and_id_reuse_is_rejected() {
     harness.write(vec![put("n", "5")]);
     let first = harness.write_with_id(id, vec![add("n", -1, Some(0))]);
     harness.write(vec![put("n", "100")]);
-    assert_eq!(harness.write_with_id(id, vec![add("n", -1, Some(0))]), first, "commit and revision included");
-    assert_eq!(harness.value("n").as_deref(), Some("100"), "nothing was done again");
+    assert_eq!(
+        harness.write_with_id(id, vec![add("n", -1, Some(0))]),
+        first,
+        "the result includes the original commit and revision"
+    );
+    assert_eq!(harness.value("n").as_deref(), Some("100"), "the write was not applied again");
 
     let conflict = harness.write_with_id(id, vec![add("n", -2, Some(0))]);
     assert_eq!(conflict.outcome.unwrap_err().why, LedgerError::IdReused);
@@ -151,7 +155,7 @@ fn retry_gets_cached_result_and_id_reuse_is_rejected() {
     let restored: Ledger = codec::decode(&codec::encode(&harness.ledger).unwrap()).unwrap();
     assert_eq!(restored, harness.ledger);
     harness.ledger = restored;
-    assert_eq!(harness.write_with_id(id, vec![add("n", -1, Some(0))]), first, "also from a snapshot");
+    assert_eq!(harness.write_with_id(id, vec![add("n", -1, Some(0))]), first, "the cached result survives a snapshot");
 }
 
 /// The precondition may hold by the time of the retry, but the client must still get the original result.
@@ -174,7 +178,7 @@ fn cached_results_expire_only_after_ttl() {
         harness.ledger.advance(LedgerTime(1_000 + second * 1_000), UnixMillis(0));
         harness.write(vec![put("other", "x")]);
     }
-    assert_eq!(harness.write_with_id(id, vec![put("k", "1")]), first, "kept for {DEDUP_TTL_MS} ms");
+    assert_eq!(harness.write_with_id(id, vec![put("k", "1")]), first, "results are retained for {DEDUP_TTL_MS} ms");
     harness.ledger.advance(LedgerTime(1_000 + 3 * DEDUP_TTL_MS), UnixMillis(0));
     assert_eq!(harness.ledger.dedup_len(), 0);
 }
@@ -197,7 +201,7 @@ fn cached_results_of_all_ages_survive_snapshot() {
     }
     let bytes = codec::encode(&harness.ledger).unwrap();
     let restored: Ledger = codec::decode(&bytes).unwrap();
-    assert!(restored == harness.ledger, "the snapshot restores another state");
+    assert!(restored == harness.ledger, "the restored state differs");
     assert_eq!(codec::encode(&restored).unwrap(), bytes);
     for ledger in [harness.ledger, restored] {
         assert_eq!(ledger.dedup_len(), results.len());
@@ -222,7 +226,7 @@ fn keys_expire_and_ledger_time_is_monotonic() {
     let before = harness.ledger.revision();
     harness.ledger.advance(LedgerTime(1_500), UnixMillis(0));
     assert_eq!(harness.value("k"), None);
-    assert_eq!(harness.ledger.revision(), before + 1, "it is a change like any other");
+    assert_eq!(harness.ledger.revision(), before + 1, "an expiry increments the revision");
     assert_eq!(harness.ledger.list(b"", None, 10).items.len(), 1);
     assert_eq!(harness.write(vec![require("k", Expectation::Absent), put("k", "anew")]).kv().unwrap().len(), 2);
 }
@@ -233,7 +237,7 @@ fn mass_expiry_hides_keys_immediately_and_removes_them_in_batches() {
     harness.write((0..2_500).map(|number| put_with_ttl(&format!("k{number}"), 5)).collect());
     harness.ledger.advance(LedgerTime(5), UnixMillis(0));
     assert!(harness.ledger.list(b"", None, 1_000).items.is_empty());
-    assert!(harness.ledger.has_expired_keys(LedgerTime(5)), "more keys than one entry removes");
+    assert!(harness.ledger.has_expired_keys(LedgerTime(5)), "one entry cannot remove all the keys");
     let mut steps = 1;
     while harness.ledger.has_expired_keys(LedgerTime(5)) {
         harness.ledger.advance(LedgerTime(5), UnixMillis(0));
@@ -314,16 +318,12 @@ fn lists_are_sorted_and_paginated() {
     assert_eq!((keys(&first), first.more), (vec![bytes("b"), bytes("b/1")], true));
     let rest = harness.ledger.list(b"b", Some(b"b/1"), 10);
     assert_eq!((keys(&rest), rest.more), (vec![bytes("b/2"), bytes("b/3")], false));
-    assert_eq!(
-        harness.ledger.list(b"b", Some(b"a"), 10).items.len(),
-        4,
-        "a start before the prefix leaves nothing out"
-    );
+    assert_eq!(harness.ledger.list(b"b", Some(b"a"), 10).items.len(), 4, "a cursor before the prefix skips nothing");
 
     let large = "v".repeat(MAX_PAGE_BYTES * 2 / 3);
     harness.write(vec![put("x1", &large), put("x2", &large)]);
     let page = harness.ledger.list(b"x", None, 10);
-    assert_eq!((page.items.len(), page.more), (1, true), "a page is bounded in bytes, too");
+    assert_eq!((page.items.len(), page.more), (1, true), "pages are also limited by size");
 }
 
 /// An arbitrary operation on one of only three keys, so that operations often conflict.
@@ -395,5 +395,5 @@ fn full_ledger_accepts_deletes_and_retries() {
     assert!(fits(&five_bytes, full + 5) && !fits(&five_bytes, full + 4));
     assert!(fits(&write(9, vec![delete("key"), delete("other")]), full));
     assert!(!fits(&write(9, vec![delete("key"), put("a", "b")]), full));
-    assert!(fits(&applied, full), "a repeated write gets its first answer");
+    assert!(fits(&applied, full), "a retry gets its cached result");
 }

@@ -142,15 +142,15 @@ pub enum RaftRequestKind {
 /// The reason why a Raft request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum AdmissionError {
-    #[error("the request is in the name of {from}, its connection in the name of {caller}")]
+    #[error("request sender {from} does not match connection peer {caller}")]
     NotTheCaller { from: MemberId, caller: MemberId },
     /// The request names a leader or candidate other than its sender.
-    #[error("{from} sends the vote of {of}: each member sends its own")]
+    #[error("{from} sent a vote on behalf of {of}, but members can only send their own")]
     NotItsVote { from: MemberId, of: MemberId },
-    #[error("node {0} was removed from the cluster, or replaced in it: it stops")]
+    #[error("node {0} was removed from the cluster or replaced, and must shut down")]
     Removed(NodeId),
     /// The sender is not known locally, and the request is not needed for a quorum.
-    #[error("node {0} is no member of this cluster, as far as is known here")]
+    #[error("node {0} is not a known member of this cluster")]
     Unknown(NodeId),
 }
 
@@ -212,8 +212,12 @@ mod tests {
         let stale_error =
             |actual| Some(HandshakeRejection::OldCopy { caller: member(2, 1), has: actual, had: log(5, 10) });
         assert_eq!(check(member(2, 1), 5, log(5, 9)), stale_error(log(5, 9)));
-        assert_eq!(check(member(2, 1), 3, log(3, 7)), stale_error(log(3, 7)), "the copy knows an older term only");
-        assert_eq!(check(member(2, 1), 4, log(4, 30)), stale_error(log(4, 30)), "entries that were cut off since");
+        assert_eq!(check(member(2, 1), 3, log(3, 7)), stale_error(log(3, 7)), "the stale copy is from an older term");
+        assert_eq!(
+            check(member(2, 1), 4, log(4, 30)),
+            stale_error(log(4, 30)),
+            "the stale copy has entries that were later truncated"
+        );
         assert_eq!(check(member(2, 1), 0, log(0, 0)), stale_error(log(0, 0)));
     }
 
@@ -221,15 +225,15 @@ mod tests {
     #[test]
     fn healthy_member_is_never_flagged_as_stale() {
         let check = |caller, term, actual| acked_positions().check_stale_data(caller, Term(term), actual);
-        assert_eq!(check(member(2, 1), 5, log(5, 10)), None, "it has exactly what it confirmed");
-        assert_eq!(check(member(2, 1), 5, log(5, 14)), None, "it has got more since");
-        assert_eq!(check(member(2, 1), 6, log(4, 8)), None, "the leader of a later term has cut off the rest");
-        assert_eq!(check(member(2, 2), 0, log(0, 0)), None, "another incarnation of the node, with an empty disk");
-        assert_eq!(check(member(3, 1), 5, log(5, 2)), None, "it has not confirmed anything yet");
+        assert_eq!(check(member(2, 1), 5, log(5, 10)), None, "the log matches the acknowledged position");
+        assert_eq!(check(member(2, 1), 5, log(5, 14)), None, "the log has grown since");
+        assert_eq!(check(member(2, 1), 6, log(4, 8)), None, "a later leader truncated the log");
+        assert_eq!(check(member(2, 2), 0, log(0, 0)), None, "a new incarnation with an empty disk");
+        assert_eq!(check(member(3, 1), 5, log(5, 2)), None, "the member has not acknowledged anything yet");
         assert_eq!(
             AckedPositions::default().check_stale_data(member(2, 1), Term(0), log(0, 0)),
             None,
-            "a node that does not lead has no confirmations"
+            "a non-leader has no acknowledgments"
         );
     }
 

@@ -88,7 +88,7 @@ fn response_from_inactive_node_is_ignored() {
     recovery.step(at(1), Input::ActivePeers(BTreeSet::from([PEER])));
     let inactive_response = StateSyncResponse { active: false, ..sync_response(LEADER, 0) };
     assert_eq!(recovery.step(at(2), Input::Synced(inactive_response)), []);
-    assert_eq!(recovery.step(at(21), Input::Tick), [], "it does not ask in a tight loop");
+    assert_eq!(recovery.step(at(21), Input::Tick), [], "the retry is delayed");
     assert_eq!(
         recovery.step(at(22), Input::Tick),
         [Effect::AskStateSync { peer: PEER, applied: 0, limit: SYNC_TIMEOUT }]
@@ -115,7 +115,7 @@ fn leaderless_node_accepts_jobs_after_timeout_and_syncs_later() {
     assert_eq!(recovery.step(at(1995), Input::Tick), []);
     let reason = "no coordinator for 2 s: takes jobs, will sync when one is confirmed";
     assert_eq!(recovery.step(at(2000), Input::Tick), [state_change(NodeState::Recovering, NodeState::Active, reason)]);
-    assert_eq!(recovery.state_for_elections(), NodeState::Recovering, "elections see that it is not in sync");
+    assert_eq!(recovery.state_for_elections(), NodeState::Recovering, "the node is not in sync for election purposes");
 
     let effects = recovery.step(at(5000), Input::Coordinator(leadership(LEADER)));
     assert_eq!(effects, [Effect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]);
@@ -128,7 +128,7 @@ fn leaderless_node_accepts_jobs_after_timeout_and_syncs_later() {
 fn excluded_node_accepts_no_jobs() {
     let mut node = Recovery::new(Settings::new(LOCAL), at(0));
     node.step(at(2_000), Input::Tick);
-    assert_eq!(node.state(), NodeState::Active, "nobody leads: it takes jobs");
+    assert_eq!(node.state(), NodeState::Active, "a leaderless node accepts jobs");
     let excluded = state_change(NodeState::Active, NodeState::Recovering, "it keeps out of the cluster");
     assert_eq!(node.step(at(2_100), Input::Outsider(true)), [excluded]);
     assert_eq!(node.step(at(9_000), Input::Tick), []);
@@ -142,7 +142,7 @@ fn recovery_counts_missed_entries() {
     assert_eq!(recovery.state(), NodeState::Active);
     let effects = recovery.step(at(100), Input::Failed { why: "told to".into() });
     assert_eq!(effects, [state_change(NodeState::Active, NodeState::Failed, "told to")]);
-    assert_eq!(recovery.step(at(150), Input::Synced(sync_response(LEADER, 3))), [], "a Failed node hears nothing");
+    assert_eq!(recovery.step(at(150), Input::Synced(sync_response(LEADER, 3))), [], "a Failed node ignores messages");
     assert_eq!(
         recovery.step(at(1100), Input::FailureOver),
         [
@@ -177,7 +177,7 @@ fn leader_must_reconfirm_leadership_after_failure() {
     assert_eq!(
         effects,
         [Effect::AskStateSync { peer: LEADER, applied: 2, limit: SYNC_TIMEOUT }],
-        "it asks its successor at once"
+        "the node immediately syncs with its successor"
     );
 }
 

@@ -120,7 +120,7 @@ async fn each_request_is_sent_once_and_corruption_is_detected() {
     let mut ids = fake.seen.lock().unwrap().clone();
     ids.sort();
     ids.dedup();
-    assert_eq!(ids.len(), 20, "each request has an id of its own");
+    assert_eq!(ids.len(), 20, "request IDs should be unique");
     assert_eq!(result.findings.checked, 20);
     assert_eq!(result.findings.wrong.len(), 1);
     assert!(result.findings.wrong[0].1.contains("at byte 5"));
@@ -149,7 +149,10 @@ async fn open_loop_latency_includes_queueing_delay() {
     let last = &result.records[39];
     assert_eq!(last.intended.as_millis(), 39);
     assert!(last.sent >= Duration::from_millis(200), "{last:?}");
-    assert!(last.latency() >= Duration::from_millis(211), "counted from the intended send: {last:?}");
+    assert!(
+        last.latency() >= Duration::from_millis(211),
+        "latency should be measured from the scheduled send time: {last:?}"
+    );
     assert!(last.service_time() < last.latency());
 }
 

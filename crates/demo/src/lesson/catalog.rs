@@ -37,11 +37,11 @@ impl Lesson {
     /// Returns the guarantee that the lesson tests.
     pub const fn guarantee(self) -> &'static str {
         match self {
-            Lesson::Election => "a failed coordinator is replaced, never by two",
-            Lesson::Log => "all nodes know what one is told, in one order",
-            Lesson::Crash => "two nodes die, and nothing acknowledged is lost",
-            Lesson::Partition => "a cluster cut in two never decides two things",
-            Lesson::Integration => "coordinators come and go, and nobody notices",
+            Lesson::Election => "failover elects at most one coordinator per term",
+            Lesson::Log => "all nodes apply writes in the same order",
+            Lesson::Crash => "acknowledged writes survive two node crashes",
+            Lesson::Partition => "a network partition never causes split brain",
+            Lesson::Integration => "service continues when the coordinator changes",
         }
     }
 }
@@ -68,7 +68,7 @@ impl FromStr for LessonSelection {
         let matched = by_number.or_else(|| Lesson::ALL.iter().find(|lesson| lesson.name() == word));
         matched.map(|lesson| LessonSelection(vec![*lesson])).ok_or_else(|| {
             let names = Lesson::ALL.map(Lesson::name).join(", ");
-            format!("there is no such lesson: choose {names}, all or {INSIDE_KEYWORD}")
+            format!("unknown lesson; expected {names}, all or {INSIDE_KEYWORD}")
         })
     }
 }

@@ -88,7 +88,7 @@ impl LessonCluster {
     /// Fails if the hashes differ or the nodes do not converge in time.
     pub async fn verify_replicas(&self) -> Result<String> {
         let StateHash { commit, hash } = wait_for_convergence(&self.cluster).await?;
-        Ok(format!("All {NODE_COUNT} nodes have {commit} entries and the hash {}…", &hash[..16]))
+        Ok(format!("All {NODE_COUNT} nodes have {commit} entries and the state hash {}…", &hash[..16]))
     }
 
     /// Returns all events retained by the nodes, in time order.
@@ -150,7 +150,7 @@ async fn wait_until<T>(cluster: &Cluster, nodes: &[NodeId], find: impl Fn(&[Node
             return Ok(value);
         }
         let descriptions: Vec<String> = nodes.iter().map(|node| describe_status(*node, &statuses)).collect();
-        ensure!(now() < deadline, "after {} s {}", WAIT_TIMEOUT.as_secs(), descriptions.join(", "));
+        ensure!(now() < deadline, "timed out after {} s: {}", WAIT_TIMEOUT.as_secs(), descriptions.join(", "));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -158,11 +158,11 @@ async fn wait_until<T>(cluster: &Cluster, nodes: &[NodeId], find: impl Fn(&[Node
 /// Describes which coordinator a node reports.
 fn describe_status(node: NodeId, statuses: &[NodeStatus]) -> String {
     match statuses.iter().find(|status| status.node == node) {
-        None => format!("node {node} does not answer"),
+        None => format!("node {node} is unreachable"),
         Some(NodeStatus { coordinator: Some(Leadership { node: coordinator, term }), .. }) => {
-            format!("node {node} names node {coordinator} in term {term}")
+            format!("node {node} reports node {coordinator} as coordinator in term {term}")
         }
-        Some(_) => format!("node {node} names nobody"),
+        Some(_) => format!("node {node} reports no coordinator"),
     }
 }
 

@@ -34,20 +34,22 @@ async fn kill_follower(
     victim: NodeId,
     acknowledged: &mut Revisions,
 ) -> Result<()> {
-    notes.start_step(LessonStep {
-        title: "A node is killed",
-        done: format!(
-            "{} values are written. When half of them are acknowledged, node {victim} is killed: it ends at once, as in a power cut. A value is \
-             acknowledged when a majority has it on disk. Four of five nodes are one, so nobody waits for node {victim}.",
-            2 * WRITES_PER_PHASE
-        ),
-        watch_for: "all values are acknowledged all the same",
-        by_hand: manual_commands(victim, 1),
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "Kill a follower",
+            done: format!(
+                "The client writes {} values. After half of them are acknowledged, node {victim} is killed without \
+             warning, as in a power failure. A write is acknowledged once a majority has stored it on disk. Four of \
+             five nodes are still a majority, so writes do not wait for node {victim}.",
+                2 * WRITES_PER_PHASE
+            ),
+            watch_for: "all writes are still acknowledged",
+            by_hand: manual_commands(victim, 1),
+            ..LessonStep::default()
+        })
+        .await;
     write_and_kill(lab, notes, victim, acknowledged).await?;
-    notes.pass(format!("All {} values were acknowledged.", acknowledged.len()));
+    notes.pass(format!("All {} writes were acknowledged.", acknowledged.len()));
     Ok(())
 }
 
@@ -59,13 +61,14 @@ async fn kill_coordinator(
 ) -> Result<()> {
     let first = lab.initial_leader;
     notes.start_step(LessonStep {
-        title: "The coordinator is killed, too",
+        title: "Kill the coordinator too",
         done: format!(
-            "The same once more with node {}, which puts all writes in order. Those that are under way get no answer, so the client asks again, \
-             and the new coordinator sees by their ids which ones are done. Three of five nodes are left: the least that is a majority.",
+            "The experiment is repeated with node {}, which orders all writes. In-flight writes get no response, so \
+             the client retries them, and the new coordinator uses their request IDs to detect the ones that were \
+             already applied. Three of five nodes remain: the smallest possible majority.",
             first.node
         ),
-        watch_for: "another node leads, and all values are acknowledged",
+        watch_for: "another node becomes coordinator, and all writes are acknowledged",
         by_hand: manual_commands(first.node, 2 * WRITES_PER_PHASE + 1),
         ..LessonStep::default()
     })
@@ -73,7 +76,7 @@ async fn kill_coordinator(
     write_and_kill(lab, notes, first.node, acknowledged).await?;
     let next = lab.wait_for_coordinator(&nodes_except(&[first.node, victim]), Some(first)).await?;
     notes.pass(format!(
-        "Node {} leads in term {}, and {} values were acknowledged in all.",
+        "Node {} is the coordinator in term {}, and {} writes were acknowledged in total.",
         next.node,
         next.term,
         acknowledged.len()
@@ -88,19 +91,22 @@ async fn verify_survivors(
     acknowledged: &Revisions,
 ) -> Result<()> {
     let survivors = nodes_except(killed);
-    notes.start_step(LessonStep {
-        title: "Nothing is lost",
-        done: "Each value that was acknowledged was on three disks or more, and two nodes are dead. So at least one of the others has it. \
-               No node votes for one that lacks what it has itself, so whoever was elected has them all, and gives them to the rest. The nodes are \
-               asked one by one."
-            .to_owned(),
-        watch_for: "each node that is left has every value that was acknowledged",
-        by_hand: survivors.iter().map(|node| format!("client list {PREFIX} --node {node}")).collect(),
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "Check for data loss",
+            done:
+                "Every acknowledged write was stored on at least three disks, and only two nodes are down, so at least \
+             one survivor has it. A node never votes for a candidate whose log is behind its own, so the new \
+             coordinator has every acknowledged write and replicates it to the others. Each surviving node is now \
+             queried in turn."
+                    .to_owned(),
+            watch_for: "every surviving node has every acknowledged write",
+            by_hand: survivors.iter().map(|node| format!("client list {PREFIX} --node {node}")).collect(),
+            ..LessonStep::default()
+        })
+        .await;
     verify_no_data_loss(lab, notes, &survivors, acknowledged).await?;
-    notes.pass(format!("No value is missing at nodes {}.", format_list(&survivors)));
+    notes.pass(format!("No values are missing on nodes {}.", format_list(&survivors)));
     Ok(())
 }
 
@@ -110,18 +116,22 @@ async fn restart_killed_nodes(
     killed: &[NodeId],
     acknowledged: &Revisions,
 ) -> Result<()> {
-    notes.start_step(LessonStep {
-        title: "The dead come back",
-        done: format!(
-            "Nodes {} are started again, as `cloud-node up` does by itself. They read from their disks what they knew when they died, and get the \
-             rest from the coordinator.",
-            format_list(killed)
-        ),
-        watch_for: "they have every value, too, and all nodes have the same hash",
-        by_hand: vec![format!("cloud-node up --nodes {} --detach", format_node_list(killed)), "client hash".to_owned()],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "Restart the killed nodes",
+            done: format!(
+                "Nodes {} are restarted, as `cloud-node up` would do automatically. They recover their state from disk \
+             and get the entries they missed from the coordinator.",
+                format_list(killed)
+            ),
+            watch_for: "the restarted nodes have every value, and all nodes have the same state hash",
+            by_hand: vec![
+                format!("cloud-node up --nodes {} --detach", format_node_list(killed)),
+                "client hash".to_owned(),
+            ],
+            ..LessonStep::default()
+        })
+        .await;
     for node in killed {
         lab.local.restart(*node)?;
     }
@@ -158,16 +168,19 @@ async fn write_and_kill(
     while let Some((result, key)) = writes.next().await {
         let ack_count = acknowledged.len() - initial_count;
         let result =
-            result.with_context(|| format!("{ack_count} of {} values were acknowledged", 2 * WRITES_PER_PHASE))?;
+            result.with_context(|| format!("only {ack_count} of {} writes were acknowledged", 2 * WRITES_PER_PHASE))?;
         acknowledged.insert(key, result.revision);
         longest_gap = longest_gap.max(now().since(last_ack));
         last_ack = now();
         if ack_count + 1 == WRITES_PER_PHASE {
             lab.local.kill(victim)?;
-            notes.observe(format!("{WRITES_PER_PHASE} values were acknowledged when node {victim} was killed"));
+            notes.observe(format!("{WRITES_PER_PHASE} writes were acknowledged before node {victim} was killed"));
         }
     }
-    notes.observe(format!("{WRITES_PER_PHASE} more after that; the longest pause was {} ms", longest_gap.as_millis()));
+    notes.observe(format!(
+        "{WRITES_PER_PHASE} more were acknowledged afterward; longest gap: {} ms",
+        longest_gap.as_millis()
+    ));
     Ok(())
 }
 
@@ -181,7 +194,7 @@ async fn verify_no_data_loss(
     for node in nodes {
         let lost = find_missing(&lab.cluster.for_node(*node).await?, PREFIX, acknowledged).await?;
         notes.observe(format!("node {node} has {} of {} values", acknowledged.len() - lost.len(), acknowledged.len()));
-        ensure!(lost.is_empty(), "node {node} does not have {}", lost.join(", "));
+        ensure!(lost.is_empty(), "node {node} is missing {}", lost.join(", "));
     }
     Ok(())
 }

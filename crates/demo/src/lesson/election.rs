@@ -31,20 +31,27 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()>
 }
 
 async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<Leadership> {
-    notes.start_step(LessonStep {
-        title: "Who leads, and why",
-        done: "The nodes have just started, and elected a coordinator. First they compared how busy they are. The least busy one stands \
-               for election (in plain Raft, chance decides who does); of equals, the one with the lowest number. It leads once a majority has voted for it. With each election a \
-               new term begins, and the terms are numbered."
-            .to_owned(),
-        watch_for: "all nodes name the same coordinator and the same term",
-        by_hand: vec!["client status".to_owned(), "client explain-election".to_owned()],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "The first election",
+            done: "The nodes have just started and elected a coordinator. They first compared their loads: the least \
+             loaded node becomes the candidate, and the lowest node ID breaks ties. (In plain Raft, the candidate is \
+             chosen at random.) The candidate becomes coordinator once a majority has voted for it. Each election \
+             starts a new numbered period, called a term."
+                .to_owned(),
+            watch_for: "all nodes report the same coordinator and term",
+            by_hand: vec!["client status".to_owned(), "client explain-election".to_owned()],
+            ..LessonStep::default()
+        })
+        .await;
     let first = lab.wait_for_coordinator(&all_nodes(), None).await?;
     explain_election(lab, notes, first).await?;
-    notes.pass(format!("Nodes {} name node {} in term {}.", format_list(all_nodes()), first.node, first.term));
+    notes.pass(format!(
+        "Nodes {} report node {} as coordinator in term {}.",
+        format_list(all_nodes()),
+        first.node,
+        first.term
+    ));
     Ok(first)
 }
 
@@ -58,23 +65,25 @@ async fn explain_election(lab: &LessonCluster, notes: &mut LessonNotes, leadersh
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
-    bail!("no node remembers the election of term {}", leadership.term)
+    bail!("no node has a record of the election in term {}", leadership.term)
 }
 
 async fn fail_coordinator(lab: &LessonCluster, notes: &mut LessonNotes, first: Leadership) -> Result<Leadership> {
-    notes.start_step(LessonStep {
-        title: "The coordinator fails",
-        done: format!(
-            "Node {} is told to ignore everybody, as if it hung. The others no longer get its heartbeats, short messages that only say that \
-             it is there, and hold an election without it. Nobody stands against a healthy coordinator by mistake: a majority must agree \
-             first that it is gone (\"agreed death\"), or that it would vote for another one (\"pre-vote\").",
-            first.node
-        ),
-        watch_for: "the others name another coordinator, in a later term",
-        by_hand: vec!["client fail coordinator --for 5s".to_owned(), "sleep 1; client explain-election".to_owned()],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "Fail the coordinator",
+            done: format!(
+                "Node {} simulates a hang by ignoring all messages. The other nodes stop receiving its heartbeats \
+             (periodic messages that show it is alive) and hold an election without it. A healthy coordinator is not \
+             challenged by mistake: a majority must first confirm that it has failed, or agree to vote for another \
+             node (pre-vote).",
+                first.node
+            ),
+            watch_for: "the other nodes report a new coordinator in a later term",
+            by_hand: vec!["client fail coordinator --for 5s".to_owned(), "sleep 1; client explain-election".to_owned()],
+            ..LessonStep::default()
+        })
+        .await;
     let failed_at = unix_millis();
     lab.cluster.fail(FailTarget::Node(first.node), FAILURE_DURATION).await?;
     let survivors = nodes_except(&[first.node]);
@@ -92,7 +101,7 @@ async fn fail_coordinator(lab: &LessonCluster, notes: &mut LessonNotes, first: L
         ));
     }
     notes.pass(format!(
-        "Node {} led in term {}. Now nodes {} name node {} in term {}.",
+        "Node {} was coordinator in term {}. Nodes {} now report node {} in term {}.",
         first.node,
         first.term,
         format_list(&survivors),
@@ -108,35 +117,39 @@ async fn recover_failed_node(
     failed: NodeId,
     second: Leadership,
 ) -> Result<()> {
-    notes.start_step(LessonStep {
-        title: "The failed node comes back",
-        done: format!(
-            "Node {failed} listens again. It last knew itself as the coordinator, but the others are in a later term by now, and the later term \
-             counts. So it follows, and gets what it has missed."
-        ),
-        watch_for: "it names the same coordinator as the others",
-        by_hand: vec!["client status".to_owned()],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "Recover the failed node",
+            done: format!(
+                "Node {failed} starts responding again. It was the coordinator when it failed, but the other nodes are \
+             now in a later term, and the later term always wins. It therefore steps down and catches up on the \
+             entries it missed."
+            ),
+            watch_for: "the recovered node reports the same coordinator as the others",
+            by_hand: vec!["client status".to_owned()],
+            ..LessonStep::default()
+        })
+        .await;
     lab.local.inputs().end_failure(failed)?;
     let current = lab.wait_for_coordinator(&all_nodes(), None).await?;
-    ensure!(current >= second, "node {} leads in term {}, which is over", current.node, current.term);
-    notes.pass(format!("Node {failed}, too, names node {} in term {}.", current.node, current.term));
+    ensure!(current >= second, "node {} is coordinator in stale term {}", current.node, current.term);
+    notes.pass(format!("Node {failed} also reports node {} as coordinator in term {}.", current.node, current.term));
     Ok(())
 }
 
 async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()> {
-    notes.start_step(LessonStep {
-        title: "Never two in one term",
-        done: "Each node has one vote in a term. Two majorities of the same five nodes always have a node in common, and that one cannot have \
-               voted for both. So a term has one coordinator or none. All nodes are asked whom they have known since they started."
-            .to_owned(),
-        watch_for: "no term has two coordinators",
-        by_hand: vec!["client events".to_owned()],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "At most one coordinator per term",
+            done: "Each node has one vote per term. Any two majorities of the same five nodes overlap in at least one \
+             node, which cannot have voted for both candidates. A term therefore has at most one coordinator. To \
+             check this, the lesson collects every coordinator that each node has seen since it started."
+                .to_owned(),
+            watch_for: "no term has two coordinators",
+            by_hand: vec!["client events".to_owned()],
+            ..LessonStep::default()
+        })
+        .await;
     let mut terms: BTreeMap<Term, BTreeSet<NodeId>> = BTreeMap::new();
     for event in lab.events().await {
         if let EventKind::Elected(ElectionResult { coordinator, .. }) | EventKind::CoordinatorKnown { coordinator } =
@@ -148,7 +161,7 @@ async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut Lesson
     for (term, nodes) in &terms {
         notes.observe(format!("term {term}: node {}", format_list(nodes)));
     }
-    ensure!(terms.values().all(|nodes| nodes.len() == 1), "two nodes led in one term");
-    notes.pass(format!("{} terms, and one coordinator in each.", terms.len()));
+    ensure!(terms.values().all(|nodes| nodes.len() == 1), "a term had two coordinators");
+    notes.pass(format!("{} terms, each with exactly one coordinator.", terms.len()));
     Ok(())
 }

@@ -41,22 +41,23 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()>
 }
 
 async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<LessonData> {
-    notes.start_step(LessonStep {
-        title: "A letter and a picture",
-        done: format!(
-            "A letter is stored as a key with its value. Alice locks a picture for bob, who may open it {VIEWS} times. How often he did is in \
-             the log, like everything else."
-        ),
-        watch_for: "the letter is read as it was written, and the picture is locked",
-        by_hand: vec![
-            "client set letter/1 hello; client get letter/1".to_owned(),
-            "client register alice; client register bob".to_owned(),
-            "# with any photo of yours as photo.jpg:".to_owned(),
-            format!("client encrypt photo.jpg --owner alice --to bob={VIEWS} -o locked.png"),
-        ],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "Store a key and encrypt an image",
+            done: format!(
+                "A message is stored in the key-value store. Alice encrypts an image for bob, who may view it {VIEWS} \
+             times. His view count is recorded in the log, like all other state."
+            ),
+            watch_for: "the key reads back as written, and the image is encrypted",
+            by_hand: vec![
+                "client set letter/1 hello; client get letter/1".to_owned(),
+                "client register alice; client register bob".to_owned(),
+                "# use any photo as photo.jpg:".to_owned(),
+                format!("client encrypt photo.jpg --owner alice --to bob={VIEWS} -o locked.png"),
+            ],
+            ..LessonStep::default()
+        })
+        .await;
     let mut revisions = Revisions::new();
     write_and_read_key(lab, notes, &mut revisions).await?;
     let (alice, bob) = (register(lab, "alice").await?, register(lab, "bob").await?);
@@ -65,7 +66,7 @@ async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonNotes) -> Res
     let photo = ("photo.png", original.clone());
     let response = sharing::seal_on_node(&lab.cluster, &alice, photo, &options, new_request_id()).await?;
     let sealed = SealedFile::parse(response.image, Limits::default())?;
-    notes.pass(format!("Node {} has locked the picture, and the letter is there.", response.node));
+    notes.pass(format!("Node {} encrypted the image, and the key is stored.", response.node));
     Ok(LessonData { revisions, sealed, original, bob })
 }
 
@@ -90,8 +91,8 @@ async fn write_and_read_key(lab: &LessonCluster, notes: &mut LessonNotes, revisi
     let start = now();
     let written = write(&lab.cluster, vec![put(&key, "hello")]).await?;
     let value = get(&lab.cluster, &key).await?;
-    ensure!(value == "hello", "{key} is \"{value}\", and \"hello\" was stored");
-    notes.observe(format!("{key} is stored and read in {} ms: {value}", now().since(start).as_millis()));
+    ensure!(value == "hello", "{key} is \"{value}\", expected \"hello\"");
+    notes.observe(format!("{key} written and read back in {} ms: {value}", now().since(start).as_millis()));
     revisions.insert(key, written.revision);
     Ok(())
 }
@@ -103,8 +104,8 @@ async fn view_as_bob(lab: &LessonCluster, data: &LessonData) -> Result<Result<u6
     match sharing::request_view(&lab.cluster, bob, secrets, sealed, new_request_id()).await.1? {
         ViewOutcome::Denied(denial) => Ok(Err(denial.reason())),
         ViewOutcome::Released(response, view_key) => {
-            ensure!(sealed.open(&view_key)? == data.original, "what bob opened is not what alice locked");
-            Ok(Ok(response.right.context("the cluster does not say what is left")?.left))
+            ensure!(sealed.open(&view_key)? == data.original, "the image bob decrypted differs from alice's original");
+            Ok(Ok(response.right.context("the response does not include the remaining views")?.left))
         }
     }
 }
@@ -118,28 +119,29 @@ async fn shut_down_coordinator(
 ) -> Result<Leadership> {
     let number = data.revisions.len() + 1;
     let remaining = nodes_except(&[stopped, &[leader.node]].concat());
-    notes.start_step(LessonStep {
-        title: if stopped.is_empty() { "The coordinator is shut down" } else { "The next one, too" },
-        done: format!(
-            "Node {} is told to stand by, that is, to live on but to take part in nothing. First it hands over to another node, so nobody has to \
-             find out that it is gone. Nodes {} are left.",
-            leader.node,
-            format_list(&remaining)
-        ),
-        watch_for: "another node leads, a letter is stored and read, and bob opens the picture",
-        by_hand: vec![
-            "client shutdown coordinator".to_owned(),
-            format!("client set letter/{number} hello; client get letter/{number}"),
-            format!("client view locked.png --user bob -o bob-{}.jpg", number - 1),
-        ],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: if stopped.is_empty() { "Shut down the coordinator" } else { "Shut down the next coordinator" },
+            done: format!(
+                "Node {} is put on standby: its process keeps running but no longer participates in the cluster. It \
+             transfers leadership first, so the other nodes do not have to wait to detect a failure. Nodes {} remain.",
+                leader.node,
+                format_list(&remaining)
+            ),
+            watch_for: "another node becomes coordinator, a key is written and read, and bob views the image",
+            by_hand: vec![
+                "client shutdown coordinator".to_owned(),
+                format!("client set letter/{number} hello; client get letter/{number}"),
+                format!("client view locked.png --user bob -o bob-{}.jpg", number - 1),
+            ],
+            ..LessonStep::default()
+        })
+        .await;
     lab.cluster.shut_down(leader.node).await?;
     write_and_read_key(lab, notes, &mut data.revisions).await?;
     match view_as_bob(lab, data).await? {
-        Ok(views) => notes.observe(format!("bob has opened the picture, and has {views} of {VIEWS} views left")),
-        Err(denial) => bail!("bob is denied: {denial}"),
+        Ok(views) => notes.observe(format!("bob viewed the image and has {views} of {VIEWS} views left")),
+        Err(denial) => bail!("bob was denied: {denial}"),
     }
     let next = lab.wait_for_coordinator(&remaining, Some(leader)).await?;
     notes.pass(format!("Node {} took over from node {} in term {}.", next.node, leader.node, next.term));
@@ -148,9 +150,10 @@ async fn shut_down_coordinator(
 
 async fn verify_quota_exhausted(lab: &LessonCluster, notes: &mut LessonNotes, data: &LessonData) -> Result<()> {
     notes.start_step(LessonStep {
-        title: "As often as allowed, and no more",
+        title: "The view quota is enforced",
         done: format!(
-            "Bob has opened the picture {VIEWS} times, under two coordinators. Both views are in the log, so whoever leads knows of them."
+            "Bob has viewed the image {VIEWS} times, under two different coordinators. Both views are in the log, so \
+             every later coordinator counts them."
         ),
         watch_for: "bob is denied",
         by_hand: vec!["client view locked.png --user bob -o once-more.jpg".to_owned()],
@@ -158,8 +161,8 @@ async fn verify_quota_exhausted(lab: &LessonCluster, notes: &mut LessonNotes, da
     })
     .await;
     match view_as_bob(lab, data).await? {
-        Ok(_) => bail!("bob has opened it once more"),
-        Err(denial) => notes.pass(format!("Bob is denied: {denial}.")),
+        Ok(_) => bail!("bob was able to exceed his quota"),
+        Err(denial) => notes.pass(format!("Bob was denied: {denial}.")),
     }
     Ok(())
 }
@@ -172,9 +175,9 @@ async fn restart_old_coordinators(
 ) -> Result<()> {
     notes
         .start_step(LessonStep {
-            title: "Those who went come back",
-            done: format!("Nodes {} take part again, and get what they have missed.", format_list(stopped)),
-            watch_for: "they have every letter, and all nodes have the same hash",
+            title: "Restart the old coordinators",
+            done: format!("Nodes {} rejoin the cluster and catch up on the entries they missed.", format_list(stopped)),
+            watch_for: "the restarted nodes have every key, and all nodes have the same state hash",
             by_hand: vec![
                 stopped.iter().map(|node| format!("client restart {node}")).collect::<Vec<_>>().join("; "),
                 format!("client list {PREFIX}; client hash"),
@@ -189,11 +192,11 @@ async fn restart_old_coordinators(
     for node in stopped {
         let lost = find_missing(&lab.cluster.for_node(*node).await?, PREFIX, &data.revisions).await?;
         notes.observe(format!(
-            "node {node} has {} of {} letters",
+            "node {node} has {} of {} keys",
             data.revisions.len() - lost.len(),
             data.revisions.len()
         ));
-        ensure!(lost.is_empty(), "node {node} does not have {}", lost.join(", "));
+        ensure!(lost.is_empty(), "node {node} is missing {}", lost.join(", "));
     }
     notes.pass(lab.verify_replicas().await?);
     Ok(())

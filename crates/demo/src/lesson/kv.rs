@@ -32,7 +32,7 @@ pub fn put(key: &str, value: &str) -> BatchOperation {
 /// Fails if no node responds or the key does not exist.
 pub async fn get(cluster: &Cluster, key: &str) -> Result<String> {
     let value = cluster.get_key(key, Consistency::Linearizable).await?;
-    let value = value.with_context(|| format!("there is no key {key}"))?;
+    let value = value.with_context(|| format!("key {key} not found"))?;
     Ok(String::from_utf8_lossy(&value.bytes).into_owned())
 }
 

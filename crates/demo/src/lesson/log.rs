@@ -32,13 +32,14 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()>
 async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonNotes, follower: NodeId) -> Result<()> {
     let other_nodes = nodes_except(&[follower]);
     notes.start_step(LessonStep {
-        title: "One node is told, and all know",
+        title: "Write to one node, read from the others",
         done: format!(
-            "Node {follower} is asked to set a key. It hands this on to node {}, the coordinator, which writes it into its log and \
-             sends it to all. When a majority has it on disk it is done, and node {follower} answers.",
+            "The client asks node {follower} to set a key. That node forwards the write to node {}, the coordinator, \
+             which appends it to its log and replicates it to all nodes. Once a majority has stored it on disk, the \
+             write is committed and node {follower} responds.",
             lab.initial_leader.node
         ),
-        watch_for: "each of the other nodes gives the new value",
+        watch_for: "every other node returns the new value",
         by_hand: vec![
             format!("client set {COLOR_KEY} blue --node {follower}"),
             format!("client get {COLOR_KEY} --node {}", other_nodes[0]),
@@ -47,9 +48,9 @@ async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonNotes, fo
     })
     .await;
     let written = write(&lab.cluster.for_node(follower).await?, vec![put(COLOR_KEY, "blue")]).await?;
-    notes.observe(format!("node {follower}: done, as entry {} of the log", written.commit));
+    notes.observe(format!("node {follower}: committed as log entry {}", written.commit));
     verify_color(lab, notes, &other_nodes, "blue").await?;
-    notes.pass(format!("Set at node {follower}, and read at nodes {}.", format_list(&other_nodes)));
+    notes.pass(format!("Written through node {follower} and read from nodes {}.", format_list(&other_nodes)));
     Ok(())
 }
 
@@ -58,22 +59,25 @@ async fn verify_color(lab: &LessonCluster, notes: &mut LessonNotes, nodes: &[Nod
     for node in nodes {
         let actual = get(&lab.cluster.for_node(*node).await?, COLOR_KEY).await?;
         notes.observe(format!("node {node}: {actual}"));
-        ensure!(actual == expected, "node {node} says {actual}, not {expected}");
+        ensure!(actual == expected, "node {node} returned {actual}, expected {expected}");
     }
     Ok(())
 }
 
 async fn compare_logs(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()> {
-    notes.start_step(LessonStep {
-        title: "The logs are equal",
-        done: "A node learns things from its log only, entry by entry. So nodes with equal logs know the same. To compare that, each node makes \
-               a hash of all it knows: a short fingerprint, which one different letter would change."
-            .to_owned(),
-        watch_for: "all nodes have the same number of entries and the same hash",
-        by_hand: vec!["client log".to_owned(), "client hash".to_owned()],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "Compare the logs",
+            done:
+                "A node's state comes only from applying its log, entry by entry, so nodes with the same log have the \
+             same state. To compare them, each node computes a hash of its state: a short fingerprint that changes if \
+             even one character differs."
+                    .to_owned(),
+            watch_for: "all nodes have the same number of entries and the same state hash",
+            by_hand: vec!["client log".to_owned(), "client hash".to_owned()],
+            ..LessonStep::default()
+        })
+        .await;
     for row in lab.log_rows().await.iter().rev().take(SHOWN_ENTRIES).rev() {
         notes.observe(format!("entry {}, term {}: {}", row.entry, row.term, row.does));
     }
@@ -83,12 +87,13 @@ async fn compare_logs(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()
 
 async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()> {
     notes.start_step(LessonStep {
-        title: "All nodes are told at once",
+        title: "Write to all nodes concurrently",
         done: format!(
-            "Each node is asked {INCREMENTS_PER_NODE} times to add 1 to the same counter, all of them at the same time. Without a common order two nodes would \
-             read the same number, both add 1 to it, and one visit would be lost. The log puts them one behind the other."
+            "Each node receives {INCREMENTS_PER_NODE} requests to increment the same counter, all nodes at the same time. Without \
+             a common order, two nodes could read the same value and both add 1, losing an update. The log serializes \
+             the increments."
         ),
-        watch_for: "no number comes twice, and none is left out",
+        watch_for: "no counter value is repeated or skipped",
         by_hand: vec![
             "for n in 1 2 3 4 5; do client incr visits --node $n & done; wait".to_owned(),
             "client get visits".to_owned(),
@@ -101,12 +106,12 @@ async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonNotes) ->
     let sums: Vec<i64> = try_join_all(tasks).await?.concat();
     let elapsed_ms = now().since(start).as_millis();
     let distinct = BTreeSet::from_iter(&sums);
-    let (first, last) = distinct.first().zip(distinct.last()).context("nobody has counted")?;
-    notes.observe(format!("{} answers in {elapsed_ms} ms, with the numbers from {first} to {last}", sums.len()));
+    let (first, last) = distinct.first().zip(distinct.last()).context("no increments completed")?;
+    notes.observe(format!("{} responses in {elapsed_ms} ms, with values from {first} to {last}", sums.len()));
     let is_complete = distinct.len() == sums.len() && (**first, **last) == (1, sums.len() as i64);
-    ensure!(is_complete, "{} visits gave {} different numbers, up to {last}", sums.len(), distinct.len());
+    ensure!(is_complete, "{} increments returned {} distinct values, up to {last}", sums.len(), distinct.len());
     notes.pass(format!(
-        "{} visits, {} different numbers. {}",
+        "{} increments, {} distinct values. {}",
         sums.len(),
         distinct.len(),
         lab.verify_replicas().await?
@@ -122,7 +127,7 @@ async fn increment_counter(cluster: &Cluster) -> Result<Vec<i64>> {
             write(cluster, vec![BatchOperation::Add { key: "visits".to_owned(), by: 1, floor: None }]).await?;
         match written.results[..] {
             [KvResult::Sum(sum)] => sums.push(sum),
-            _ => bail!("a node counted, and answered {:?}", written.results),
+            _ => bail!("unexpected response to an increment: {:?}", written.results),
         }
     }
     Ok(sums)
@@ -131,11 +136,11 @@ async fn increment_counter(cluster: &Cluster) -> Result<Vec<i64>> {
 async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonNotes, first_node: NodeId) -> Result<()> {
     let writers = [(first_node, "red"), (nodes_except(&[first_node])[0], "green")];
     notes.start_step(LessonStep {
-        title: "Two want the same, and one loses",
-        done: "Two nodes are asked at the same time to change the color, but only if it is still blue. Whoever comes first in the log wins. When \
-               it is the other one's turn, the color is no longer blue, at no node."
+        title: "Race two compare-and-swap writes",
+        done: "Two nodes are asked at the same time to change the color, but only if it is still blue. The write that \
+             comes first in the log wins. By the time the second is applied, the color is no longer blue on any node."
             .to_owned(),
-        watch_for: "one is done, the other is refused, and all nodes have the winner's color",
+        watch_for: "one write succeeds, the other is rejected, and all nodes have the winner's color",
         by_hand: vec![
             format!("client cas {COLOR_KEY} blue {} --node {} &", writers[0].1, writers[0].0),
             format!("client cas {COLOR_KEY} blue {} --node {}", writers[1].1, writers[1].0),
@@ -157,17 +162,17 @@ async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonNotes, fir
     for (node, color, outcome) in try_join_all(swaps).await? {
         match outcome {
             Ok(written) => {
-                notes.observe(format!("node {node}: {color}, as entry {} of the log", written.commit));
+                notes.observe(format!("node {node}: {color} committed as log entry {}", written.commit));
                 winners.push(color);
             }
             Err(error) if error.problem_code() == Some(ProblemCode::Conflict) => {
-                notes.observe(format!("node {node}: not {color}: {}", error.reason()));
+                notes.observe(format!("node {node}: {color} rejected: {}", error.reason()));
             }
             Err(error) => return Err(error.into()),
         }
     }
-    let [winner] = winners[..] else { bail!("{} of two were done", winners.len()) };
+    let [winner] = winners[..] else { bail!("{} of the two writes succeeded, expected exactly one", winners.len()) };
     verify_color(lab, notes, &all_nodes(), winner).await?;
-    notes.pass(format!("It is {winner} everywhere. {}", lab.verify_replicas().await?));
+    notes.pass(format!("The color is {winner} on every node. {}", lab.verify_replicas().await?));
     Ok(())
 }

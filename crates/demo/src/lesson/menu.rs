@@ -17,7 +17,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<bool> {
     print("\n");
     print::print_lesson_list();
     loop {
-        print("\nWhich lesson? Its number or name, or q to leave: ");
+        print("\nEnter a lesson number or name, or q to quit: ");
         let Some(line) = lines.recv().await else {
             print("\n");
             return Ok(all_passed);

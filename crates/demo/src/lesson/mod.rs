@@ -45,17 +45,14 @@ const EXIT_UNAVAILABLE: u8 = 4;
 
 /// Run five guided experiments with node failures and network partitions
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  demo lesson                  a menu; without a terminal, the list of lessons
-  demo lesson election         who leads, and who does when that one fails
-  demo lesson crash partition  two of them
-  demo lesson all              all five, in less than a minute
-  demo lesson crash --page     follow it in a browser, at your own pace
-  demo lesson inside           one election message by message, in a browser
-
-Exit codes: 0 all promises were kept, 1 one was not, 2 no lesson was chosen and there is no terminal for the menu, 4 no cluster, 130 \
-(Ctrl-C) or 143 (SIGTERM) interrupted.")]
+#[command(
+    before_help = "Examples:\n  demo lesson                  show a menu (or a list, without a terminal)\n  demo lesson \
+     election         coordinator election and failover\n  demo lesson crash partition  run two lessons\n  demo \
+     lesson all              run all five, in under a minute\n  demo lesson crash --page     follow along in a \
+     browser, at your own pace\n  demo lesson inside           step through an election in a browser\n\nExit codes: 0 \
+     all lessons passed, 1 a lesson failed, 2 no lesson specified and no terminal for the menu, 4 cluster \
+     unavailable, 130 (Ctrl-C) or 143 (SIGTERM) interrupted."
+)]
 pub struct Arguments {
     /// Lessons to run: election, log, crash, partition, integration, all, or inside [default: show a menu]
     #[arg(value_name = "LESSON")]
@@ -89,10 +86,10 @@ async fn run_lessons(arguments: &Arguments) -> Result<u8> {
     let lessons = catalog::selected_lessons(&arguments.lessons);
     if lessons.is_empty() && !(terminal::is_terminal() && std::io::stdin().is_terminal()) {
         print::print_lesson_list();
-        eprintln!("demo lesson: name a lesson; only a terminal gets a menu");
+        eprintln!("demo lesson: specify a lesson; the menu requires a terminal");
         return Ok(EXIT_USAGE);
     }
-    let signals = interrupt::listen().context("cannot listen to Ctrl-C")?;
+    let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
     print::print_introduction();
     let lessons_or_menu =
         async { if lessons.is_empty() { menu::run(arguments).await } else { run_sequence(&lessons, arguments).await } };
@@ -120,7 +117,7 @@ async fn run_sequence(lessons: &[Lesson], arguments: &Arguments) -> Result<bool>
     let mut page: Option<LivePage> = None;
     for (index, lesson) in lessons.iter().enumerate() {
         let logs = directory.join(lesson.name());
-        std::fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
+        std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
         let mut lab = match LessonCluster::start(&run_id, &logs).await {
             Err(error) if !completed.is_empty() => {
                 print::print_summary(&completed);
@@ -152,7 +149,7 @@ async fn run_sequence(lessons: &[Lesson], arguments: &Arguments) -> Result<bool>
             Lesson::Integration => integration::run(lab, steps).await,
         };
         if let Err(error) = result {
-            notes.fail(format!("{error:#}. The nodes' logs are in {}", logs.display()));
+            notes.fail(format!("{error:#}. Node logs are in {}", logs.display()));
         }
         let is_last = index + 1 == lessons.len();
         notes.wait_for_button(if is_last { END_LABEL } else { "Next lesson" }).await;

@@ -39,16 +39,16 @@ async fn partition_coordinator(
 ) -> Result<()> {
     let first = lab.initial_leader;
     notes.start_step(LessonStep {
-        title: "The coordinator is cut off",
+        title: "Partition the coordinator",
         done: format!(
-            "All links between nodes {} and nodes {} are cut, as if somebody had pulled the cable between two rooms. Node {} coordinates, and is \
-             on the smaller side. At this very moment it is asked to set a key, and writes that into its log. Whoever uses the cluster still reaches \
-             every node.",
+            "All links between nodes {} and nodes {} are cut, as if the cable between two rooms were unplugged. Node \
+             {}, the coordinator, is on the minority side. At that moment it receives a write and appends it to its \
+             log. Clients can still reach every node.",
             format_list(minority),
             format_list(majority),
             first.node
         ),
-        watch_for: "the larger side names another coordinator, in a later term",
+        watch_for: "the majority elects a new coordinator in a later term",
         by_hand: vec![
             format!("client partition {}/{}", format_node_list(minority), format_node_list(majority)),
             format!("client set {MINORITY_KEY} early --node {} --timeout 1s", first.node),
@@ -71,7 +71,7 @@ async fn partition_coordinator(
     let _ = timeout(Duration::from_millis(200), write(&old_leader, vec![put(MINORITY_KEY, "early")])).await;
     let second = lab.wait_for_coordinator(majority, Some(first)).await?;
     notes.pass(format!(
-        "Node {} led in term {}. Now nodes {} name node {} in term {}.",
+        "Node {} was coordinator in term {}. Nodes {} now report node {} in term {}.",
         first.node,
         first.term,
         format_list(majority),
@@ -88,12 +88,13 @@ async fn verify_minority_rejects_writes(
 ) -> Result<()> {
     let target = lab.initial_leader.node;
     notes.start_step(LessonStep {
-        title: "The smaller side decides nothing",
+        title: "The minority cannot commit",
         done: format!(
-            "Node {target}, the old coordinator, is asked to set a key. If it did, there would be two truths, one on each side: that is called a \
-             split brain. But two of five nodes are no majority, so it must refuse. What it has noted down all the same is thrown away later."
+            "The client asks node {target}, the old coordinator, to set a key. If that succeeded, the two sides would \
+             diverge, which is called split brain. Two of five nodes are not a majority, so the write must be \
+             rejected. Any uncommitted entries in that node's log are discarded later."
         ),
-        watch_for: "the write is refused, and its side commits nothing",
+        watch_for: "the write is rejected, and the minority commits nothing",
         by_hand: vec![format!("client set {MINORITY_KEY} here --node {target}")],
         ..LessonStep::default()
     })
@@ -103,7 +104,7 @@ async fn verify_minority_rejects_writes(
     let before =
         lab.wait_until(minority, |statuses| statuses.iter().any(has_no_quorum).then(|| statuses.to_vec())).await?;
     match write(&lab.cluster.for_node(target).await?, vec![put(MINORITY_KEY, "here")]).await {
-        Ok(written) => bail!("node {target} did it, as entry {} of the log", written.commit),
+        Ok(written) => bail!("node {target} committed the write as log entry {}", written.commit),
         Err(error) if matches!(error.problem_code(), Some(ProblemCode::NoQuorum | ProblemCode::OutcomeUnknown)) => {
             notes.observe(format!("node {target}: {}", error.reason()));
         }
@@ -113,12 +114,12 @@ async fn verify_minority_rejects_writes(
     for (before, after) in before.iter().zip(&after) {
         let node = after.node;
         notes.observe(format!(
-            "node {node} had {} committed entries before, and has {} now",
+            "node {node} had {} committed entries before the write and has {} now",
             before.commit, after.commit
         ));
-        ensure!(before.commit == after.commit, "node {node} has committed something");
+        ensure!(before.commit == after.commit, "node {node} committed an entry without a majority");
     }
-    notes.pass(format!("Node {target} refused, and nodes {} committed nothing.", format_list(minority)));
+    notes.pass(format!("Node {target} rejected the write, and nodes {} committed nothing.", format_list(minority)));
     Ok(())
 }
 
@@ -130,11 +131,12 @@ async fn verify_majority_accepts_writes(
     let target = majority[0];
     notes
         .start_step(LessonStep {
-            title: "The larger side goes on",
+            title: "The majority keeps working",
             done: format!(
-                "Node {target} is asked the same. Three of five nodes are a majority, and need nobody else to decide."
+                "The client sends a similar write to node {target}. Three of five nodes are a majority, so they can \
+                 commit without the other two."
             ),
-            watch_for: "the write is done, and each node of that side has the value",
+            watch_for: "the write is committed, and every node in the majority has the value",
             by_hand: vec![
                 format!("client set {MAJORITY_KEY} here --node {target}"),
                 format!("client get {MAJORITY_KEY} --node {}", majority[1]),
@@ -143,38 +145,45 @@ async fn verify_majority_accepts_writes(
         })
         .await;
     let written = write(&lab.cluster.for_node(target).await?, vec![put(MAJORITY_KEY, "here")]).await?;
-    notes.observe(format!("node {target}: done, as entry {} of the log", written.commit));
+    notes.observe(format!("node {target}: committed as log entry {}", written.commit));
     for node in majority {
         notes.observe(format!(
             "node {node}: {MAJORITY_KEY} is {}",
             get(&lab.cluster.for_node(*node).await?, MAJORITY_KEY).await?
         ));
     }
-    notes.pass(format!("Set at node {target}, and read at nodes {}.", format_list(majority)));
+    notes.pass(format!("Written through node {target} and read from nodes {}.", format_list(majority)));
     Ok(())
 }
 
 async fn heal_partition(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()> {
-    notes.start_step(LessonStep {
-        title: "The links are healed",
-        done: "Both sides hear one another again. The later term counts, so the old coordinator follows the new one, and the smaller side gets \
-               what it has missed."
-            .to_owned(),
-        watch_for: "one coordinator, and at every node the larger side's key and no other",
-        by_hand: vec!["client log".to_owned(), "client heal".to_owned(), "client log".to_owned(), format!("client list {PREFIX}")],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "Heal the partition",
+            done:
+                "The two sides can communicate again. The later term wins, so the old coordinator follows the new one, \
+             and the minority catches up on the entries it missed."
+                    .to_owned(),
+            watch_for: "there is one coordinator, and every node has only the majority's key",
+            by_hand: vec![
+                "client log".to_owned(),
+                "client heal".to_owned(),
+                "client log".to_owned(),
+                format!("client list {PREFIX}"),
+            ],
+            ..LessonStep::default()
+        })
+        .await;
     let is_stale_write = |row: &LogRow| row.does.contains("early");
     let log = lab.log_rows().await;
     let stale_entry = log
         .into_iter()
         .find(is_stale_write)
-        .context("no log has what the old coordinator wrote when it was cut off")?;
+        .context("no log contains the entry that the old coordinator appended during the partition")?;
     let holders =
         stale_entry.nodes.iter().filter(|(_, status)| **status != EntryStatus::Missing).map(|(node, _)| *node);
     notes.observe(format!(
-        "before: entry {} of term {} is “{}”, at {} alone",
+        "before: entry {} of term {} is “{}”, only on {}",
         stale_entry.entry,
         stale_entry.term,
         stale_entry.does,
@@ -184,18 +193,21 @@ async fn heal_partition(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<
     let leader = lab.wait_for_coordinator(&all_nodes(), Some(lab.initial_leader)).await?;
     let replica_summary = lab.verify_replicas().await?;
     let log = lab.log_rows().await;
-    ensure!(!log.iter().any(is_stale_write), "an entry that no majority had is still there");
+    ensure!(!log.iter().any(is_stale_write), "an uncommitted entry from the minority is still in the log");
     if let Some(replacement) = log.iter().find(|row| row.entry == stale_entry.entry) {
         notes.observe(format!(
-            "after: entry {} of term {} is “{}”, at all nodes",
+            "after: entry {} of term {} is “{}”, on all nodes",
             replacement.entry, replacement.term, replacement.does
         ));
     }
     for node in all_nodes() {
         let keys: Vec<String> = list(&lab.cluster.for_node(node).await?, PREFIX).await?.into_keys().collect();
         notes.observe(format!("node {node} has {}", keys.join(", ")));
-        ensure!(keys == [MAJORITY_KEY], "node {node} should have {MAJORITY_KEY} alone");
+        ensure!(keys == [MAJORITY_KEY], "node {node} should have only {MAJORITY_KEY}");
     }
-    notes.pass(format!("All name node {} in term {}. {replica_summary}", leader.node, leader.term));
+    notes.pass(format!(
+        "All nodes report node {} as coordinator in term {}. {replica_summary}",
+        leader.node, leader.term
+    ));
     Ok(())
 }

@@ -17,13 +17,13 @@ fn print_paragraph(prefix: &str, text: &str) {
 
 /// Prints the lessons with their commands.
 pub fn print_lesson_list() {
-    print("Five experiments with a cluster of five nodes, explained step by step:\n\n");
+    print("Five guided experiments on a five-node cluster:\n\n");
     for (index, lesson) in Lesson::ALL.iter().enumerate() {
         let command = format!("demo lesson {}", lesson.name());
         print_paragraph(&format!("  {}  {command:<23}  ", index + 1), lesson.guarantee());
     }
-    print(&format!("     {:<23}  one after the other, in less than a minute\n", "demo lesson all"));
-    print(&format!("     {:<23}  one election message by message, in a browser\n", "demo lesson inside"));
+    print(&format!("     {:<23}  run all five, in under a minute\n", "demo lesson all"));
+    print(&format!("     {:<23}  step through an election in a browser\n", "demo lesson inside"));
 }
 
 /// Prints the background needed for the first lesson.
@@ -31,24 +31,27 @@ pub fn print_introduction() {
     print("\n");
     print_paragraph(
         "",
-        "Each lesson starts five nodes on this machine. One of them is the coordinator: it puts all changes into one order, the log. (Changes that \
-         come together share an entry of it.) The others copy the log. A change is done when a majority of the nodes, three of five, has it on \
-         disk. This way to agree is called Raft.",
+        "Each lesson starts five nodes on this machine. One of them is the coordinator: it puts all writes into a \
+         single ordered sequence, the log. (Concurrent writes may share a log entry.) The other nodes replicate the \
+         log. A write is committed once a majority of the nodes, three of five, has stored it on disk. This consensus \
+         algorithm is called Raft.",
     );
     print("\n");
     print_paragraph(
         "",
-        "To do the same by hand, stop other nodes with `cloud-node down` where they were started, start five with `cloud-node up -n 5 --no-auto-restart` in \
-         an empty directory, and type the commands there in another terminal. Should another node coordinate there, change the numbers accordingly.",
+        "To follow along manually, first stop any other nodes by running `cloud-node down` in the directory where \
+         you started them. Then run `cloud-node up -n 5 --no-auto-restart` in an empty directory, and enter the \
+         commands from a second terminal in that directory. If a different node is the coordinator, adjust the node \
+         IDs.",
     );
 }
 
 pub fn print_page_url(address: &str) {
-    print(&format!("\nOpen this address in a browser on this machine; the lesson waits for you there:\n{address}\n"));
+    print(&format!("\nOpen this URL in a browser on this machine to start the lesson:\n{address}\n"));
 }
 
 pub fn print_walkthrough_path(file: &Path) {
-    print(&format!("\nOpen this file in a browser; it needs no cluster:\n{}\n", file.display()));
+    print(&format!("\nOpen this file in a browser (no cluster is needed):\n{}\n", file.display()));
 }
 
 /// Prints an update to the current step.
@@ -63,7 +66,7 @@ pub fn print_update(notes: &LessonNotes, update: StepUpdate) {
             print_step_intro(notes.steps.len(), step);
         }
         StepUpdate::Observed => {
-            let label = if step.seen.len() == 1 { "seen" } else { "" };
+            let label = if step.seen.len() == 1 { "observed" } else { "" };
             step.seen.last().into_iter().for_each(|text| print_labeled(label, text));
         }
         StepUpdate::Finished => print_verdict(step),
@@ -73,10 +76,10 @@ pub fn print_update(notes: &LessonNotes, update: StepUpdate) {
 fn print_step_intro(number: usize, step: &LessonStep) {
     print(&format!("\n{number}. {}\n", step.title));
     print_paragraph("   ", &step.done);
-    print_labeled("watch for", step.watch_for);
+    print_labeled("expected", step.watch_for);
     for (index, command) in step.by_hand.iter().enumerate() {
         // Leave commands unwrapped so that they can be copied.
-        print(&format!("   {:<11}{command}\n", if index == 0 { "by hand" } else { "" }));
+        print(&format!("   {:<11}{command}\n", if index == 0 { "try it" } else { "" }));
     }
 }
 
@@ -86,8 +89,8 @@ fn print_labeled(label: &str, text: &str) {
 
 fn print_verdict(step: &LessonStep) {
     let (label, style, text) = match &step.verdict {
-        Some(Verdict::Kept(text)) => ("KEPT", Style::Good, text),
-        Some(Verdict::Broken(text)) => ("BROKEN", Style::Bad, text),
+        Some(Verdict::Kept(text)) => ("PASS", Style::Good, text),
+        Some(Verdict::Broken(text)) => ("FAIL", Style::Bad, text),
         None => return,
     };
     // Wrap before adding color, because escape sequences have no display width.
@@ -99,7 +102,7 @@ fn print_verdict(step: &LessonStep) {
 pub fn print_summary(completed: &[LessonNotes]) {
     print("\n");
     for notes in completed {
-        let (label, style) = if notes.has_passed() { ("kept  ", Style::Good) } else { ("BROKEN", Style::Bad) };
+        let (label, style) = if notes.has_passed() { ("PASS", Style::Good) } else { ("FAIL", Style::Bad) };
         print(&format!(
             "{}  {:<13}{}\n",
             paint(label, style, detect_color_mode()),
@@ -108,8 +111,8 @@ pub fn print_summary(completed: &[LessonNotes]) {
         ));
     }
     let passed = completed.iter().filter(|notes| notes.has_passed()).count();
-    print(&format!("{passed} of {} promises kept\n", completed.len()));
+    print(&format!("{passed} of {} lessons passed\n", completed.len()));
     if passed < completed.len() {
-        print_paragraph("", "On a very busy machine a lesson can run out of time: then give it once more.");
+        print_paragraph("", "A lesson can time out on a very busy machine. If that happened, run it again.");
     }
 }

@@ -76,7 +76,7 @@ impl LessonNotes {
     pub async fn start_step(&mut self, step: LessonStep) {
         self.steps.push(step);
         self.publish(StepUpdate::Started);
-        self.wait_for_button("Do it").await;
+        self.wait_for_button("Run step").await;
     }
 
     /// Waits for the user to press the button with this label. Returns immediately if there is no page.

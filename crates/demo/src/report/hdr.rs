@@ -56,7 +56,7 @@ pub fn encode_hlog(records: &[RequestRecord], start_unix_ms: u64) -> Result<Vec<
     let mut bytes = Vec::new();
     let mut serializer = V2DeflateSerializer::new();
     let mut log = IntervalLogWriterBuilder::new()
-        .add_comment("latency of right answers in microseconds, by second; tags: operation and node")
+        .add_comment("latency of successful requests in microseconds, per second; tags: operation and node")
         .with_start_time(start)
         .with_base_time(start)
         .with_max_value_divisor(1000.0)
@@ -97,7 +97,7 @@ mod tests {
             .collect();
         let tags: Vec<String> = lines.iter().map(|(second, tag, _)| format!("{second}{tag}")).collect();
         assert_eq!(tags, ["0", "0node1", "0node2", "0seal", "2", "2node2", "2seal"]);
-        assert!((lines[0].2 - 700.0).abs() < 1.0, "the largest value is given in milliseconds: {}", lines[0].2);
+        assert!((lines[0].2 - 700.0).abs() < 1.0, "the maximum should be in milliseconds: {}", lines[0].2);
     }
 
     #[test]

@@ -21,15 +21,14 @@ pub fn render_html(report: &Report) -> String {
     let story: String =
         rest.iter().map(|sentence| format!("<li>{}</li>\n", escape(sentence).replace(" ms", "\u{a0}ms"))).collect();
     format!(
-        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-         <meta name=\"color-scheme\" content=\"light dark\">\n<title>{title}</title>\n<style>\n{chart_style}{STYLE}</style>\n</head>\n\
-         <body>\n<main>\n<h1>{outcome}</h1>\n<p class=\"sub\">{subtitle}</p>\n\
-         <div class=\"first\">\n<ul class=\"story\">\n{story}</ul>\n<div class=\"wide\">\n{periods}</div>\n</div>\n\
-         {thresholds}<figure>\n{chart}</figure>\n{further_files}\
-         <h2>Each operation</h2>\n<div class=\"wide\">\n{operations}</div>\n\
-         <details open id=\"all\"><summary>The whole report</summary><pre>{text}</pre></details>\n</main>\n\
-         <script type=\"application/json\" id=\"report\">{data}</script>\n</body>\n</html>\n",
+        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
+         content=\"width=device-width, initial-scale=1\">\n<meta name=\"color-scheme\" content=\"light dark\">\n\
+         <title>{title}</title>\n<style>\n{chart_style}{STYLE}</style>\n</head>\n<body>\n<main>\n<h1>{outcome}</h1>\n\
+         <p class=\"sub\">{subtitle}</p>\n<div class=\"first\">\n<ul class=\"story\">\n{story}</ul>\n<div \
+         class=\"wide\">\n{periods}</div>\n</div>\n{thresholds}<figure>\n{chart}</figure>\n{further_files}<h2>Latency \
+         by operation</h2>\n<div class=\"wide\">\n{operations}</div>\n<details open id=\"all\"><summary>Full \
+         report</summary><pre>{text}</pre></details>\n</main>\n<script type=\"application/json\" \
+         id=\"report\">{data}</script>\n</body>\n</html>\n",
         title = escape(&title),
         chart_style = svg::STYLE,
         outcome = escape(outcome),
@@ -47,18 +46,16 @@ fn subtitle(report: &Report) -> String {
     let run = &report.run;
     let (clients, nodes) = (format_count(run.clients.into(), "client"), format_count(run.nodes as u64, "node"));
     let activity = match run.operation.as_str() {
-        "seal" => "sent pictures to be locked",
-        "label" => "sent pictures to be labelled",
-        "mix" => "sent pictures to be locked or labelled",
-        _ => "locked pictures for one another and opened them",
+        "seal" => "sent images for encryption",
+        "label" => "sent images for labeling",
+        "mix" => "sent images for encryption or labeling",
+        _ => "encrypted images for each other and viewed them",
     };
     let failures = match run.failures.as_str() {
-        "none" => "No failure was simulated.",
-        _ => "Meanwhile failures of nodes were simulated.",
+        "none" => "No failures were simulated.",
+        _ => "Node failures were simulated during the run.",
     };
-    format!(
-        "{clients} {activity}, on a cluster of {nodes}, one of which, the coordinator, gives out the work. {failures}"
-    )
+    format!("{clients} {activity} on a cluster of {nodes}. One node, the coordinator, assigns the jobs. {failures}")
 }
 
 /// Renders a table row with a header cell. `tag` is the tag for the other cells: `td` or `th`.
@@ -87,7 +84,7 @@ fn thresholds_section(report: &Report) -> String {
         format!("<li class=\"{class}\">{expression}: {verdict}, {value}</li>\n")
     };
     let lines: String = report.thresholds.iter().map(line).collect();
-    format!("<h2>Limits that the run had to keep</h2>\n<ul class=\"limits\">\n{lines}</ul>\n")
+    format!("<h2>Thresholds</h2>\n<ul class=\"limits\">\n{lines}</ul>\n")
 }
 
 /// Renders the latency table, with one row per operation and a total if there are several.
@@ -99,7 +96,7 @@ fn operations_table(report: &Report) -> String {
             .chain(times.into_iter().map(narrative::format_ms))
             .collect::<Vec<_>>()
     };
-    let names = ["answers", "typical", "95 % within", "99 % within", "slowest"].map(str::to_owned);
+    let names = ["responses", "p50", "p95", "p99", "max"].map(str::to_owned);
     let mut table = table_row("", names, "th");
     for (name, latencies) in &report.by_operation {
         table += &table_row(name, cells(latencies), "td");
@@ -113,14 +110,14 @@ fn operations_table(report: &Report) -> String {
 /// Renders links to the run's other files.
 fn related_files(report: &Report) -> String {
     let logs = if report.run.attached.is_empty() {
-        " <a href=\"node-1.log\">node-1.log</a> and its like are the nodes\u{2019} logs."
+        " Node logs are in <a href=\"node-1.log\">node-1.log</a> and similarly named files."
     } else {
         ""
     };
     format!(
-        "<p>More: <a href=\"#all\">the whole report</a> has each election with its votes, and each node. \
-         <a href=\"events.jsonl\">events.jsonl</a> has what the nodes did, moment by moment.{logs} \
-         <code>client dashboard</code> with this directory plays the run again.</p>\n"
+        "<p>The <a href=\"#all\">full report</a> lists every election with its votes, and per-node metrics. <a \
+         href=\"events.jsonl\">events.jsonl</a> contains the timeline of node events.{logs} To replay the run, pass \
+         this directory to <code>client dashboard</code>.</p>\n"
     )
 }
 
@@ -137,13 +134,13 @@ mod tests {
         let without_namespace = page.replace("http://www.w3.org/2000/svg", "");
         assert!(
             !without_namespace.contains("http://") && !without_namespace.contains("https://"),
-            "a reference to the network"
+            "the page should not reference the network"
         );
         assert!(page.contains("<h1>60 of 61 requests were answered correctly.</h1>"));
         assert!(page.contains("50 clients sent pictures to be locked, on a cluster of 3 nodes"));
         assert!(page.contains("<li class=\"missed\">success_rate&gt;=1: MISSED, 0.9836</li>"));
         assert_eq!(page.matches("<script").count(), 1);
-        assert_eq!(page.matches("</script>").count(), 1, "text from outside ended the data element");
+        assert_eq!(page.matches("</script>").count(), 1, "untrusted text closed the data element");
         assert!(!page.contains("<b>x</b>.png</pre>") && page.contains("61"));
         let start = page.find("id=\"report\">").unwrap() + "id=\"report\">".len();
         let data = &page[start..start + page[start..].find("</script>").unwrap()];

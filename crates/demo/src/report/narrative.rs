@@ -18,15 +18,15 @@ pub fn summarize(report: &Report) -> Vec<String> {
     if report.failures.is_empty() {
         let leader = leader_at(&report.elections, 0.0);
         let is_only_election = !report.elections.iter().any(|election| election.at_s > 0.0);
-        let duration = if is_only_election { "all the time" } else { "at first" };
-        story.extend(leader.map(|node| format!("Node {node} was the coordinator {duration}. No node failed.")));
+        let duration = if is_only_election { "throughout the run" } else { "initially" };
+        story.extend(leader.map(|node| format!("Node {node} was the coordinator {duration}. No nodes failed.")));
     }
     for failure in report.failures.iter().take(MAX_SENTENCES) {
         story.push(failure_sentence(failure, report));
     }
     let remaining = report.failures.len().saturating_sub(MAX_SENTENCES) as u64;
     if remaining > 0 {
-        story.push(format!("{} more followed.", format_count(remaining, "failure")));
+        story.push(format!("Not shown: {}.", format_count(remaining, "failure")));
     }
     story.extend(other_election_sentences(report));
     story.push(impact_sentence(report));
@@ -39,10 +39,10 @@ fn outcome_sentence(report: &Report) -> String {
     let totals = &report.totals;
     let (succeeded, planned) = (format_thousands(totals.successful), format_count(totals.planned, "request"));
     if totals.successful == totals.planned {
-        return format!("All {planned} were answered correctly.");
+        return format!("All {planned} succeeded.");
     }
     let interrupted = if report.run.partial { " The run was interrupted." } else { "" };
-    format!("{succeeded} of {planned} were answered correctly.{interrupted}")
+    format!("{succeeded} of {planned} succeeded.{interrupted}")
 }
 
 /// A fixed-rate run counts as sustained if it takes at most this multiple of its planned duration plus one second,
@@ -54,19 +54,15 @@ fn throughput_sentence(report: &Report) -> String {
     let achieved_rate = report.metrics.requests_per_sec;
     let Some(target_rate) = report.run.rate else {
         let clients = format_count(report.run.clients.into(), "client");
-        return format!(
-            "The cluster kept up with {clients}, each waiting for its answer before it asked again: {achieved_rate:.0} answers a second."
-        );
+        return format!("Throughput: {achieved_rate:.0} req/s ({clients}, closed loop).");
     };
     let planned_s = report.totals.requests as f64 / target_rate;
     if report.totals.duration_s <= planned_s * DURATION_TOLERANCE + 1.0 {
-        return format!("The cluster kept up with {target_rate} requests a second.");
+        return format!("Throughput: sustained the target rate of {target_rate} req/s.");
     }
     let latency_note =
-        max_latency(report).map_or_else(String::new, |wait| format!(", and waits grew to {}", format_ms(wait)));
-    format!(
-        "The cluster could not keep up: {target_rate} requests a second were asked for, only {achieved_rate:.0} a second were answered{latency_note}."
-    )
+        max_latency(report).map_or_else(String::new, |wait| format!("; max latency: {}", format_ms(wait)));
+    format!("Throughput: {achieved_rate:.0} req/s, below the target rate of {target_rate} req/s{latency_note}.")
 }
 
 fn max_latency(report: &Report) -> Option<f64> {
@@ -108,7 +104,7 @@ fn failure_sentence(failure: &Failure, report: &Report) -> String {
         !report.failures.iter().any(is_down)
     };
     match leader_at(elections, at).filter(was_up) {
-        Some(leader) if !failure.was_coordinator => format!("{opening} Node {leader} stayed the coordinator."),
+        Some(leader) if !failure.was_coordinator => format!("{opening} Node {leader} remained the coordinator."),
         _ if failure.was_coordinator => format!("{opening} No other node took over."),
         _ => opening,
     }
@@ -123,7 +119,7 @@ fn other_election_sentences(report: &Report) -> Vec<String> {
     let others: Vec<_> = during_load.filter(|election| !replacements.contains(election)).collect();
     let describe = |election: &&Election| {
         format!(
-            "Node {} leads since {:.1} s{}.",
+            "Node {} became coordinator at {:.1} s{}.",
             election.coordinator(),
             election.at_s,
             describe_election_reason(&election.result)
@@ -132,7 +128,7 @@ fn other_election_sentences(report: &Report) -> Vec<String> {
     let mut lines: Vec<String> = others.iter().take(MAX_SENTENCES).map(describe).collect();
     let remaining = others.len().saturating_sub(MAX_SENTENCES) as u64;
     if remaining > 0 {
-        lines.push(format!("{} more followed.", format_count(remaining, "election")));
+        lines.push(format!("Not shown: {}.", format_count(remaining, "election")));
     }
     lines
 }
@@ -144,23 +140,23 @@ const NOTICEABLE_LATENCY_MS: f64 = 1000.0;
 
 fn impact_sentence(report: &Report) -> String {
     let failures = match report.totals.failed {
-        0 => "no request was lost".to_owned(),
+        0 => "no failed requests".to_owned(),
         failed => format!("{} failed", format_count(failed, "request")),
     };
     let gaps = report.periods.iter().filter_map(|period| period.longest_silence_ms);
-    let Some(longest_gap) = gaps.reduce(f64::max) else { return format!("For users: {failures}.") };
+    let Some(longest_gap) = gaps.reduce(f64::max) else { return format!("User impact: {failures}.") };
     let wait = max_latency(report);
     let has_failed_writes =
         report.periods.iter().filter_map(|period| period.writes.as_ref()).any(|writes| writes.failed > 0);
     let verdict = match report.totals.failed {
-        0 if has_failed_writes => "Users noticed",
-        0 if wait.is_some_and(|wait| wait > NOTICEABLE_LATENCY_MS) => "Users noticed long waits",
-        0 if longest_gap > NOTICEABLE_GAP_MS => "Users noticed a pause",
-        0 => "Users hardly noticed",
-        _ => "Users noticed",
+        0 if has_failed_writes => "User impact (failed writes)",
+        0 if wait.is_some_and(|wait| wait > NOTICEABLE_LATENCY_MS) => "User impact (high latency)",
+        0 if longest_gap > NOTICEABLE_GAP_MS => "User impact (noticeable pause)",
+        0 => "User impact (minimal)",
+        _ => "User impact",
     };
-    let latency_note = wait.map_or_else(String::new, |wait| format!(", the longest wait was {}", format_ms(wait)));
-    format!("{verdict}: {failures}{latency_note}, and for {} at most nobody got an answer.", format_ms(longest_gap))
+    let latency_note = wait.map_or_else(String::new, |wait| format!(", max latency {}", format_ms(wait)));
+    format!("{verdict}: {failures}{latency_note}, longest gap between responses {}.", format_ms(longest_gap))
 }
 
 fn writes_sentence(report: &Report) -> Option<String> {
@@ -169,8 +165,10 @@ fn writes_sentence(report: &Report) -> Option<String> {
     let [done, failed] = [|writes: &WriteStats| writes.done, |writes: &WriteStats| writes.failed]
         .map(|count| writes().map(count).sum::<u64>());
     Some(match failed {
-        0 => format!("Data could be written all the time; the longest write took {}.", format_ms(longest)),
-        _ => format!("{} of {} of data failed.", format_thousands(failed), format_count(done + failed, "write")),
+        0 => format!("Key-value writes: all succeeded, max latency {}.", format_ms(longest)),
+        _ => {
+            format!("Key-value store: {} of {} failed.", format_thousands(failed), format_count(done + failed, "write"))
+        }
     })
 }
 
@@ -179,19 +177,19 @@ fn busiest_node_sentence(report: &Report) -> Option<String> {
     let max_count = counts().max().filter(|max_count| *max_count > 0 && report.nodes.len() > 1)?;
     let busiest = report.nodes.iter().find(|row| row.answers == max_count)?;
     if counts().all(|count| count == max_count) {
-        return Some(format!("All nodes did as much work: {} each.", format_count(max_count, "answer")));
+        return Some(format!("Load was even: {} per node.", format_count(max_count, "response")));
     }
-    let total = format_count(report.totals.successful, "answer");
-    Some(format!("Node {} did the most work: {} of {total}.", busiest.node, format_thousands(max_count)))
+    let total = format_count(report.totals.successful, "response");
+    Some(format!("Busiest node: node {}, with {} of {total}.", busiest.node, format_thousands(max_count)))
 }
 
 /// Metric labels for the period comparison table.
 pub const PERIOD_METRIC_NAMES: [&str; 5] =
-    ["answers a second", "typical wait", "longest wait", "no answer at all for", "data written"];
+    ["throughput (req/s)", "p50 latency", "max latency", "longest response gap", "key-value writes"];
 
 /// Returns a period's label in the comparison table.
 pub fn period_name(period: &Period) -> String {
-    period.failed.map_or_else(|| "normal operation".to_owned(), |node| format!("node {node} away"))
+    period.failed.map_or_else(|| "normal operation".to_owned(), |node| format!("node {node} down"))
 }
 
 /// Formats a period's metrics in the order of [`PERIOD_METRIC_NAMES`].
@@ -200,8 +198,8 @@ pub fn period_metrics(period: &Period) -> [String; 5] {
     let writes = period.writes.as_ref().map_or_else(
         || "–".to_owned(),
         |writes| match writes.failed {
-            0 => format!("{} times", format_thousands(writes.done)),
-            failed => format!("{} of {} times", format_thousands(writes.done), format_thousands(writes.done + failed)),
+            0 => format!("{} ok", format_thousands(writes.done)),
+            failed => format!("{} of {} ok", format_thousands(writes.done), format_thousands(writes.done + failed)),
         },
     );
     [

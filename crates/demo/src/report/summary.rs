@@ -14,19 +14,18 @@ pub fn render_summary(report: &Report, all_recovered: bool, color: ColorMode) ->
     let mut lines = vec![String::new()];
     lines.extend(report.story.iter().map(|sentence| wrap_text("", sentence, 80)));
     if !all_recovered {
-        lines.push(paint("Not every node was Active again at the end.", Style::Bad, color));
+        lines.push(paint("Not all nodes had recovered by the end of the run.", Style::Bad, color));
     }
-    lines.extend(
-        report.error_examples.first().map(|example| wrap_text("", &format!("A failed request: {example}"), 80)),
-    );
+    lines
+        .extend(report.error_examples.first().map(|example| wrap_text("", &format!("Example failure: {example}"), 80)));
     lines.push(String::new());
     lines.push(format_metrics(report));
     if let Some(rights) = &report.rights {
         let style = if rights.is_valid() { Style::Good } else { Style::Bad };
-        lines.push(paint(&wrap_text("", &format!("Rights: {}", format_rights_summary(rights)), 80), style, color));
+        lines.push(paint(&wrap_text("", &format!("Permissions: {}", format_rights_summary(rights)), 80), style, color));
     }
     for threshold in &report.thresholds {
-        let (verdict, style) = if threshold.ok { ("kept", Style::Good) } else { ("MISSED", Style::Bad) };
+        let (verdict, style) = if threshold.ok { ("PASS", Style::Good) } else { ("FAIL", Style::Bad) };
         lines.push(format!(
             "{} {}: {}",
             paint(verdict, style, color),
@@ -37,7 +36,7 @@ pub fn render_summary(report: &Report, all_recovered: bool, color: ColorMode) ->
     lines.push(String::new());
     let file = |name: &str| report.files.iter().find(|file| file.ends_with(name)).cloned().unwrap_or_default();
     lines.push(format!("Report       {}", paint(&file("report.html"), Style::Bold, color)));
-    lines.push(format!("All tables   {}", file("report.txt")));
+    lines.push(format!("Text report  {}", file("report.txt")));
     lines.join("\n") + "\n"
 }
 

@@ -155,7 +155,7 @@ impl Chart<'_> {
         let highest = timeline.iter().map(|second| second.completed).max().unwrap_or(0).max(1);
         // Leave headroom for the failure labels.
         let top = round_up(highest as f64 * 1.15);
-        self.text(LEFT, panel.top - 12.0, "title", "Answers a second, in the colours of the nodes");
+        self.text(LEFT, panel.top - 12.0, "title", "Throughput (req/s, colored by node)");
         for step in 0..=4 {
             let fraction = f64::from(step) / 4.0;
             let y = panel.y(fraction);
@@ -170,7 +170,7 @@ impl Chart<'_> {
                 let count = second.by_node.get(node).copied().unwrap_or(0) as f64;
                 if count > 0.0 {
                     let (low, high) = (panel.y(stacked / top), panel.y((stacked + count) / top));
-                    let title = format!("second {}: node {node} answered {count}", second.t);
+                    let title = format!("second {}: node {node} served {count} requests", second.t);
                     self.rectangle([left, high, right, low], &format!("fill=\"{}\"", node_color(position)), &title);
                     stacked += count;
                 }
@@ -189,12 +189,7 @@ impl Chart<'_> {
         let lowest = timeline.iter().filter_map(|second| second.p50).fold(highest, f64::min);
         let (low, high) = (lowest.max(0.1).log10().floor(), highest.log10().ceil());
         let to_fraction = |ms: f64| (ms.max(0.1).log10() - low) / (high - low).max(1.0);
-        self.text(
-            LEFT,
-            panel.top - 12.0,
-            "title",
-            "Time until the answer in ms (each line is ten times the one below)",
-        );
+        self.text(LEFT, panel.top - 12.0, "title", "Latency (ms, log scale)");
         for decade in low as i32..=high as i32 {
             let y = panel.y((f64::from(decade) - low) / (high - low).max(1.0));
             self.line((LEFT, y), (RIGHT, y), "grid");
@@ -202,9 +197,9 @@ impl Chart<'_> {
         }
         type Pick = fn(&crate::statistics::TimelineBucket) -> Option<f64>;
         let curves: [(Pick, &str, &str); 3] = [
-            (|second| second.max, "curve longest", "slowest"),
-            (|second| second.p50, "curve median", "typical"),
-            (|second| second.p99, "curve p99", "slowest 1 %"),
+            (|second| second.max, "curve longest", "max"),
+            (|second| second.p50, "curve median", "p50"),
+            (|second| second.p99, "curve p99", "p99"),
         ];
         for (position, (pick, class, name)) in curves.into_iter().enumerate() {
             // Break the curve at seconds with no responses.
@@ -231,16 +226,16 @@ impl Chart<'_> {
     }
 
     fn draw_lanes(&mut self) {
-        self.text(LEFT, LANES_TOP - 30.0, "title", "The nodes");
+        self.text(LEFT, LANES_TOP - 30.0, "title", "Nodes");
         let report = self.report;
         for (position, row) in report.nodes.iter().enumerate() {
             let node = row.node;
             let top = LANES_TOP + LANE_HEIGHT * position as f64;
             let (upper, lower) = (top + 2.0, top + LANE_HEIGHT - 4.0);
             self.text(LEFT - 8.0, top + 18.0, "name end", &format!("node {node}"));
-            self.text(RIGHT + 8.0, top + 18.0, "name", &format_count(row.answers, "answer"));
+            self.text(RIGHT + 8.0, top + 18.0, "name", &format_count(row.answers, "response"));
             let attributes = format!("fill=\"{}\" opacity=\"0.45\"", node_color(position));
-            self.rectangle([LEFT, upper, RIGHT, lower], &attributes, &format!("node {node} works"));
+            self.rectangle([LEFT, upper, RIGHT, lower], &attributes, &format!("node {node} is up"));
             for failure in report.failures.iter().filter(|failure| failure.node == node) {
                 let until = failure.until_s.unwrap_or(self.end_s);
                 let active = failure.active_again_s.unwrap_or(self.end_s);
@@ -251,7 +246,7 @@ impl Chart<'_> {
                 if right - left > 40.0 {
                     self.text((left + right) / 2.0, top + 17.0, "on-hatch middle", &length);
                 }
-                let title = format!("node {node} caught up for {:.0} ms", (active - until) * 1000.0);
+                let title = format!("node {node} caught up in {:.0} ms", (active - until) * 1000.0);
                 let recovery_rect = [right, upper, self.x(active).max(right + 3.0), lower];
                 self.rectangle(recovery_rect, "class=\"recovering\"", &title);
             }
@@ -270,9 +265,9 @@ impl Chart<'_> {
     fn draw_legend(&mut self) {
         let (upper, lower) = (LANES_TOP - 20.0, LANES_TOP - 9.0);
         let entries = [
-            ("class=\"reign\"", "coordinator: gives out the work", 5.0, 200.0),
+            ("class=\"reign\"", "coordinator (assigns jobs)", 5.0, 200.0),
             ("fill=\"url(#hatch)\"", "failed", 11.0, 50.0),
-            ("class=\"recovering\"", "back, catches up on what it missed", 11.0, 225.0),
+            ("class=\"recovering\"", "recovering (catching up on the log)", 11.0, 225.0),
         ];
         let mut x = LEFT;
         for (attributes, label, height, width) in entries {
@@ -281,7 +276,7 @@ impl Chart<'_> {
             x += width + 24.0;
         }
         self.line((x + 5.0, upper), (x + 5.0, lower), "election");
-        self.text(x + 14.0, lower - 1.0, "tick", "an election");
+        self.text(x + 14.0, lower - 1.0, "tick", "election");
     }
 
     /// Returns the spans in which a node was coordinator: from each election it won until the next election, excluding
@@ -339,7 +334,7 @@ impl Chart<'_> {
             at += step;
         }
         self.line((LEFT, bottom), (RIGHT, bottom), "axis");
-        self.text((LEFT + RIGHT) / 2.0, bottom + 36.0, "tick middle", "seconds since the first request");
+        self.text((LEFT + RIGHT) / 2.0, bottom + 36.0, "tick middle", "Time since first request (s)");
     }
 }
 
@@ -380,7 +375,7 @@ mod tests {
     #[test]
     fn chart_marks_failures_and_elections_and_is_well_formed() {
         let svg = render_chart(&sample_report());
-        assert_eq!(svg.matches("class=\"band\"").count(), 2, "one band in each panel");
+        assert_eq!(svg.matches("class=\"band\"").count(), 2, "expected one band per panel");
         // One line in each of the three panels, plus one in the legend. The first election precedes the load and has no
         // line.
         assert_eq!(svg.matches("class=\"election\"").count(), 4);
@@ -395,7 +390,7 @@ mod tests {
         assert!(!svg.contains("NaN") && !svg.contains("inf"));
         assert!(
             render_svg_file(&sample_report()).lines().nth(1) == Some("<style>"),
-            "the file has its colours with it"
+            "the standalone file should embed its stylesheet"
         );
     }
 

@@ -58,19 +58,15 @@ pub fn render_header(tool: &ToolInfo, host: &HostInfo, run: &RunSettings) -> Str
     let cluster = if run.attached.is_empty() {
         let workers =
             run.workers_per_node.map(|count| format!(", {} each", format_count(count as u64, "image worker")));
-        format!(
-            "{} of its own (processes, loopback{})",
-            format_count(run.nodes as u64, "node"),
-            workers.unwrap_or_default()
-        )
+        format!("{} (local processes, loopback{})", format_count(run.nodes as u64, "node"), workers.unwrap_or_default())
     } else {
         format!("{} attached: {}", format_count(run.nodes as u64, "node"), run.attached.join(", "))
     };
     out.line(cluster);
     let total = u64::from(run.clients) * u64::from(run.requests_each);
     let model = match run.rate {
-        None => "closed model".to_owned(),
-        Some(rate) => format!("open model at {rate} requests/s"),
+        None => "closed loop".to_owned(),
+        Some(rate) => format!("open loop at {rate} req/s"),
     };
     let (clients, per_client, total, operation) =
         (run.clients, run.requests_each, format_thousands(total), &run.operation);
@@ -112,7 +108,7 @@ pub fn render_body(report: &Report) -> String {
 }
 
 fn write_summary(out: &mut TextWriter, report: &Report) {
-    out.heading("IN SHORT");
+    out.heading("SUMMARY");
     for sentence in &report.story {
         out.paragraph("  ", sentence);
     }
@@ -132,7 +128,7 @@ fn write_summary(out: &mut TextWriter, report: &Report) {
 
 fn write_results(out: &mut TextWriter, report: &Report) {
     let (totals, metrics) = (&report.totals, &report.metrics);
-    out.heading("RESULT");
+    out.heading("RESULTS");
     let mut row = |name: &str, value: String, detail: String| out.line(format!("{name:<25}{value:>11}   {detail}"));
     let latency = |pick: fn(&LatencyMs) -> f64| {
         metrics
@@ -145,14 +141,14 @@ fn write_results(out: &mut TextWriter, report: &Report) {
     row("Successful requests", format_thousands(totals.successful), String::new());
     let mut failed = Vec::new();
     if totals.wrong > 0 {
-        failed.push(format!("{} wrong", format_thousands(totals.wrong)));
+        failed.push(format!("{} incorrect", format_thousands(totals.wrong)));
     }
     if totals.not_sent > 0 {
         failed.push(format!("{} not sent", format_thousands(totals.not_sent)));
     }
     row("Failed requests", format_thousands(totals.failed), failed.join(", "));
     row("Success rate", format_percent(metrics.success_rate), String::new());
-    row("Throughput", format!("{:.1}/s", metrics.requests_per_sec), "right answers per second".to_owned());
+    row("Throughput", format!("{:.1}/s", metrics.requests_per_sec), "successful responses per second".to_owned());
     row("Average latency", latency(|stats| stats.mean), String::new());
     row("P95 latency", latency(|stats| stats.p95), String::new());
     let decisions = &report.load_balancing.decisions;
@@ -167,9 +163,9 @@ pub fn format_rights_summary(rights: &RightsProof) -> String {
     let RightsProof { images, granted, spent, overspent, lost, refused, refused_wrongly, .. } = rights;
     let (granted, spent) = (format_count(*granted, "view"), format_thousands(*spent));
     let verdict = if *refused_wrongly == 0 {
-        format!("{} refused as they must be", format_thousands(*refused))
+        format!("{} correctly denied", format_thousands(*refused))
     } else {
-        format!("{} refused, {} of the readers WRONGLY", format_thousands(*refused), format_thousands(*refused_wrongly))
+        format!("{} denied, {} recipients INCORRECTLY", format_thousands(*refused), format_thousands(*refused_wrongly))
     };
     format!(
         "{}, {granted} granted, {spent} spent, {} overspent, {} lost; {verdict}",
@@ -181,19 +177,20 @@ pub fn format_rights_summary(rights: &RightsProof) -> String {
 
 fn write_rights(out: &mut TextWriter, report: &Report) {
     let Some(rights) = &report.rights else { return };
-    out.heading("RIGHTS, as the cluster tells the owners after the last recovery");
-    out.line(format!("  Rights: {}", format_rights_summary(rights)));
+    out.heading("PERMISSIONS (as reported to the owners after the last recovery)");
+    out.line(format!("  Permissions: {}", format_rights_summary(rights)));
     let RightsProof { granted, left, spent, revoked, burnt, leased, keys_released, .. } = rights;
     let [granted, left, spent, revoked, burnt, leased] =
         [granted, left, spent, revoked, burnt, leased].map(|count| format_thousands(*count));
     out.line(format!(
-        "  {granted} granted = {left} left + {spent} spent + {revoked} revoked + {burnt} burnt + {leased} leased"
+        "  {granted} granted = {left} left + {spent} spent + {revoked} revoked + {burnt} burned + {leased} leased"
     ));
     let intact_chains = rights.images - rights.broken_chains.min(rights.images);
     out.paragraph(
         "  ",
         &format!(
-            "readers got {}, each with an entry of its own request in an audit chain; {} of {} chains hold; {} without a known outcome",
+            "recipients received {}, each with a matching audit chain entry; {} of {} chains are intact; {} requests \
+             with an unknown outcome",
             format_count(*keys_released, "key"),
             format_thousands(intact_chains),
             format_thousands(rights.images),
@@ -211,7 +208,7 @@ fn write_thresholds(out: &mut TextWriter, report: &Report) {
     }
     out.heading("THRESHOLDS");
     for threshold in &report.thresholds {
-        let verdict = if threshold.ok { "kept" } else { "MISSED" };
+        let verdict = if threshold.ok { "PASS" } else { "FAIL" };
         let value = format_threshold_value(threshold);
         out.line(format!("  {verdict:<6}  {:<28} {value}", threshold.expression));
     }
@@ -224,7 +221,7 @@ pub fn format_threshold_value(threshold: &ThresholdRow) -> String {
         Some("requests_per_sec") => format!("{value:.1}/s"),
         _ => format!("{value:.1} ms"),
     };
-    threshold.value.map_or_else(|| "no sample".to_owned(), measured)
+    threshold.value.map_or_else(|| "no samples".to_owned(), measured)
 }
 
 /// Percentiles and the fraction of samples above each. The report shows these sample counts because a percentile with
@@ -232,7 +229,7 @@ pub fn format_threshold_value(threshold: &ThresholdRow) -> String {
 const QUANTILES: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.1), ("p95", 0.05), ("p99", 0.01), ("p99.9", 0.001)];
 
 fn write_latencies(out: &mut TextWriter, report: &Report) {
-    out.heading("LATENCY OF RIGHT ANSWERS, ms");
+    out.heading("LATENCY (successful requests, ms)");
     out.line(format!(
         "  {:<10}{:>8}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}",
         "", "n", "min", "mean", "p50", "p90", "p95", "p99", "p99.9", "max"
@@ -246,7 +243,7 @@ fn write_latencies(out: &mut TextWriter, report: &Report) {
         write_latency_row(out, &format!("node {node}"), latencies);
     }
     if report.run.rate.is_some() {
-        write_latency_row(out, "from send", &report.service_time);
+        write_latency_row(out, "service", &report.service_time);
     }
     if report.failed_requests.count > 0 {
         write_latency_row(out, "failed", &report.failed_requests);
@@ -255,23 +252,24 @@ fn write_latencies(out: &mut TextWriter, report: &Report) {
         let samples_above = |complement: f64| (all.count as f64 * complement).floor() as u64;
         let counts =
             QUANTILES.map(|(name, complement)| format!("{name} {}", format_thousands(samples_above(complement))));
-        out.line(format!("  samples above it: {}", counts.join(", ")));
+        out.line(format!("  samples above: {}", counts.join(", ")));
         let undersampled: Vec<&str> =
             QUANTILES.iter().filter(|(_, complement)| samples_above(*complement) < 10).map(|(name, _)| *name).collect();
         if !undersampled.is_empty() {
-            out.line(format!("  fewer than 10 samples lie above {}: read it with care", undersampled.join(", ")));
+            out.line(format!("  unreliable (fewer than 10 samples above): {}", undersampled.join(", ")));
         }
     }
     match report.run.rate {
         None => out.paragraph(
             "  ",
-            "closed model: a client waits for its answer before it sends again, so a stall slows the senders and the percentiles \
-             under-count it. For the user's view of a stall run with --rate R.",
+            "closed loop: each client waits for a response before sending again, so a stall slows the clients and \
+             the percentiles understate it (coordinated omission). To measure stalls as users see them, run with \
+             --rate R.",
         ),
         Some(_) => out.paragraph(
             "  ",
-            "open model: latency counts from the planned send, so a stall is counted for everybody who would have met it; \
-             \"from send\" is the same without the wait for a free place.",
+            "open loop: latency is measured from the scheduled send time, so a stall counts against every request it \
+             delays; \"service\" is the service time, which excludes the wait for a free slot.",
         ),
     }
 }
@@ -300,16 +298,16 @@ fn write_attempts(out: &mut TextWriter, report: &Report) {
     };
     let attempts = &report.attempts;
     let mut line = format!(
-        "{} attempts, {} of them retries",
+        "{} attempts, including {} retries",
         format_thousands(attempts.total),
         format_thousands(attempts.retries)
     );
     if !attempts.failed_by_reason.is_empty() {
-        line = format!("{line}; attempts that failed: {}", reasons(&attempts.failed_by_reason));
+        line = format!("{line}; failed attempts: {}", reasons(&attempts.failed_by_reason));
     }
     out.paragraph("  ", &line);
     if !report.errors.is_empty() {
-        out.paragraph("  ", &format!("requests that failed: {}", reasons(&report.errors)));
+        out.paragraph("  ", &format!("failed requests: {}", reasons(&report.errors)));
         for example in &report.error_examples {
             out.paragraph("    ", example);
         }
@@ -318,11 +316,11 @@ fn write_attempts(out: &mut TextWriter, report: &Report) {
     out.paragraph(
         "  ",
         &if report.run.verify == "none" {
-            "no answer was checked (--verify none)".to_owned()
+            "no responses were verified (--verify none)".to_owned()
         } else {
             format!(
-                "{} answers checked, {} wrong; that took {} {:.2} s, and clients waited {:.2} s in all for it (in the \
-                 throughput, but in no latency)",
+                "{} responses verified, {} incorrect; verification took {} {:.2} s and blocked clients for {:.2} s \
+                 in total (affects throughput but not latency)",
                 format_thousands(verification.checked),
                 format_thousands(verification.wrong),
                 format_count(verification.workers as u64, "worker"),
@@ -335,7 +333,7 @@ fn write_attempts(out: &mut TextWriter, report: &Report) {
 
 fn write_images(out: &mut TextWriter, report: &Report) {
     let totals = &report.totals;
-    out.heading("PICTURES");
+    out.heading("IMAGES");
     let rate = |bytes: u64| if totals.duration_s > 0.0 { bytes as f64 / 1048576.0 / totals.duration_s } else { 0.0 };
     out.line(format!(
         "  in {} ({:.1} MiB/s)   out {} ({:.1} MiB/s)",
@@ -344,7 +342,7 @@ fn write_images(out: &mut TextWriter, report: &Report) {
         format_size(totals.bytes_out),
         rate(totals.bytes_out)
     ));
-    out.line(format!("  {:<24}{:<6}{:>13}{:>11}{:>9}{:>13}", "", "", "pixels", "file", "answers", "mean answer"));
+    out.line(format!("  {:<24}{:<6}{:>13}{:>11}{:>9}{:>13}", "", "", "pixels", "file", "requests", "mean output"));
     const MAX_ROWS: usize = 20;
     for image in report.pictures.iter().take(MAX_ROWS) {
         let name: String = image.name.chars().take(23).collect();
@@ -357,7 +355,7 @@ fn write_images(out: &mut TextWriter, report: &Report) {
         out.line(format!("  {name:<24}{:<6}{pixels:>13}{file:>11}{responses:>9}{response_size:>13}", image.format));
     }
     if report.pictures.len() > MAX_ROWS {
-        out.line(format!("  and {} more, in report.json", report.pictures.len() - MAX_ROWS));
+        out.line(format!("  and {} more in report.json", report.pictures.len() - MAX_ROWS));
     }
 }
 
@@ -395,32 +393,31 @@ fn failure(failure: &Failure) -> String {
     let mut text = format!("{}  node {}{role} {}", format_offset(failure.from_s), failure.node, failure.loss.verb());
     let _ = match failure.until_s {
         Some(until) => writeln!(text, " for {:.2} s", until - failure.from_s),
-        None => writeln!(text, " and was still away at the end"),
+        None => writeln!(text, " and was still down at the end of the run"),
     };
     let _ = match failure.cluster_window_ms {
         Some(window) => {
-            writeln!(text, "  no answer at all for {} ms at most (cluster window)", format_significant(window))
+            writeln!(text, "  longest gap between responses: {} ms (cluster window)", format_significant(window))
         }
-        None => writeln!(text, "  the load was over by then: no window to measure"),
+        None => writeln!(text, "  the load had already finished, so there is no window to measure"),
     };
     let wait = failure
         .longest_wait_ms
         .map_or_else(String::new, |wait| format!(", longest wait {} ms", format_significant(wait)));
     let requests = format_count(failure.touched, "request");
-    let _ =
-        writeln!(text, "  {requests} touched, {} of them not answered in the end{wait}", failure.touched_and_failed);
+    let _ = writeln!(text, "  {requests} affected, {} failed{wait}", failure.touched_and_failed);
     let _ = match (&failure.recovery, failure.active_again_s) {
         (Some(recovery), Some(at)) => {
             let from = match recovery.from {
-                Some(node) if node == failure.node => "as the new coordinator itself".to_owned(),
-                Some(node) => format!("by StateSync from node {node}"),
+                Some(node) if node == failure.node => "as the new coordinator".to_owned(),
+                Some(node) => format!("via StateSync from node {node}"),
                 None => "without a coordinator, for jobs only".to_owned(),
             };
             let (entries, took) = (pluralize(recovery.entries, "log entry", "log entries"), recovery.took_ms);
             writeln!(text, "  {}  Active again {from}: {entries} in {took} ms", format_offset(at))
         }
         (_, Some(at)) => writeln!(text, "  {}  Active again", format_offset(at)),
-        (_, None) => writeln!(text, "  not Active again before the end of the run"),
+        (_, None) => writeln!(text, "  did not recover before the end of the run"),
     };
     text
 }
@@ -429,11 +426,11 @@ fn write_nodes(out: &mut TextWriter, report: &Report) {
     out.heading("NODES");
     out.line(format!(
         "  {:<9}{:<10}{:>8}{:>7}{:>8}{:>8}{:>13}{:>6}{:>9}",
-        "", "state", "answers", "jobs", "refused", "placed", "load avg/max", "cores", "memory"
+        "", "state", "served", "jobs", "busy", "placed", "load avg/max", "cores", "memory"
     ));
     for row in &report.nodes {
         let name = format!("node {}{}", row.node, if row.is_coordinator { " *" } else { "" });
-        let state = row.state.map_or_else(|| "no answer".to_owned(), |state| state.to_string());
+        let state = row.state.map_or_else(|| "offline".to_owned(), |state| state.to_string());
         let load = format!("{:.2}/{}", row.load_mean, row.load_max);
         out.line(format!(
             "  {name:<9}{state:<10}{:>8}{:>7}{:>8}{:>8}{load:>13}{:>6.2}{:>9}",
@@ -449,13 +446,14 @@ fn write_nodes(out: &mut TextWriter, report: &Report) {
     out.line(format!(
         "  {:<9}{:<54}{:>6.2}{:>9}",
         "demo",
-        "clients and checks",
+        "clients and verification",
         demo.cpu_cores,
         format_mib(demo.memory_max_bytes)
     ));
     let balance =
         report.load_balancing.jain_index.map_or_else(String::new, |index| format!("   balance (Jain) {index:.3}"));
-    out.paragraph("  ", &format!("* coordinator at the end   placed: places that it gave, for second tries too   cores: mean used   memory: largest seen{balance}"));
+    out.paragraph("  ", &format!("* coordinator at the end   busy: jobs rejected as busy   placed: jobs assigned, including retries   cores: \
+         mean usage   memory: peak{balance}"));
 }
 
 fn write_footer(out: &mut TextWriter, report: &Report) {
@@ -469,16 +467,16 @@ fn write_footer(out: &mut TextWriter, report: &Report) {
     for file in &report.files {
         out.line(format!("  {file}"));
     }
-    out.heading("NEXT");
+    out.heading("NEXT STEPS");
     if let Some(html) = report.files.iter().find(|file| file.ends_with(".html")) {
-        out.line(format!("  open {html} in a browser      the run as a picture"));
+        out.line(format!("  open {html} in a browser      view charts"));
         let directory = html.trim_end_matches("/report.html");
-        out.line(format!("  client dashboard {directory}      plays it back"));
+        out.line(format!("  client dashboard {directory}      replay the run"));
     }
-    out.line(format!("  the same command with --seed {}    the same requests again", report.run.seed));
-    out.line("  cargo run --release --bin demo -- --failures none --verify none    speed alone");
+    out.line(format!("  rerun with --seed {}    send the same requests", report.run.seed));
+    out.line("  cargo run --release --bin demo -- --failures none --verify none    speed only");
     let rate = sustainable_rate(report.metrics.requests_per_sec);
-    out.line(format!("  ./run_demo.sh --rate {rate}    a user's view of a stall"));
+    out.line(format!("  ./run_demo.sh --rate {rate}    measure stalls as users see them"));
 }
 
 /// Returns a round request rate that the cluster can sustain with one node down: at most two thirds of the measured
@@ -506,7 +504,7 @@ pub fn format_significant(value: f64) -> String {
 /// Formats a fraction as a percentage. Only exactly 1 is shown as 100%.
 pub fn format_percent(fraction: f64) -> String {
     let percent = if fraction < 1.0 { (fraction * 10_000.0).floor() / 100.0 } else { 100.0 };
-    format!("{percent:.2} %")
+    format!("{percent:.2}%")
 }
 
 #[cfg(test)]
@@ -519,7 +517,7 @@ mod tests {
         let report = sample_report();
         let text = render_text(&report);
         let expected = include_str!("text_snapshot.txt");
-        assert!(text == expected, "the report changed; if it should, this is the new text_snapshot.txt:\n{text}");
+        assert!(text == expected, "the report changed; if that is intended, update text_snapshot.txt to:\n{text}");
     }
 
     #[test]

@@ -104,7 +104,7 @@ impl ShareWorkload {
         originals: Vec<InputImage>,
         run_id: &str,
     ) -> Result<ShareWorkload> {
-        let identity = cluster.identity().await.context("the cluster does not say who it is")?;
+        let identity = cluster.identity().await.context("cannot fetch the cluster identity")?;
         let registrations = (0..plan.clients).map(async |client| {
             let signer = Signer::generate(identity.cluster_id)?;
             let name = format!("demo-{run_id}-{}", client + 1);
@@ -151,7 +151,7 @@ impl ShareWorkload {
         };
         let image = tokio::time::timeout(FIRST_IMAGE_TIMEOUT, wait_for_image).await.map_err(|_| RequestError {
             reason: "no_picture".to_owned(),
-            detail: format!("nobody had locked a picture for it within {} s", FIRST_IMAGE_TIMEOUT.as_secs()),
+            detail: format!("no encrypted image became available within {} s", FIRST_IMAGE_TIMEOUT.as_secs()),
             attempts: Vec::new(),
         })?;
         Ok(ShareOperation::View(image))
@@ -185,7 +185,7 @@ impl ShareWorkload {
             .map_err(RequestError::from)?;
         let file = SealedFile::parse(response.image.clone(), Limits::default()).map_err(|error| RequestError {
             reason: "bad_answer".to_owned(),
-            detail: format!("the locked picture has no header: {error}"),
+            detail: format!("the encrypted image has no header: {error}"),
             attempts: response.attempts.clone(),
         })?;
         {
@@ -212,7 +212,7 @@ impl ShareWorkload {
 
     async fn view(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, RequestError> {
         let Some(image) = self.state().images.get(&image_index).cloned() else {
-            unreachable!("an image is on the shelf only when it is here")
+            unreachable!("the selector only returns stored images")
         };
         self.update_outcomes(image_index, planned.client, |outcome| {
             outcome.unknown.insert(planned.id);
@@ -230,7 +230,10 @@ impl ShareWorkload {
             Ok(ViewOutcome::Released(response, view_key)) => {
                 self.record_release(image_index, planned.client, planned.id);
                 if view_key.name != image.original.name {
-                    return Err(failure("wrong_answer".to_owned(), "the key came with another name".to_owned()));
+                    return Err(failure(
+                        "wrong_answer".to_owned(),
+                        "the key was released with the wrong image name".to_owned(),
+                    ));
                 }
                 (
                     RequestKind::View,
@@ -245,8 +248,9 @@ impl ShareWorkload {
             // The outcome stays unknown, so the request is retried after the run.
             Err(error) => return Err(failure(error.code(), error.to_string())),
         };
-        let node =
-            node.ok_or_else(|| failure("bad_answer".to_owned(), "no node is known by that address".to_owned()))?;
+        let node = node.ok_or_else(|| {
+            failure("bad_answer".to_owned(), "the response came from an unknown node address".to_owned())
+        })?;
         Ok(WorkloadResponse {
             kind,
             node,
@@ -331,7 +335,7 @@ impl ShareWorkload {
         let fetches = images.into_iter().map(async |(image_index, image)| {
             let owner = &self.users[self.plan.owner(image_index) as usize];
             let report = match self.cluster.audit_report(owner, &image.file).await {
-                Ok(report) => report.ok_or_else(|| "the cluster does not know the signer as the owner".to_owned()),
+                Ok(report) => report.ok_or_else(|| "the cluster does not recognize the signer as the owner".to_owned()),
                 Err(error) => Err(error.to_string()),
             };
             (image_index, report)

@@ -100,14 +100,14 @@ impl RightsProof {
             self.refused += outcomes.denied;
             self.unanswered += outcomes.unknown.len() as u64;
             if !outcomes.unknown.is_empty() {
-                self.record_fault(number, &format!("{} requests have no known outcome", outcomes.unknown.len()));
+                self.record_fault(number, &format!("{} requests have an unknown outcome", outcomes.unknown.len()));
             }
         }
         let report = match &account.told {
             Ok(report) => report,
             Err(error) => {
                 self.unanswered += 1;
-                return self.record_fault(number, &format!("the cluster does not tell its owner: {error}"));
+                return self.record_fault(number, &format!("the owner cannot fetch the audit report: {error}"));
             }
         };
         if let Err(error) = audit::verify(report) {
@@ -115,7 +115,7 @@ impl RightsProof {
             self.record_fault(number, &error.to_string());
         } else if report.terms.rights != account.given {
             self.broken_chains += 1;
-            self.record_fault(number, "the first rights are not those that the owner gave");
+            self.record_fault(number, "the initial permissions differ from those granted by the owner");
         }
         let recipients: BTreeSet<UserId> = report.rights.keys().chain(account.asked.keys()).copied().collect();
         for recipient in recipients {
@@ -150,12 +150,15 @@ impl RightsProof {
             let entries = spent.len();
             self.record_fault(
                 account.number,
-                &format!("reader {recipient} got {keys} keys, has {entries} entries, and {right:?}"),
+                &format!("recipient {recipient} received {keys} keys and has {entries} audit entries: {right:?}"),
             );
         }
         if outcomes.denied > 0 && right.left > 0 {
             self.refused_wrongly += 1;
-            self.record_fault(account.number, &format!("reader {recipient} was denied with {} views left", right.left));
+            self.record_fault(
+                account.number,
+                &format!("recipient {recipient} was denied with {} views left", right.left),
+            );
         }
     }
 }
@@ -231,12 +234,12 @@ mod tests {
         assert_eq!(
             fault_counts(&|account| _ = outcomes_mut(account).released.insert(id(3))),
             [1, 0, 0, 0, 0],
-            "a key without an entry"
+            "key without an audit entry"
         );
         assert_eq!(
             fault_counts(&|account| _ = outcomes_mut(account).released.remove(&id(1))),
             [0, 1, 0, 0, 0],
-            "an entry without a key"
+            "audit entry without a key"
         );
         assert_eq!(
             fault_counts(&|account| outcomes_mut(account).denied = 1),
@@ -246,24 +249,24 @@ mod tests {
         assert_eq!(
             fault_counts(&|account| _ = outcomes_mut(account).unknown.insert(id(4))),
             [0, 0, 0, 1, 0],
-            "an outcome that nobody knows"
+            "unknown outcome"
         );
         assert_eq!(
             fault_counts(&|account| account.told = Err("no quorum".into())),
             [0, 0, 0, 1, 0],
-            "an image without an account"
+            "missing audit report"
         );
         assert_eq!(
             fault_counts(&|account| _ = account.given.insert(RECIPIENT, 4)),
             [0, 0, 0, 0, 1],
-            "other rights than the owner gave"
+            "rights differ from the owner's grant"
         );
         let lost = fault_counts(&|account| account.told.as_mut().unwrap().rights.get_mut(&RECIPIENT).unwrap().left = 0);
-        assert_eq!(lost, [0, 1, 0, 0, 1], "a view that no counter includes");
+        assert_eq!(lost, [0, 1, 0, 0, 1], "view missing from every counter");
         let unauthorized = fault_counts(&|account| {
             let outcomes = ViewOutcomes { released: [id(7)].into(), ..ViewOutcomes::default() };
             account.asked.insert(UserId([5; 32]), outcomes);
         });
-        assert_eq!(unauthorized, [1, 0, 0, 0, 0], "a key for somebody without a right");
+        assert_eq!(unauthorized, [1, 0, 0, 0, 0], "key released to an unauthorized user");
     }
 }

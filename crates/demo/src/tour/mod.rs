@@ -27,14 +27,12 @@ const KEYS_DIRECTORY: &str = "keys";
 
 /// Walk through sharing an encrypted photo: three recipients, view quotas and a coordinator failure, with images
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  demo tour                    the pictures and index.html go to runs/TIME-ID
-  demo tour --out /tmp/tour
-
-In a terminal the cluster then stays, with a page of alice's pictures, until Ctrl-C.
-
-Exit codes: 0 everything was as told, 1 it was not, 4 no cluster, 130 (Ctrl-C) or 143 (SIGTERM) interrupted.")]
+#[command(
+    before_help = "Examples:\n  demo tour                    write the images and index.html to runs/TIME-ID\n  demo tour --out \
+     /tmp/tour\n\nIn a terminal, the cluster then keeps running and serves Alice's gallery until you press Ctrl-C.\n\n\
+     Exit codes: 0 all checks passed, 1 a check failed, 4 cluster unavailable, 130 (Ctrl-C) or 143 (SIGTERM) \
+     interrupted."
+)]
 pub struct TourArgs {
     /// Output directory for the images and index.html. Default: runs/TIME-ID.
     #[arg(long, value_name = "DIR")]
@@ -56,7 +54,7 @@ pub async fn run(arguments: TourArgs) -> ExitCode {
 }
 
 async fn run_tour(arguments: &TourArgs) -> Result<u8> {
-    let signals = interrupt::listen().context("cannot listen to Ctrl-C")?;
+    let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
     let mut narrator = Narrator::new(&directory);
@@ -68,7 +66,7 @@ async fn run_tour(arguments: &TourArgs) -> Result<u8> {
     };
     let page = tour.narrator.finish(result.as_ref().err().map(|error| format!("{error:#}")).as_deref())?;
     let alice = result?;
-    terminal::print(&format!("\nEverything was as told. The story with its pictures: {}\n", page.display()));
+    terminal::print(&format!("\nAll checks passed. Illustrated report: {}\n", page.display()));
     if terminal::is_terminal()
         && let Ok(gallery_result) = signals.run_until_interrupted(tour.serve_gallery(alice)).await
     {

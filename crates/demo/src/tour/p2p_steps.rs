@@ -19,11 +19,11 @@ const GRANTED_VIEWS: u64 = 1;
 
 impl Tour<'_> {
     pub(super) async fn transfer_file(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("Alice offers bob the file, and he fetches it from her machine");
+        self.narrator.start_step("Alice offers Bob the file, and he downloads it from her machine");
         let (alice_directory, bob_directory) =
             (self.local_cluster.directory().join("alice"), self.local_cluster.directory().join("bob"));
         for directory in [&alice_directory, &bob_directory] {
-            fs::create_dir_all(directory).with_context(|| format!("cannot make {}", directory.display()))?;
+            fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
         }
         let file = alice_directory.join(default_sealed_name(photo.original.name.as_ref()));
         fs::write(&file, &photo.sealed.bytes).with_context(|| format!("cannot write {}", file.display()))?;
@@ -43,7 +43,7 @@ impl Tour<'_> {
         let received = match p2p::fetch(&users.bob, &connections, &offer, &bob_directory, &stop_at_half).await {
             Err(TransferError::Stopped { have: bytes_received }) => bytes_received,
             Err(error) => return Err(error.into()),
-            Ok(_) => bail!("a transfer that was cut has come to its end"),
+            Ok(_) => bail!("the transfer completed despite being interrupted"),
         };
         let first_progress = AtomicU64::new(u64::MAX);
         let record_progress = |bytes_received| {
@@ -52,13 +52,14 @@ impl Tour<'_> {
         };
         let download_path = p2p::fetch(&users.bob, &connections, &offer, &bob_directory, &record_progress).await?;
         server.close().await;
-        ensure!(first_progress.into_inner() > received, "the second attempt began anew");
-        ensure!(fs::read(&download_path)? == photo.sealed.bytes, "bob has another file than alice");
+        ensure!(first_progress.into_inner() > received, "the second attempt restarted instead of resuming");
+        ensure!(fs::read(&download_path)? == photo.sealed.bytes, "Bob's file differs from Alice's");
         let state = users.alice.inbox_item(item_number).await?.letter.state;
-        ensure!(state == InboxItemState::Fetched, "the offer is {state:?}");
+        ensure!(state == InboxItemState::Fetched, "unexpected offer state: {state:?}");
         self.narrator.add_paragraph(format!(
-            "Both showed the keys that the cluster has for them. After {} the transfer was cut; the second attempt brought the other {}, and \
-             the file has the hash that alice had offered. No node has seen it on its way.",
+            "Both peers authenticated with the keys registered in the cluster. The transfer was interrupted after \
+             {}, and the second attempt downloaded the remaining {}. The file's hash matches Alice's offer. The file \
+             did not pass through any node.",
             format_size(received),
             format_size(offer.bytes - received)
         ));
@@ -66,12 +67,12 @@ impl Tour<'_> {
     }
 
     pub(super) async fn request_access(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("The stranger asks for views, and alice gives one");
+        self.narrator.start_step("Mallory requests views, and Alice grants one");
         let request = users.mallory.request_views(&photo.sealed, REQUESTED_VIEWS).await?;
         let item_number = request.number.context("the request has no number")?;
         let item = users.alice.inbox_item(item_number).await?;
-        let image_name = item.picture.context("the request does not name the picture")?;
-        ensure!(image_name == photo.original.name, "the request is about {image_name}");
+        let image_name = item.picture.context("the request has no image name")?;
+        ensure!(image_name == photo.original.name, "the request is for the wrong image: {image_name}");
         users
             .alice
             .send_inbox_request(&InboxRequest::Approve { number: item_number, views: Some(GRANTED_VIEWS) })
@@ -79,11 +80,11 @@ impl Tour<'_> {
         let right = Right { granted: GRANTED_VIEWS, left: 0, spent: GRANTED_VIEWS, ..Right::default() };
         let plaintext = self.expect_view(&users.mallory, photo, right).await?;
         self.narrator.add_paragraph(format!(
-            "Alice reads in her inbox: {} asks for {} of {image_name}. She gives {}, and the file that mallory has opens.",
+            "Alice's inbox shows that {} requests {} of {image_name}. She grants {}, and Mallory can now open the file.",
             item.letter.from.name,
             pluralize(REQUESTED_VIEWS, "view", "views"),
             pluralize(GRANTED_VIEWS, "view", "views")
         ));
-        self.narrator.add_image("mallory-opens.jpg", &plaintext, "What mallory sees")
+        self.narrator.add_image("mallory-opens.jpg", &plaintext, "What Mallory sees")
     }
 }

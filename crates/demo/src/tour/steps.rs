@@ -72,7 +72,7 @@ impl TourUsers {
             .map(|session| &session.identity)
             .into_iter()
             .find(|identity| identity.user() == user)
-            .map_or("a stranger", Identity::name)
+            .map_or("an unknown user", Identity::name)
     }
 }
 
@@ -119,7 +119,8 @@ impl<'a> Tour<'a> {
         let gallery = Gallery::new(alice, &self.local_cluster.directory().join("alice"), &Limits::default());
         let page = gallery.open(GALLERY_PORT).context("cannot serve the gallery")?;
         print(&format!(
-            "\nThe cluster runs again. Alice's gallery, for a browser on this machine: {}\nCtrl-C ends both.\n",
+            "\nThe cluster is running again. Open Alice's gallery in a browser on this machine: {}\nPress Ctrl-C to \
+             stop both.\n",
             page.address
         ));
         std::future::pending().await
@@ -128,10 +129,10 @@ impl<'a> Tour<'a> {
     async fn start_cluster(&mut self) -> Result<()> {
         self.narrator.start_step("Three nodes start and elect a coordinator");
         let snapshot = wait_until_stable(&mut self.local_cluster, &self.observer).await?;
-        let leadership = snapshot.coordinator.context("nobody coordinates")?;
+        let leadership = snapshot.coordinator.context("no coordinator was elected")?;
         self.narrator.add_paragraph(format!(
-            "{} run as processes on this machine, and node {} coordinates in term {}. They keep who may open what in a log \
-             that a majority has on disk before anything counts.",
+            "{} are running as local processes, and node {} is the coordinator in term {}. Permissions are stored in \
+             a replicated log: a change is committed only after a majority has written it to disk.",
             format_count(snapshot.nodes.len() as u64, "node"),
             leadership.node,
             leadership.term
@@ -140,7 +141,7 @@ impl<'a> Tour<'a> {
     }
 
     async fn register_users(&mut self) -> Result<TourUsers> {
-        self.narrator.start_step("Alice, bob and carol register");
+        self.narrator.start_step("Alice, Bob and Carol register");
         let cluster_identity = self.cluster.identity().await?;
         let mut sessions = Vec::new();
         for name in ["alice", "bob", "carol", "mallory"] {
@@ -152,17 +153,18 @@ impl<'a> Tour<'a> {
             sessions.push(Arc::new(session));
         }
         self.narrator.add_paragraph(
-            "Each made a pair of keys; the secret halves never leave their directory. From now on everything that they ask is signed.",
+            "Each user generated a key pair. Private keys never leave the user's directory, and all later requests \
+             are signed.",
         );
         let user_count = self.cluster.users(Some(sessions[0].signer()), new_request_id()).await?.len();
-        ensure!(user_count == sessions.len(), "the cluster knows {user_count} users, not {}", sessions.len());
+        ensure!(user_count == sessions.len(), "the cluster has {user_count} users, expected {}", sessions.len());
         let mut users = sessions.into_iter();
-        let mut next = || users.next().context("four people were registered");
+        let mut next = || users.next().context("expected four registered users");
         Ok(TourUsers { alice: next()?, bob: next()?, carol: next()?, mallory: next()? })
     }
 
     async fn register(&self, cluster_identity: &ClusterIdentity, name: &str) -> Result<UserSession> {
-        let no_passphrase = |_: &str| unreachable!("keys that were made without a passphrase need none");
+        let no_passphrase = |_: &str| unreachable!("keys created without a passphrase never prompt for one");
         let options = RegistrationOptions { name, invitation: None, passphrase: None };
         let (identity, _) =
             sharing::register(&self.cluster, cluster_identity, &self.keys, options, &no_passphrase).await?;
@@ -170,13 +172,13 @@ impl<'a> Tour<'a> {
     }
 
     async fn seal_photo(&mut self, users: &TourUsers, seed: u64) -> Result<Photo> {
-        self.narrator.start_step("Alice locks a photograph: three views for bob, one for carol");
+        self.narrator.start_step("Alice encrypts a photo: three views for Bob, one for Carol");
         let generated =
-            tokio::task::spawn_blocking(move || images::generate(seed)).await.context("no photograph was made")?;
+            tokio::task::spawn_blocking(move || images::generate(seed)).await.context("cannot generate the photo")?;
         let mut original = generated?.swap_remove(0);
         "photo.jpg".clone_into(&mut original.name);
         let file_size = format_size(original.bytes.len() as u64);
-        self.narrator.add_image("photo.jpg", &original.bytes, &format!("Alice's photograph, {file_size}"))?;
+        self.narrator.add_image("photo.jpg", &original.bytes, &format!("Alice's photo, {file_size}"))?;
         let owner: Arc<Signer> = Arc::new(users.alice.signer().clone());
         let recipients = vec![("bob".to_owned(), BOBS_VIEWS), ("carol".to_owned(), CAROLS_VIEWS)];
         let (input, options) =
@@ -186,12 +188,13 @@ impl<'a> Tour<'a> {
         let info = image_cloud_image::inspect(&response.image, &sealed.limits)?;
         ensure!(
             info.public.payload_bytes == original.bytes.len() as u64,
-            "the locked picture holds {} bytes, not the photograph's {}",
+            "the encrypted image has a payload of {} bytes, expected {}",
             info.public.payload_bytes,
             original.bytes.len()
         );
         self.narrator.add_paragraph(format!(
-            "Node {} locked it in {:.0} ms: a PNG of {} × {} pixels, {}. Everybody may have this file.",
+            "Node {} encrypted the photo in {:.0} ms, producing a PNG of {} × {} pixels, {}. This file is safe to \
+             share publicly.",
             response.node,
             response.job_time.as_secs_f64() * 1000.0,
             info.width,
@@ -200,12 +203,14 @@ impl<'a> Tour<'a> {
         ));
         // Recompression by a chat app destroys the hidden original but preserves the cover, which identifies the copy.
         let copy = recompress(&response.image)?;
-        let error = SealedFile::parse(copy, Limits::default()).err().context("a recompressed copy is still locked")?;
-        ensure!(error == ImageError::ChangedCopy, "a recompressed copy does not show the cover: {error}");
+        let error = SealedFile::parse(copy, Limits::default())
+            .err()
+            .context("a recompressed copy was accepted as an encrypted image")?;
+        ensure!(error == ImageError::ChangedCopy, "the cover of a recompressed copy was not recognized: {error}");
         self.narrator.add_paragraph(format!(
-            "Were it recompressed on its way, as chat programs do, it would still show the cover: {error}."
+            "If a chat app recompresses the file in transit, the copy still shows the cover: {error}."
         ));
-        self.narrator.add_image("locked.png", &response.image, "What everybody sees: Access Denied")?;
+        self.narrator.add_image("locked.png", &response.image, "The public cover: Access Denied")?;
         Ok(Photo { original, sealed })
     }
 
@@ -213,8 +218,8 @@ impl<'a> Tour<'a> {
     /// then equals `expected`.
     pub(super) async fn expect_view(&self, recipient: &UserSession, photo: &Photo, expected: Right) -> Result<Vec<u8>> {
         let view = recipient.open_image(&photo.sealed).await?;
-        let right = view.right.context("the cluster does not say what is left")?;
-        ensure!(right == expected, "the right is {right:?} instead of {expected:?}");
+        let right = view.right.context("the response does not include the remaining views")?;
+        ensure!(right == expected, "permissions are {right:?}, expected {expected:?}");
         check_original(photo, &view.original, &view.released)?;
         let original = view.original.clone();
         view.close()?;
@@ -226,12 +231,12 @@ impl<'a> Tour<'a> {
         match recipient.open_image(&photo.sealed).await {
             Err(SharingError::Denied { why: reason, .. }) => Ok(reason),
             Err(error) => Err(error.into()),
-            Ok(_) => anyhow::bail!("{} got the key", recipient.identity.name()),
+            Ok(_) => anyhow::bail!("{} received the key but should have been denied", recipient.identity.name()),
         }
     }
 
     async fn spend_initial_views(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("Bob opens it three times");
+        self.narrator.start_step("Bob opens the photo three times");
         let mut right = Right { granted: BOBS_VIEWS, left: BOBS_VIEWS, ..Right::default() };
         let mut plaintext = Vec::new();
         for _ in 0..BOBS_VIEWS {
@@ -239,7 +244,7 @@ impl<'a> Tour<'a> {
             let start = now();
             plaintext = self.expect_view(&users.bob, photo, right).await?;
             self.narrator.add_paragraph(format!(
-                "View {}: {:.0} ms, {} of {} views left; the picture is the original, byte for byte.",
+                "View {}: {:.0} ms, {} of {} views left. The image is byte-identical to the original.",
                 right.spent,
                 now().since(start).as_secs_f64() * 1000.0,
                 right.left,
@@ -248,16 +253,17 @@ impl<'a> Tour<'a> {
         }
         let header_len = photo.sealed.header.as_bytes().len();
         self.narrator.add_paragraph(format!(
-            "Bob's machine sent {header_len} bytes of header each time, and got the key under his own; the picture did not travel."
+            "For each view, Bob's machine sent the {header_len}-byte header and received the image key, encrypted for \
+             Bob. The image itself was not transferred."
         ));
-        self.narrator.add_image("bob-opens.jpg", &plaintext, "What bob sees")
+        self.narrator.add_image("bob-opens.jpg", &plaintext, "What Bob sees")
     }
 
     async fn exceed_quota(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("Bob does not open it a fourth time");
+        self.narrator.start_step("Bob's fourth view is denied");
         let reason = self.expect_denial(&users.bob, photo).await?;
-        self.narrator.add_paragraph(format!("The cluster says: {reason}."));
-        self.narrator.add_image("bob-denied.png", &photo.sealed.bytes, "What bob's program saves instead")
+        self.narrator.add_paragraph(format!("The cluster responds: {reason}."));
+        self.narrator.add_image("bob-denied.png", &photo.sealed.bytes, "What Bob's client saves instead")
     }
 
     /// Fetches the photo's audit report as Alice.
@@ -266,20 +272,20 @@ impl<'a> Tour<'a> {
     }
 
     async fn read_audit_log(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("Alice sees who opened it when");
+        self.narrator.start_step("Alice reads the audit log");
         let report = self.fetch_audit_report(users, photo).await?;
         let views = report.audit.iter().filter(|entry| entry.action == ImageAction::View);
         let bobs_views = views.filter(|entry| entry.by == users.bob.identity.user()).count() as u64;
         ensure!(
             bobs_views == BOBS_VIEWS && report.entries == BOBS_VIEWS,
-            "the chain has {} entries, {bobs_views} of them views by bob",
+            "the audit chain has {} entries, of which {bobs_views} are views by Bob",
             report.entries
         );
         for entry in &report.audit {
-            let left = entry.right.context("an entry of a view has no right")?.left;
+            let left = entry.right.context("an audit entry for a view has no permissions")?.left;
             let (timestamp, user_name) = (format_local(entry.at.0), users.name_of(entry.by));
             self.narrator.add_paragraph(format!(
-                "{}. {timestamp}: {user_name} viewed it at node {}, {left} left",
+                "{}. {timestamp}: viewed by {user_name} via node {}, {left} left",
                 entry.number, entry.node
             ));
         }
@@ -287,14 +293,14 @@ impl<'a> Tour<'a> {
     }
 
     async fn grant_extra_views(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("Alice adds two views");
+        self.narrator.start_step("Alice grants two more views");
         let action = ImageAction::Grant { user: users.bob.identity.user(), views: EXTRA_VIEWS };
         let right = self.act_as_alice(users, photo, action).await?;
         let granted = BOBS_VIEWS + EXTRA_VIEWS;
         let expected = Right { granted, left: EXTRA_VIEWS, spent: BOBS_VIEWS, ..Right::default() };
-        ensure!(right == expected, "bob's right is {right:?} instead of {expected:?}");
+        ensure!(right == expected, "Bob's permissions are {right:?}, expected {expected:?}");
         self.narrator.add_paragraph(format!(
-            "Bob has {} of {} views left. The file did not change, and nobody had to send it again.",
+            "Bob has {} of {} views left. The file is unchanged and did not have to be sent again.",
             right.left, right.granted
         ));
         Ok(())
@@ -302,11 +308,11 @@ impl<'a> Tour<'a> {
 
     async fn act_as_alice(&self, users: &TourUsers, photo: &Photo, action: ImageAction) -> Result<Right> {
         let response = users.alice.act(&photo.sealed, action, new_request_id()).await?;
-        response.right.context("the cluster does not say what the right is now")
+        response.right.context("the response does not include the updated permissions")
     }
 
     async fn kill_coordinator(&mut self, users: &TourUsers, photo: &Photo) -> Result<NodeId> {
-        self.narrator.start_step("The coordinator is killed, and bob opens it all the same");
+        self.narrator.start_step("The coordinator is killed, and Bob can still open the photo");
         let before = self.cluster.coordinator().await?;
         let start = now();
         self.local_cluster.kill(before.node)?;
@@ -315,70 +321,74 @@ impl<'a> Tour<'a> {
         let plaintext = self.expect_view(&users.bob, photo, right).await?;
         let elapsed_ms = now().since(start).as_secs_f64() * 1000.0;
         let after = self.cluster.coordinator().await?;
-        ensure!(after > before, "node {} still coordinates in term {}", after.node, after.term);
+        ensure!(after > before, "node {} is still the coordinator in term {}", after.node, after.term);
         self.narrator.add_paragraph(format!(
-            "Node {} coordinated in term {} and was killed (kill -9). {elapsed_ms:.0} ms later bob had the picture: the others had \
-             elected node {} in term {}, and {} of his {} views was left.",
+            "Node {}, the coordinator in term {}, was killed (kill -9). Bob had the image {elapsed_ms:.0} ms later: the \
+             remaining nodes had elected node {} in term {}. Views left: {} of {}.",
             before.node, before.term, after.node, after.term, right.left, right.granted
         ));
-        self.narrator.add_image("bob-opens-again.jpg", &plaintext, "What bob sees, with one node dead")?;
+        self.narrator.add_image("bob-opens-again.jpg", &plaintext, "What Bob sees with one node down")?;
         Ok(before.node)
     }
 
     async fn revoke_carol(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("Alice revokes carol");
+        self.narrator.start_step("Alice revokes Carol's access");
         let right = self.act_as_alice(users, photo, ImageAction::Revoke { user: users.carol.identity.user() }).await?;
         let expected = Right { granted: CAROLS_VIEWS, revoked: CAROLS_VIEWS, is_revoked: true, ..Right::default() };
-        ensure!(right == expected, "carol's right is {right:?} instead of {expected:?}");
+        ensure!(right == expected, "Carol's permissions are {right:?}, expected {expected:?}");
         let reason = self.expect_denial(&users.carol, photo).await?;
         self.narrator.add_paragraph(format!(
-            "{} taken back before carol had looked. Carol tries, and the cluster says: {reason}.",
+            "{} revoked before Carol opened the photo. When she tries, the cluster responds: {reason}.",
             format_count(right.revoked, "view")
         ));
-        self.narrator.add_image("carol-denied.png", &photo.sealed.bytes, "What carol's program saves")
+        self.narrator.add_image("carol-denied.png", &photo.sealed.bytes, "What Carol's client saves")
     }
 
     async fn view_as_unauthorized_user(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("A stranger is denied");
+        self.narrator.start_step("An unauthorized user is denied");
         let reason = self.expect_denial(&users.mallory, photo).await?;
         self.narrator.add_paragraph(format!(
-            "Mallory is a user like the others, has the file, and asks with a signature of his own. The cluster says: {reason}."
+            "Mallory is a registered user, has the file, and sends a validly signed request. The cluster responds: \
+             {reason}."
         ));
-        self.narrator.add_image("mallory-denied.png", &photo.sealed.bytes, "What mallory's program saves")
+        self.narrator.add_image("mallory-denied.png", &photo.sealed.bytes, "What Mallory's client saves")
     }
 
     async fn tamper_with_header(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("One byte of the header is changed");
+        self.narrator.start_step("One byte of the header is tampered with");
         let tampered = flip_header_bit(&photo.sealed)?;
         let file = SealedFile::parse(tampered.clone(), Limits::default())?;
         let (old, new) = (photo.sealed.header.as_bytes(), file.header.as_bytes());
         let differing: Vec<usize> =
             (0..old.len().max(new.len())).filter(|offset| old.get(*offset) != new.get(*offset)).collect();
-        ensure!(differing == [TAMPERED_BYTE_OFFSET], "the bytes {differing:?} of the header differ");
+        ensure!(differing == [TAMPERED_BYTE_OFFSET], "unexpected header differences at offsets {differing:?}");
         let result = users.bob.act(&file, ImageAction::View, new_request_id()).await;
         let error = match result {
-            Ok(_) => anyhow::bail!("the cluster released a key for a changed header"),
+            Ok(_) => anyhow::bail!("the cluster released a key for a tampered header"),
             Err(error) => error,
         };
-        ensure!(error.problem_code() == Some(ProblemCode::BadImage), "it was refused for another reason: {error}");
+        ensure!(
+            error.problem_code() == Some(ProblemCode::BadImage),
+            "the request was rejected for an unexpected reason: {error}"
+        );
         self.narrator.add_paragraph(format!(
-            "Byte {TAMPERED_BYTE_OFFSET} of {} was {} and is {}; the picture looks as before. Bob, who has a view left, asks with it, and the \
-             cluster says: {}.",
+            "Byte {TAMPERED_BYTE_OFFSET} of {} was changed from {} to {}; the image looks the same. Bob, who has a view \
+             left, submits the modified file, and the cluster responds: {}.",
             old.len(),
             old[TAMPERED_BYTE_OFFSET],
             new[TAMPERED_BYTE_OFFSET],
             error.reason()
         ));
-        self.narrator.add_image("changed.png", &tampered, "The same cover, one byte of the header changed")
+        self.narrator.add_image("changed.png", &tampered, "The same cover, with one header byte changed")
     }
 
     async fn restart_killed_node(&mut self, killed: NodeId) -> Result<()> {
-        self.narrator.start_step("The killed node comes back");
+        self.narrator.start_step("The killed node restarts");
         let start = now();
         self.local_cluster.restart(killed)?;
         let snapshot = wait_until_stable(&mut self.local_cluster, &self.observer).await?;
         self.narrator.add_paragraph(format!(
-            "Node {killed} was Active again {:.0} ms after its start: {}.",
+            "Node {killed} was Active again {:.0} ms after restarting: {}.",
             now().since(start).as_secs_f64() * 1000.0,
             snapshot.line().replace("  ", ", ").replace('*', " (coordinator)")
         ));
@@ -386,14 +396,14 @@ impl<'a> Tour<'a> {
     }
 
     async fn lease_view(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("Bob leases his last view for a journey");
+        self.narrator.start_step("Bob reserves his last view for offline use");
         let LeaseOutcome { until: expires, answer: response } = users.bob.lease(&photo.sealed, 1, LEASE_TTL).await?;
-        let right = response.right.context("the cluster does not say what is left")?;
+        let right = response.right.context("the response does not include the remaining views")?;
         let (granted, spent) = (BOBS_VIEWS + EXTRA_VIEWS, BOBS_VIEWS + 1);
         let expected = Right { granted, spent, leased: 1, ..Right::default() };
-        ensure!(right == expected, "bob's right is {right:?} instead of {expected:?}");
+        ensure!(right == expected, "Bob's permissions are {right:?}, expected {expected:?}");
         self.narrator.add_paragraph(format!(
-            "One view is paid in advance, until {}: {} of {} left, {} spent, {} leased.",
+            "One view is leased until {}: {} of {} left, {} spent, {} leased.",
             format_local(expires.0),
             right.left,
             right.granted,
@@ -406,16 +416,17 @@ impl<'a> Tour<'a> {
     async fn verify_audit_chain(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
         self.narrator.start_step("Alice verifies the audit chain");
         let report = self.fetch_audit_report(users, photo).await?;
-        audit::verify(&report).context("the audit chain does not hold")?;
+        audit::verify(&report).context("audit chain verification failed")?;
         let head_hash = report.link.to_string();
         self.narrator.add_paragraph(format!(
-            "{} hang together, each with the hash of the one before; doing them all once more ends where the cluster says, at {}….",
+            "{} form a hash chain, each containing the hash of its predecessor. Replaying them yields the hash that \
+             the cluster reports: {}….",
             pluralize(report.entries, "entry", "entries"),
             &head_hash[..16]
         ));
         for (user, right) in &report.rights {
             let Right { granted, left, spent, revoked, burnt, leased, .. } = right;
-            ensure!(right.is_conserved(), "views of {} were lost or made up: {right:?}", users.name_of(*user));
+            ensure!(right.is_conserved(), "the view counts for {} do not add up: {right:?}", users.name_of(*user));
             self.narrator.add_paragraph(format!(
                 "{}: {granted} granted = {left} left + {spent} spent + {revoked} revoked + {burnt} burnt + {leased} leased",
                 users.name_of(*user)
@@ -426,16 +437,17 @@ impl<'a> Tour<'a> {
         if let Some(entry) = tampered.audit.first_mut() {
             entry.at = UnixMillis(entry.at.0 + 1);
         }
-        let error = audit::verify(&tampered).err().context("a changed entry was not noticed")?;
-        self.narrator.add_paragraph(format!("Had somebody moved the first view by a millisecond: {error}."));
+        let error = audit::verify(&tampered).err().context("a tampered audit entry was not detected")?;
+        self.narrator
+            .add_paragraph(format!("Shifting the first view's timestamp by one millisecond is detected: {error}."));
         Ok(())
     }
 
     async fn compare_replicas(&mut self) -> Result<()> {
-        self.narrator.start_step("The replicas are equal");
+        self.narrator.start_step("The replicas are identical");
         let StateHash { commit, hash } = wait_for_convergence(&self.cluster).await?;
         self.narrator.add_paragraph(format!(
-            "{} have applied {commit} entries each, and all they know has one hash: {}….",
+            "{} have each applied {commit} entries and report the same state hash: {}….",
             format_count(NODES.into(), "node"),
             &hash[..16]
         ));
@@ -443,21 +455,21 @@ impl<'a> Tour<'a> {
     }
 
     fn view_offline(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
-        self.narrator.start_step("Every node is stopped, and bob opens it with the leased view");
+        self.narrator.start_step("All nodes are stopped, and Bob opens the photo with the leased view");
         self.local_cluster.stop_nodes();
         let store = LeaseStore::open(&users.bob.identity)?;
         let spend =
             || store.spend(photo.sealed.image, UnixMillis(unix_millis()), |view_key| open_original(photo, view_key));
         let (plaintext, left) = spend()?;
         self.narrator.add_paragraph(format!(
-            "No node runs any more. Bob's machine had the key under his own, and opened the picture; {} left.",
+            "No nodes are running. Bob's machine decrypted the image with the key stored in his lease; {} left.",
             format_count(left, "leased view")
         ));
-        let retry_error = spend().err().context("a spent lease opened once more")?;
+        let retry_error = spend().err().context("a spent lease was accepted again")?;
         let is_spent = retry_error.downcast_ref().is_some_and(|error| matches!(error, LeaseError::Spent));
-        ensure!(is_spent, "the lease was refused for another reason: {retry_error:#}");
-        self.narrator.add_paragraph(format!("Once more: {retry_error}."));
-        self.narrator.add_image("bob-offline.jpg", &plaintext, "What bob sees with no node reached")
+        ensure!(is_spent, "the lease was rejected for an unexpected reason: {retry_error:#}");
+        self.narrator.add_paragraph(format!("A second attempt fails: {retry_error}."));
+        self.narrator.add_image("bob-offline.jpg", &plaintext, "What Bob sees while offline")
     }
 }
 
@@ -470,7 +482,7 @@ fn open_original(photo: &Photo, view_key: &ViewKey) -> Result<Vec<u8>> {
 
 fn check_original(photo: &Photo, plaintext: &[u8], view_key: &ViewKey) -> Result<()> {
     crate::verifier::compare_bytes(plaintext, &photo.original.bytes).map_err(anyhow::Error::msg)?;
-    ensure!(view_key.name == photo.original.name, "the locked picture holds \"{}\"", view_key.name);
+    ensure!(view_key.name == photo.original.name, "the encrypted image has the unexpected name \"{}\"", view_key.name);
     Ok(())
 }
 
@@ -487,7 +499,7 @@ fn flip_header_bit(sealed: &SealedFile) -> Result<Bytes> {
     let mut pixels = image::load_from_memory_with_format(&sealed.bytes, image::ImageFormat::Png)?.to_rgb8();
     // Below the banner, each sample carries four bits, high nibble first.
     let sample = banner_rows * pixels.width() as usize * 3 + 2 * TAMPERED_BYTE_OFFSET;
-    *pixels.get_mut(sample).context("the locked picture has no such sample")? ^= 1;
+    *pixels.get_mut(sample).context("the sample offset is outside the encrypted image")? ^= 1;
     let mut file = std::io::Cursor::new(Vec::new());
     pixels.write_to(&mut file, image::ImageFormat::Png)?;
     Ok(file.into_inner().into())

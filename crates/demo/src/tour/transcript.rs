@@ -61,7 +61,7 @@ impl Narrator {
         let file = format!("{}-{name}", self.image_count);
         let path = self.directory.join(&file);
         fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
-        print(&format!("   picture {}: {caption}\n", path.display()));
+        print(&format!("   image {}: {caption}\n", path.display()));
         if let Some(step) = self.steps.last_mut() {
             step.images.push(CaptionedImage { file, caption: caption.to_owned() });
         }
@@ -70,9 +70,10 @@ impl Narrator {
 
     /// Returns the current step's number and title, for error context.
     pub fn describe_current_step(&self) -> String {
-        self.steps
-            .last()
-            .map_or_else(|| "at the start".to_owned(), |step| format!("step {} ({})", self.steps.len(), step.title))
+        self.steps.last().map_or_else(
+            || "before the first step".to_owned(),
+            |step| format!("step {} ({})", self.steps.len(), step.title),
+        )
     }
 
     /// Writes the HTML page and returns its path. If the tour failed, the page shows `failure` as the reason.
@@ -101,14 +102,13 @@ impl Narrator {
             steps.push_str("</li>\n");
         }
         let failure = failure
-            .map(|reason| format!("<p class=\"broke\">The tour broke off here: {}</p>\n", escape(reason)))
+            .map(|reason| format!("<p class=\"broke\">The tour failed here: {}</p>\n", escape(reason)))
             .unwrap_or_default();
         format!(
-            "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-             <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-             <meta name=\"color-scheme\" content=\"light dark\">\n<title>Image Cloud: the tour</title>\n<style>\n{STYLE}</style>\n\
-             </head>\n<body>\n<main>\n<h1>A photograph, three readers and a cluster that loses a node</h1>\n\
-             <ol>\n{steps}</ol>\n{failure}</main>\n</body>\n</html>\n"
+            "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
+             content=\"width=device-width, initial-scale=1\">\n<meta name=\"color-scheme\" content=\"light dark\">\n\
+             <title>Image Cloud: the tour</title>\n<style>\n{STYLE}</style>\n</head>\n<body>\n<main>\n<h1>One photo, \
+             three recipients and a node failure</h1>\n<ol>\n{steps}</ol>\n{failure}</main>\n</body>\n</html>\n"
         )
     }
 }
@@ -138,9 +138,9 @@ mod tests {
         let page = fs::read_to_string(path).unwrap();
         let positions =
             ["Alice seals", "bob gets 3 views &amp; carol &lt;1&gt;", "src=\"1-photo.jpg\"", "src=\"2-bob.jpg\""]
-                .map(|fragment| page.find(fragment).unwrap_or_else(|| panic!("{fragment} is missing in {page}")));
+                .map(|fragment| page.find(fragment).unwrap_or_else(|| panic!("{fragment} is missing from {page}")));
         assert!(positions.is_sorted());
         assert!(page.contains("broke off here: nobody &lt;answered&gt;"));
-        assert!(!page.contains("http") && !page.contains("<script"), "the page needs no network and no script");
+        assert!(!page.contains("http") && !page.contains("<script"), "the page must not use the network or scripts");
     }
 }

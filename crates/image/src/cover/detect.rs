@@ -177,18 +177,15 @@ mod tests {
         let (red, white) = ([0xe5, 0x48, 0x4d], [0xf2, 0xf2, 0xf3]);
         let mut best_mismatch = 0f64;
         for (name, similarity) in [
-            ("a red plate", draw(&|x, y| if is_inside(x, y, (0.82, 0.33), (1.18, 0.58)) { red } else { BACKGROUND })),
-            (
-                "a bar of white",
-                draw(&|x, y| if is_inside(x, y, (0.3, 0.69), (1.7, 0.84)) { white } else { BACKGROUND }),
-            ),
-            ("a dim bar", draw(&|x, y| if is_inside(x, y, (0.3, 0.69), (1.7, 0.84)) { [110; 3] } else { BACKGROUND })),
-            ("nothing", draw(&|_, _| BACKGROUND)),
+            ("red rectangle", draw(&|x, y| if is_inside(x, y, (0.82, 0.33), (1.18, 0.58)) { red } else { BACKGROUND })),
+            ("white bar", draw(&|x, y| if is_inside(x, y, (0.3, 0.69), (1.7, 0.84)) { white } else { BACKGROUND })),
+            ("dim bar", draw(&|x, y| if is_inside(x, y, (0.3, 0.69), (1.7, 0.84)) { [110; 3] } else { BACKGROUND })),
+            ("background only", draw(&|_, _| BACKGROUND)),
         ] {
             println!("{name}: {similarity:?}");
             best_mismatch = best_mismatch.max(similarity.correlation);
         }
-        println!("the poorest copy has {worst_match:.3}, the best likeness {best_mismatch:.3}");
+        println!("worst copy: {worst_match:.3}, closest lookalike: {best_mismatch:.3}");
         assert!(
             worst_match > MIN_CORRELATION + 0.05 && best_mismatch < MIN_CORRELATION - 0.05,
             "{worst_match} {best_mismatch}"

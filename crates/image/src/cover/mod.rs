@@ -71,7 +71,7 @@ impl Cover {
             [blend(0) as u8, blend(1) as u8, blend(2) as u8]
         });
         let custom_image: RgbImage = ImageBuffer::from_raw(decoded.info.width, decoded.info.height, rgb.collect())
-            .expect("three samples were made of each pixel");
+            .expect("buffer has three samples per pixel");
         let longest_side = custom_image.width().max(custom_image.height());
         if longest_side <= MAX_COVER_WIDTH {
             return Ok(Cover::new(Some(custom_image)));
@@ -150,4 +150,4 @@ fn compress_banner(width: u32, rows: u32, draw: impl Fn(u32, &mut [u8])) -> Bann
     Banner { rows, chunk: writer.finish(), checksum: checksum.finish() }
 }
 
-const INFALLIBLE_WRITE: &str = "writing into memory does not fail";
+const INFALLIBLE_WRITE: &str = "writing to a Vec cannot fail";

@@ -39,14 +39,14 @@ impl NodeActor {
         let shared = self.components.shared.clone();
         match effect {
             Effect::Send { to, message } => {
-                verbose!("node {}: to node {to}: {message:?}", self.node_id());
+                verbose!("node {}: sending to node {to}: {message:?}", self.node_id());
                 if let Err(error) = self.components.links.election(to, message) {
-                    verbose!("node {}: a message to node {to} is dropped: {error}", self.node_id());
+                    verbose!("node {}: dropped a message to node {to}: {error}", self.node_id());
                 }
             }
             Effect::Campaign { campaign, term, vacancy, members } => {
                 let (raft, actor) = (self.components.raft.clone(), context.address());
-                log::info!("node {}: campaigns ({campaign}) from term {term}", self.node_id());
+                log::info!("node {}: starting a campaign from term {term} ({campaign})", self.node_id());
                 let addresses = self.member_addresses(members);
                 tokio::spawn(async move {
                     let result = match (campaign, addresses) {
@@ -63,7 +63,7 @@ impl NodeActor {
                 });
             }
             Effect::HandOver { to, term, cause, with_entries } => {
-                log::info!("node {}: hands over to node {}: {cause}", self.node_id(), to.node);
+                log::info!("node {}: transferring leadership to node {}: {cause}", self.node_id(), to.node);
                 let (raft, actor) = (self.components.raft.clone(), context.address());
                 tokio::spawn(async move {
                     let result = match with_entries {
@@ -84,9 +84,10 @@ impl NodeActor {
             Effect::FallSilent | Effect::SpeakAgain => {
                 let is_silent = effect == Effect::FallSilent;
                 let message = if is_silent {
-                    "hears no majority: it commits nothing, and falls silent so that the others can elect"
+                    "lost contact with a quorum and cannot commit; pausing heartbeats so that peers can elect a new \
+                     leader"
                 } else {
-                    "speaks again"
+                    "resuming heartbeats"
                 };
                 log::warn!("node {}: {message}", self.node_id());
                 self.components.raft.group().set_silent(is_silent);
@@ -125,7 +126,8 @@ impl NodeActor {
             Effect::Waiting { missing } => {
                 let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
                 log::info!(
-                    "node {}: waits for {} before the cluster can begin: start each like this one",
+                    "node {}: waiting for {} to join before bootstrapping the cluster; start each one the same way \
+                     as this node",
                     self.node_id(),
                     names.join(" and ")
                 );
@@ -146,7 +148,7 @@ impl NodeActor {
             };
             addresses
                 .map(|addresses| (member, addresses))
-                .ok_or_else(|| format!("node {member} has not said where it is found"))
+                .ok_or_else(|| format!("node {member} has not advertised its addresses"))
         };
         members.into_iter().map(lookup).collect()
     }
@@ -174,9 +176,9 @@ impl NodeActor {
                     let event = EventKind::Suspected { coordinator, why: cause.to_string() };
                     self.components.shared.record(Level::Warn, event);
                 }
-                _ => log::warn!("node {}: suspects node {node}: {cause}", self.node_id()),
+                _ => log::warn!("node {}: node {node} is suspected to have failed: {cause}", self.node_id()),
             },
-            Effect::Trusted { node } => log::info!("node {}: hears node {node}", self.node_id()),
+            Effect::Trusted { node } => log::info!("node {}: node {node} is reachable", self.node_id()),
         }
     }
 
@@ -198,7 +200,7 @@ impl NodeActor {
                         Ok(response) => {
                             let _ = actor.send(CoreInput::Recovery(recovery::Input::Synced(response))).await;
                         }
-                        Err(error) => verbose!("no StateSync from node {peer}: {error}"),
+                        Err(error) => verbose!("StateSync request to node {peer} failed: {error}"),
                     }
                 });
             }

@@ -123,7 +123,7 @@ impl NodeActor {
         tokio::spawn(async move {
             let description = command.to_string();
             if let Err(error) = raft.group().propose(command).await {
-                log::warn!("node {node_id}: not committed: {description}: {error}");
+                log::warn!("node {node_id}: failed to commit {description}: {error}");
             }
         });
     }
@@ -215,7 +215,7 @@ impl Handler<RaftChanged> for NodeActor {
     fn handle(&mut self, RaftChanged(view): RaftChanged, context: &mut Self::Context) {
         let now = time::now();
         if let (None, Some(id)) = (self.components.tools.cluster_id.get(), self.components.raft.cluster_id()) {
-            log::info!("node {}: the cluster id is {id}", self.node_id());
+            log::info!("node {}: cluster ID is {id}", self.node_id());
             // Cannot fail: only this actor sets the ID, and it is still unset.
             let _ = self.components.tools.cluster_id.set(id);
         }
@@ -298,7 +298,7 @@ impl NodeActor {
         self.components.links.update_membership(&membership);
         if membership.voters != self.components.cores.peers.membership().voters && !membership.is_changing() {
             let voters: Vec<String> = membership.voters.iter().map(ToString::to_string).collect();
-            log::info!("node {}: the voters are {}", self.node_id(), voters.join(", "));
+            log::info!("node {}: voters are now {}", self.node_id(), voters.join(", "));
             if let Some(warning) = cluster_size_warning(membership.voters.len()) {
                 log::warn!("node {}: {warning}", self.node_id());
             }

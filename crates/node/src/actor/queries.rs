@@ -43,7 +43,7 @@ impl Handler<GetSyncState> for NodeActor {
     fn handle(&mut self, GetSyncState(request): GetSyncState, _context: &mut Self::Context) -> Self::Result {
         let active = self.components.cores.recovery.state_for_elections() == NodeState::Active;
         verbose!(
-            "node {}: node {} asks for the state (it has applied {})",
+            "node {}: StateSync request from node {} (applied: {})",
             self.node_id(),
             request.node,
             request.applied
@@ -74,7 +74,7 @@ impl Handler<PlaceJobs> for NodeActor {
             let placement = if is_coordinator { self.place_job(now) } else { None };
             if let Some(node) = placement {
                 verbose!(
-                    "node {node_id}: places {} {request_id} ({} bytes) on node {node}",
+                    "node {node_id}: assigned {} {request_id} ({} bytes) to node {node}",
                     request.operation,
                     request.size_bytes
                 );
@@ -90,7 +90,7 @@ impl NodeActor {
     fn link_problem(&self, node: NodeId) -> Option<String> {
         let entry_loss = || {
             let member = self.components.cores.peers.membership().resolve_member(node)?;
-            let message = "heartbeats get through, and entries do not: does the link lose large packets (MTU)?";
+            let message = "heartbeats arrive but log entries do not; check whether the link drops large packets (MTU)";
             self.components.raft.group().loses_entries_to(member).then(|| message.to_owned())
         };
         self.components.links.last_dial_error(node).or_else(entry_loss)

@@ -53,40 +53,45 @@ pub struct DataDir {
 /// An error accessing a data directory.
 #[derive(Debug, Error)]
 pub enum DataDirError {
-    #[error("{path} is not the data directory of a node: name one, as in data/node-1")]
+    #[error("{path} is not a node's data directory; hint: pass a data directory, e.g. data/node-1")]
     NoDataDirectory { path: PathBuf },
     #[error(
-        "{path} is in use by process {pid}: stop that node first (`cloud-node down` stops those that `cloud-node up` started)"
+        "{path} is in use by process {pid}; hint: stop that node first (run `cloud-node down` if it was started by \
+         `cloud-node up`)"
     )]
     AlreadyRunning {
         path: PathBuf,
         /// The PID from the lock file, or `?` if the file is empty.
         pid: String,
     },
-    #[error("{path} belongs to node {id}: start node {id} with it, or give this node a directory of its own")]
+    #[error("{path} belongs to node {id}; hint: start node {id} with this directory, or give this node its own")]
     BelongsTo { path: PathBuf, id: NodeId },
-    #[error("{path} is not the data directory of a node: it has no {IDENTITY_FILE}; name the right one with --data")]
+    #[error(
+        "{path} is not the data directory of a node ({IDENTITY_FILE} is missing); hint: pass the correct directory \
+         with --data"
+    )]
     NotOurs { path: PathBuf },
-    #[error("{path} holds {name}, which is not a node's: move it elsewhere first")]
+    #[error("{path} contains the unexpected entry {name}; hint: move it elsewhere first")]
     Foreign { path: PathBuf, name: String },
     #[error(
-        "{path} is whole, but its cluster works like a later release (format {found}), which this program does not know: install the release \
-         that wrote it, or a newer one"
+        "{path} is intact but uses format {found}, which is too new for this binary; hint: install the release that \
+         wrote it, or a newer one"
     )]
     FormatTooNew { path: PathBuf, found: u32 },
     #[error(
-        "{path} has format {found}, which this program does not read any more (it reads {LEGACY_FORMAT}): use the release that wrote it, or move \
-         the directory away and begin with an empty one"
+        "{path} uses format {found}, which this binary no longer supports (oldest supported: {LEGACY_FORMAT}); hint: use \
+         the release that wrote it, or move the directory away and start with an empty one"
     )]
     FormatTooOld { path: PathBuf, found: u32 },
     #[error(
-        "{path} is damaged ({what}): move the whole directory away, start the node with an empty one, and take it in with \
-         `client members replace NODE ADDRESS`; do not restore a backup, as the cluster refuses older copies of a node's data"
+        "{path} is damaged ({what}); hint: move the whole directory away, start the node with an empty one, and run \
+         `client members replace NODE ADDRESS` (do not restore a copy of the directory, because the cluster rejects \
+         stale data)"
     )]
     Corrupt { path: PathBuf, what: String },
     #[error("cannot {what} {path}: {error}")]
     Io { what: &'static str, path: PathBuf, error: io::Error },
-    #[error("the system's random generator gave no bytes for the incarnation of {path}")]
+    #[error("cannot generate a random incarnation for {path}")]
     NoRandomness { path: PathBuf },
 }
 
@@ -111,8 +116,8 @@ impl DataDir {
         let io_error = |error| DataDirError::Io { what: "create", path: path.to_owned(), error };
         if !create_private_directory(path).map_err(io_error)? {
             log::warn!(
-                "node {node}: other users of this machine can look into {}, where the key-value store lies: have its owner run \
-                 `chmod 700 {0}`, or give the node a disk that keeps modes",
+                "node {node}: {} contains the key-value store and is accessible to other users of this machine; run \
+                 `chmod 700 {0}` as its owner, or use a file system that supports permissions",
                 path.display()
             );
         }
@@ -123,12 +128,12 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if path.join(RAFT_DIRECTORY).exists() {
                     // A log without an identity must neither be deleted nor vote under a new identity.
-                    return Err(DataDirError::Corrupt { path: identity_path, what: "it is missing".to_owned() });
+                    return Err(DataDirError::Corrupt { path: identity_path, what: "file is missing".to_owned() });
                 }
                 (create_identity(path, node)?, ClusterVersion::UNVERSIONED)
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                return Err(DataDirError::Corrupt { path: identity_path, what: "it is not text".to_owned() });
+                return Err(DataDirError::Corrupt { path: identity_path, what: "not valid UTF-8".to_owned() });
             }
             Err(error) => return Err(DataDirError::Io { what: "read", path: identity_path, error }),
         };
@@ -140,7 +145,7 @@ impl DataDir {
     /// # Errors
     /// Returns [`DataDirError::NotOurs`] if the directory has no identity file.
     pub fn open_existing(path: &Path, node: NodeId) -> Result<Option<DataDir>, DataDirError> {
-        if !path.try_exists().map_err(|error| DataDirError::Io { what: "look for", path: path.to_owned(), error })? {
+        if !path.try_exists().map_err(|error| DataDirError::Io { what: "access", path: path.to_owned(), error })? {
             return Ok(None);
         }
         if !path.join(IDENTITY_FILE).is_file() {
@@ -203,7 +208,7 @@ impl DataDir {
     /// Swaps the two directories. If the file system supports atomic exchange, both paths are valid at all times.
     pub fn swap_names(&self, other: &DataDir) -> Result<(), DataDirError> {
         let io_error = |operation| move |error| DataDirError::Io { what: operation, path: self.path.clone(), error };
-        let swap_error = io_error("put in its place");
+        let swap_error = io_error("swap in");
         match renameat_with(CWD, &self.path, CWD, &other.path, RenameFlags::EXCHANGE) {
             // The file system has no atomic exchange, so fall back to three renames.
             Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {
@@ -224,7 +229,7 @@ impl DataDir {
     /// Renames the directory and syncs its parent.
     pub fn rename(&self, to: &Path) -> Result<(), DataDirError> {
         let io_error = |operation| move |error| DataDirError::Io { what: operation, path: self.path.clone(), error };
-        fs::rename(&self.path, to).map_err(io_error("move away"))?;
+        fs::rename(&self.path, to).map_err(io_error("move"))?;
         sync_parent_directory(&self.path).map_err(io_error("sync the parent of"))
     }
 
@@ -243,7 +248,8 @@ impl DataDir {
         let io_error = |error| DataDirError::Io { what: "write", path: path.clone(), error };
         let text = toml::to_string(&stale_data).map_err(|error| io_error(io::Error::other(error)))?;
         let text = format!(
-            "# This directory is an older copy of the node's data: its log ends at `has`, and it had confirmed `had`.\n{text}"
+            "# This directory holds stale data: its log ends at `has`, but the node previously acknowledged `had`.\n\
+             {text}"
         );
         write_atomically(&self.path, STALE_MARKER_FILE, &text).map_err(io_error)
     }
@@ -355,7 +361,7 @@ fn parse_identity_for_node(
 fn parse_identity(path: &Path, identity_path: &Path, text: &str) -> Result<(MemberId, ClusterVersion), DataDirError> {
     let corrupt = |reason: String| DataDirError::Corrupt { path: identity_path.to_owned(), what: reason };
     let FormatHeader { format } =
-        toml::from_str(&format_line(text)).map_err(|_| corrupt("it has no format".to_owned()))?;
+        toml::from_str(&format_line(text)).map_err(|_| corrupt("no format field".to_owned()))?;
     if format > format_for_version(max_supported_version()) {
         return Err(DataDirError::FormatTooNew { path: path.to_owned(), found: format });
     }
@@ -383,8 +389,8 @@ fn create_identity(path: &Path, node: NodeId) -> Result<MemberId, DataDirError> 
 
 fn write_identity(path: &Path, MemberId { node, incarnation }: MemberId, format: u32) -> Result<(), DataDirError> {
     let text = format!(
-        "# The incarnation tells this directory from earlier ones of this node. The format rises when an upgrade is finished.\n\
-         format = {format}\nnode = {node}\nincarnation = \"{incarnation}\"\n"
+        "# The incarnation distinguishes this directory from the node's earlier ones. The format increases when an \
+         upgrade is finished.\nformat = {format}\nnode = {node}\nincarnation = \"{incarnation}\"\n"
     );
     let io_error = |error| DataDirError::Io { what: "write", path: path.join(IDENTITY_FILE), error };
     write_atomically(path, IDENTITY_FILE, &text).map_err(io_error)
@@ -468,7 +474,7 @@ mod tests {
         drop(directory);
         let directory = DataDir::open(&path, NodeId(1)).unwrap();
         assert_eq!(directory.stale_data().unwrap(), Some(stale_data));
-        assert!(directory.size_bytes().unwrap() > 0, "nothing in it is a stranger's");
+        assert!(directory.size_bytes().unwrap() > 0, "the marker should not count as an unexpected entry");
         directory.delete().unwrap();
         assert_eq!(DataDir::open(&path, NodeId(1)).unwrap().stale_data().unwrap(), None);
     }

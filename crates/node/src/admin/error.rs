@@ -24,73 +24,80 @@ pub enum NodeError {
     #[error(transparent)]
     Raft(#[from] crate::raft::RaftError),
     #[error(
-        "{address} is not a loopback address, and this node has only the secrets of one machine: make a bundle for each node with \
-         `cloud-node init --out DIR`, for one more node of a running cluster with `--add N=HOST:PORT`, copy DIR/node-N to its machine and \
-         start it with --secrets node-N; or change {key} in the configuration, or the flag {flag}"
+        "{address} is not a loopback address, but this node has only single-machine secrets; hint: create a bundle \
+         per node with `cloud-node init --out DIR` (add `--add N=HOST:PORT` for a node joining a running cluster), \
+         copy DIR/node-N to its machine and start it with --secrets node-N, or change {key} in the configuration or \
+         the {flag} flag"
     )]
     NotLoopback { address: Address, key: &'static str, flag: &'static str },
     #[error(
-        "{address} stands for all addresses of a machine, and tells the other nodes nothing: write the address at which they find this one \
-         into the configuration, and start it with --listen {address}"
+        "{address} is a wildcard address, which other nodes cannot connect to; hint: put this node's reachable \
+         address in the configuration and start it with --listen {address}"
     )]
     FoundNowhere { address: Address },
     #[error(
-        "{address} is found by other machines already: --home is for a cluster whose nodes all listen on loopback; leave it out"
+        "--home requires all nodes to listen on loopback, but {address} is already reachable from other machines; \
+         hint: omit --home"
     )]
     FoundElsewhere { address: Address },
     #[error(
-        "the nodes have the bundle of secrets {}, for a cluster on several machines: --home is for a cluster on this one; leave it out",
+        "--home requires a single-machine cluster, but the nodes use the multi-machine secrets bundle {}; hint: omit \
+         --home",
         .path.display()
     )]
     HomeWithBundle { path: PathBuf },
     #[error(
-        "this machine has no address in a home network: connect it to one, or name its address, as in --home=192.168.1.10; without --home \
-         the nodes serve this machine alone"
+        "this machine has no address on a home network; hint: connect to one, pass its address (e.g. \
+         --home=192.168.1.10), or omit --home to serve only this machine"
     )]
     NoHomeNetwork,
-    #[error("{address} is not an address of this machine{}: correct --home", format_lan_addresses(.found))]
+    #[error("{address} is not an address of this machine{}; hint: correct the address passed to --home", format_lan_addresses(.found))]
     NotOfThisMachine { address: IpAddr, found: Vec<IpAddr> },
     #[error(
-        "this would delete {path} ({}): the log, the snapshots and the vote of node {id}, which nothing brings back; to do so, add --yes",
+        "this would permanently delete {path} ({}), including the log, snapshots and vote of node {id}; hint: add \
+         --yes to confirm",
         format_size(*.bytes)
     )]
     NotConfirmed { id: NodeId, path: std::path::PathBuf, bytes: u64 },
     #[error(
-        "this would delete {} ({}): all that {} have, and the cluster's keys, without which no locked picture opens any more, and which nothing \
-         brings back; to do so, add --yes",
+        "this would permanently delete {} ({}), including all data of {} and the cluster keys, so encrypted images \
+         could no longer be opened; hint: add --yes to confirm",
         .data.display(), format_size(*.bytes), pluralize(*.nodes as u64, "node", "nodes")
     )]
     NotConfirmedAll { data: PathBuf, nodes: usize, bytes: u64 },
     #[error(
-        "cannot listen on {address}: {source}; stop what holds it, or choose another with {flag} or in the configuration"
+        "cannot listen on {address}: {source}; hint: stop the process that is using it, or choose another address \
+         with {flag} or in the configuration"
     )]
     PortInUse { address: Address, flag: &'static str, source: io::Error },
-    #[error("cannot listen on {address}: {source}; correct the name, or choose another address with {flag}")]
+    #[error("cannot listen on {address}: {source}; hint: correct the host name, or choose another address with {flag}")]
     NoAddress { address: Address, flag: &'static str, source: ResolveError },
     #[error(
-        "node {node} was removed from the cluster, or replaced in it, and has stopped: its data in {directory} is of no use any more; to \
-         bring it back delete that directory, start it with --join, and run `client members replace {node} ADDRESS` if `client members` \
-         shows a node {node}, else `client members add {node} ADDRESS`"
+        "node {node} stopped because it was removed from the cluster or replaced, so its data in {directory} is \
+         obsolete; hint: to rejoin, delete that directory, start the node with --join, and run `client members \
+         replace {node} ADDRESS` if `client members` lists node {node}, or otherwise `client members add {node} \
+         ADDRESS`"
     )]
     Removed { node: NodeId, directory: PathBuf },
     #[error(
-        "there is no {path}, and no node {id} in the configuration: name another node, or where its data is with --data"
+        "{path} does not exist and node {id} is not in the configuration; hint: specify another node, or pass its \
+         data location with --data"
     )]
     NothingToReset { id: NodeId, path: PathBuf },
-    #[error("two of these directories are of node {node}: show them one after the other")]
+    #[error("two of these directories belong to node {node}; hint: inspect them one at a time")]
     SameNode { node: NodeId },
     #[error(transparent)]
     SoleMember(#[from] super::restore_error::DisasterRecoveryError),
-    #[error("{0}; one that was added to a running cluster needs its address, with --listen, and the first time --join")]
+    #[error("{0} (a node added to a running cluster needs --listen with its address, and --join on its first start)")]
     NotConfigured(ConfigError),
     #[error("cannot use {path} as the cover: {reason}")]
     Cover { path: std::path::PathBuf, reason: String },
     #[error(
-        "the node's certificate and key do not belong together ({0}): copy its bundle again; without a bundle, delete these two files alone, \
-         node-N.pem and node-N.key, from the directory of the secrets"
+        "the node's certificate does not match its key ({0}); hint: copy its bundle again or, if it has no bundle, \
+         delete only node-N.pem and node-N.key from the secrets directory"
     )]
     Tls(#[from] rustls::Error),
-    #[error("the node cannot run: {0}")]
+    #[error("cannot run the node: {0}")]
     System(String),
 }
 
@@ -99,7 +106,7 @@ fn format_lan_addresses(addresses: &[IpAddr]) -> String {
     if addresses.is_empty() {
         String::new()
     } else {
-        format!(", which is {} in the home network", addresses.join(" and "))
+        format!(", which has {} on the home network", addresses.join(" and "))
     }
 }
 

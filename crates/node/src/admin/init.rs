@@ -29,12 +29,11 @@ pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
     let path = bundles.nodes.first().map(|(_, path)| path.clone()).unwrap_or_default();
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(format!(
-        "Made the bundle of node {id}, for {http}, valid for {NODE_VALIDITY_YEARS} years. Copy {} to its machine, and nowhere else, with the others' \
-         cluster.toml beside it, and there:\n  \
-         cloud-node {id} --listen {http} --secrets {name} --join\n\
-         Then let it in, from here:\n  \
-         client --ca {operator}/ca.pem --admin-token-file {operator}/admin.token members add {id} {http}\n\
-         (or `members replace {id} {http}` if it takes the place of the node {id} that there is)\n",
+        "Created the bundle for node {id} ({http}), valid for {NODE_VALIDITY_YEARS} years. Copy {} to that node's machine \
+         only, put the cluster's existing cluster.toml next to it, and run there:\n  cloud-node {id} --listen {http} \
+         --secrets {name} --join\nThen add the node from this machine:\n  client --ca {operator}/ca.pem \
+         --admin-token-file {operator}/admin.token members add {id} {http}\n(use `members replace {id} {http}` if it \
+         replaces an existing node {id})\n",
         path.display(),
         operator = bundles.operator.display(),
     ))
@@ -47,41 +46,44 @@ fn format_instructions(config: &ClusterConfig, bundles: &Bundles, action: Bundle
     };
     let operator = bundles.operator.display();
     match action {
-        BundleAction::Create => line(format!("Made the secrets of a new cluster of {} nodes.", bundles.nodes.len())),
+        BundleAction::Create => line(format!("Created secrets for a new cluster of {} nodes.", bundles.nodes.len())),
         BundleAction::Renew | BundleAction::Add => line(format!(
-            "Made new certificates for {} nodes; cluster key, authority and admin token are the same as before.",
+            "Issued new certificates for {} nodes. The cluster key, CA and admin token are unchanged.",
             bundles.nodes.len()
         )),
     }
-    line(format!("The certificates are valid for {NODE_VALIDITY_YEARS} years; after that: cloud-node init --renew.\n"));
+    line(format!(
+        "The certificates are valid for {NODE_VALIDITY_YEARS} years. Renew them with: cloud-node init --renew\n"
+    ));
     line(
-        "Copy each directory to its machine, and nowhere else; its mode stays 0700, that of the files 0600:".to_owned(),
+        "Copy each directory to its own machine only, preserving permissions (0700 for the directory, 0600 for its \
+         files):"
+            .to_owned(),
     );
     for ((id, path), node) in bundles.nodes.iter().zip(&config.nodes) {
         line(format!(
-            "  {}  to the machine of node {id} ({}), there: cloud-node {id} --secrets {}",
+            "  {}  to the machine of node {id} ({}), then run there: cloud-node {id} --secrets {}",
             path.display(),
             node.http.host(),
             path.file_name().unwrap_or_default().to_string_lossy()
         ));
     }
-    line(
-        "\nCopy the configuration, the same for all, to each machine too, as cluster.toml beside that directory."
-            .to_owned(),
-    );
-    line(format!("{operator} stays with you: with its ca.key new nodes can be let in."));
+    line("\nAlso copy the same configuration to every machine, as cluster.toml next to that directory.".to_owned());
+    line(format!("Keep {operator} private: its ca.key can issue certificates for new nodes."));
     line(format!(
-        "Clients need two of its files: client --ca {operator}/ca.pem --admin-token-file {operator}/admin.token status"
+        "Clients need two files from it: client --ca {operator}/ca.pem --admin-token-file {operator}/admin.token \
+         status"
     ));
     if let Some(warning) = config.size_warning() {
-        line(format!("\nBeware: {warning}."));
+        line(format!("\nWarning: {warning}."));
     }
     let loopback = config.nodes.iter().filter(|node| node.http.is_loopback());
     let loopback: Vec<String> = loopback.map(|node| node.id.to_string()).collect();
     if !loopback.is_empty() {
         line(format!(
-            "\nBeware: the configuration has loopback addresses for node {}, which other machines cannot reach. Write the real ones \
-             there and run this again with --renew: they stand in the certificates.",
+            "\nWarning: the configuration uses loopback addresses for node {}, which other machines cannot reach. \
+             Certificates include these addresses, so configure the real ones and run this command again with \
+             --renew.",
             loopback.join(", ")
         ));
     }
@@ -100,7 +102,7 @@ mod tests {
         for expected in
             ["node-1  to the machine of node 1", "--secrets node-3", "operator stays with you", "5 years", "loopback"]
         {
-            assert!(text.contains(expected), "{expected:?} is missing in {text}");
+            assert!(text.contains(expected), "expected {expected:?} in {text}");
         }
         let text = init(&ClusterConfig::default(), &out, BundleAction::Renew).unwrap();
         assert!(text.contains("new certificates"), "{text}");
@@ -112,9 +114,13 @@ mod tests {
         for expected in
             ["secrets/node-4", "--listen 10.0.0.4:8001 --secrets node-4 --join", "members add 4 10.0.0.4:8001"]
         {
-            assert!(text.contains(expected), "{expected:?} is missing in {text}");
+            assert!(text.contains(expected), "expected {expected:?} in {text}");
         }
         assert!(image_cloud_base::config::secrets::load_bundle(&out.join("node-4"), new_node.id).is_ok());
-        assert_eq!(std::fs::read(out.join("node-1/node-1.pem")).unwrap(), original_cert, "the others keep theirs");
+        assert_eq!(
+            std::fs::read(out.join("node-1/node-1.pem")).unwrap(),
+            original_cert,
+            "existing bundles should be unchanged"
+        );
     }
 }

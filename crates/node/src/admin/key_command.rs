@@ -37,8 +37,8 @@ impl KeyLocation {
 pub fn rotate(location: &KeyLocation) -> Result<String, NodeError> {
     let key_id = key_ring::rotate(&location.directory()?)?;
     let mut text =
-        format!("Made the cluster key {key_id}: images are locked under it from now on. Old images still open.\n");
-    text += &distribute_keys(location, "it refuses images under a key that it does not have")?;
+        format!("Created cluster key {key_id}, which will be used to encrypt new images. Old images still open.\n");
+    text += &distribute_keys(location, "it rejects images encrypted with a key that it does not have")?;
     Ok(text)
 }
 
@@ -50,15 +50,17 @@ pub fn retire(location: &KeyLocation, id: KeyId) -> Result<String, NodeError> {
     let retirement = key_ring::retire(&location.directory()?, id)?;
     let mut text = match retirement {
         RetireOutcome::Done(archive_path) => format!(
-            "Retired the cluster key {id}: no image that is locked under it opens any more.\n\
-             The key itself is now {}, which no node reads: keep it elsewhere, or delete it to make that final.\n",
+            "Retired cluster key {id}. Images encrypted with it can no longer be opened.\nThe key was moved to {}, \
+             which nodes do not read. Store it elsewhere, or delete it to make the retirement permanent.\n",
             archive_path.display()
         ),
-        RetireOutcome::Before => format!("The cluster key {id} was retired before.\n"),
+        RetireOutcome::Before => format!("Cluster key {id} is already retired.\n"),
     };
     // Distribute the keys even if this one was already retired, in case the earlier command was interrupted.
-    text +=
-        &distribute_keys(location, "it still opens images under the retired key, and locks new ones under its own")?;
+    text += &distribute_keys(
+        location,
+        "it still opens images encrypted with the retired key, and encrypts new images with its own current key",
+    )?;
     Ok(text)
 }
 
@@ -67,14 +69,15 @@ pub fn retire(location: &KeyLocation, id: KeyId) -> Result<String, NodeError> {
 /// # Errors
 /// Fails if there are no secrets, or on file errors.
 pub fn rotate_admin_token(location: &KeyLocation) -> Result<String, NodeError> {
-    let mut text = String::from("Made a new admin token. The old one, and tokens that can only look, count no more.\n");
+    let mut text =
+        String::from("Created a new admin token. The old token and all read-only tokens are no longer valid.\n");
     match location {
         KeyLocation::Directory(path) => {
             AdminToken::renew(path)?;
-            let _ = writeln!(text, "Nodes that have their secrets in {} follow within a second.", path.display());
+            let _ = writeln!(text, "Nodes that use the secrets in {} will pick it up within a second.", path.display());
         }
         KeyLocation::Bundles(out) => {
-            text += "Copy admin.token of each bundle to its machine, whose node follows within a second:\n";
+            text += "Copy admin.token from each bundle to its machine. The node will pick it up within a second:\n";
             for bundle in bundles::rotate_token(out)? {
                 let _ = writeln!(text, "  {}", format_copy_instruction(&bundle));
             }
@@ -88,7 +91,7 @@ pub fn rotate_admin_token(location: &KeyLocation) -> Result<String, NodeError> {
 /// # Errors
 /// Fails if there are no keys, or on file errors.
 pub fn list(location: &KeyLocation) -> Result<String, NodeError> {
-    let mut text = format!("{:<18}{:<9}{:<25}retired\n", "key", "state", "made");
+    let mut text = format!("{:<18}{:<9}{:<25}retired\n", "key", "state", "created");
     for key in key_ring::list(&location.directory()?)? {
         let (state, retired) = match key.state {
             KeyState::Current => ("current", String::new()),
@@ -107,21 +110,23 @@ fn distribute_keys(location: &KeyLocation, interim_behavior: &str) -> Result<Str
             // Nodes cache keys for up to `KEY_CACHE_TTL`. Wait until every local node uses the new ones.
             std::thread::sleep(KEY_CACHE_TTL);
             format!(
-                "Nodes that have their secrets in {} follow by themselves, with the next image. Give old-keys.toml and then cluster.key to \
-                 each node that has a directory of its own (--data or --secrets); until then {interim_behavior}.\n",
+                "Nodes that use the secrets in {} will pick up the change with the next image. Copy old-keys.toml \
+                 and then cluster.key to each node that has its own directory (--data or --secrets). Until then, \
+                 {interim_behavior}.\n",
                 path.display()
             )
         }
         KeyLocation::Bundles(out) => {
             let updated_bundles = bundles::distribute_keys(out)?;
-            let mut text =
-                String::from("Copy old-keys.toml and then cluster.key of each bundle to its machine, in this order:\n");
+            let mut text = String::from(
+                "Copy old-keys.toml and then cluster.key, in that order, from each bundle to its machine:\n",
+            );
             for bundle in updated_bundles {
                 let _ = writeln!(text, "  {}", format_copy_instruction(&bundle));
             }
             let _ = writeln!(
                 text,
-                "Each node follows by itself, with the next image; until its copy has come {interim_behavior}."
+                "Each node will pick up the change with the next image. Until it has the new files, {interim_behavior}."
             );
             text
         }
@@ -130,7 +135,7 @@ fn distribute_keys(location: &KeyLocation, interim_behavior: &str) -> Result<Str
 
 fn format_copy_instruction(bundle: &Path) -> String {
     let name = bundle.file_name().unwrap_or_default().to_string_lossy();
-    format!("{}  to the directory {name} of its machine", bundle.display())
+    format!("{}  to the directory {name} on its machine", bundle.display())
 }
 
 #[cfg(test)]

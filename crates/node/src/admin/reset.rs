@@ -22,7 +22,7 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
     let path = config.node_directory(id);
     let Some(directory) = DataDir::open_existing(&path, id)? else {
         return match configured {
-            Ok(_) => Ok(format!("{} does not exist: there is nothing to delete\n", path.display())),
+            Ok(_) => Ok(format!("{} does not exist; nothing to delete\n", path.display())),
             Err(_) => Err(NodeError::NothingToReset { id, path }),
         };
     };
@@ -34,11 +34,10 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
     }
     directory.delete()?;
     Ok(format!(
-        "deleted {} ({}, incarnation {})\n\
-         To its cluster this node is a stranger now. While the others run, start it and take it in again: \
-         client members replace {id} {address}\n\
-         If it was removed from the cluster, start it with --join, and use: client members add {id} {address}\n\
-         For a new cluster: reset all nodes before you start any.\n",
+        "deleted {} ({}, incarnation {})\nThe cluster no longer recognizes this node. To rejoin, start it while the \
+         other nodes are running, then run: client members replace {id} {address}\nIf it was removed from the \
+         cluster, start it with --join and run: client members add {id} {address}\nTo create a new cluster, reset all \
+         nodes before starting any of them.\n",
         path.display(),
         format_size(bytes),
         member.incarnation
@@ -57,7 +56,7 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
         move |error| DataDirError::Io { what: operation, path, error }
     };
     if !data.exists() {
-        return Ok(format!("{} does not exist: there is nothing to delete\n", data.display()));
+        return Ok(format!("{} does not exist; nothing to delete\n", data.display()));
     }
     let mut nodes = Vec::new();
     for (id, path) in config.node_directories().map_err(io_error("read"))? {
@@ -82,10 +81,10 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
         leftovers.filter(is_node_directory).map(|name| data.join(name).display().to_string()).collect();
     let leftover_note = match leftovers.is_empty() {
         true => String::new(),
-        false => format!("What `cloud-node rescue` has kept is still there: {}\n", format::format_list(leftovers)),
+        false => format!("Data preserved by `cloud-node rescue` was not deleted: {}\n", format::format_list(leftovers)),
     };
     Ok(format!(
-        "deleted the data of {}, {}, and the cluster's secrets: the next start makes a new cluster\n{leftover_note}",
+        "deleted the data of {} ({}) and the cluster secrets; the next start will create a new cluster\n{leftover_note}",
         format::pluralize(count, "node", "nodes"),
         format_size(bytes)
     ))
@@ -115,13 +114,13 @@ mod tests {
         assert!(error.is_usage());
         let text = error.to_string();
         assert!(text.contains(path.to_str().unwrap()) && text.contains("--yes"), "{text}");
-        assert_eq!(DataDir::open(&path, NodeId(1)).unwrap().member(), first, "nothing is gone");
+        assert_eq!(DataDir::open(&path, NodeId(1)).unwrap().member(), first, "nothing should be deleted");
 
         let output = reset(&config, NodeId(1), true).unwrap();
         assert!(output.lines().any(|line| line.ends_with(": client members replace 1 127.0.0.1:8001")), "{output}");
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
         assert!(reset(&config, NodeId(1), true).unwrap().contains("nothing to delete"));
-        assert_ne!(DataDir::open(&path, NodeId(1)).unwrap().member(), first, "another incarnation");
+        assert_ne!(DataDir::open(&path, NodeId(1)).unwrap().member(), first, "the node should get a new incarnation");
     }
 
     /// A directory that is in use, belongs to another node, is corrupt or contains unexpected files is left untouched.
@@ -175,9 +174,9 @@ mod tests {
         drop(running);
         let error = reset_all(&config, false).unwrap_err();
         assert!(error.is_usage() && error.to_string().contains("no locked picture opens"), "{error}");
-        assert_eq!(fs::read_dir(&data).unwrap().count(), 4, "nothing is gone");
+        assert_eq!(fs::read_dir(&data).unwrap().count(), 4, "nothing should be deleted");
         assert!(reset_all(&config, true).unwrap().contains("2 nodes"));
-        assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "what is not the cluster's stays");
+        assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "unrelated files should be left alone");
     }
 
     /// A node added at runtime has no address in the configuration, and a reset does not need one.

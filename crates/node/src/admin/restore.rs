@@ -62,7 +62,7 @@ pub fn verify_backup(file: &Path, secrets: &Path) -> Result<String, NodeError> {
     Replica::read(description.position, members, state).map_err(|_| invalid_backup(BackupError::OtherRelease))?;
     check_keys(&description.keys, secrets)?;
     Ok(format!(
-        "{} is whole: {}, as of {}, of a cluster of nodes {}.\nThe keys in {} open its pictures.\n",
+        "{} is intact: {}, created {} on a cluster with nodes {}.\nThe keys in {} can decrypt its images.\n",
         file.display(),
         description.amount.summary(),
         format_local(description.made_unix_ms),
@@ -157,7 +157,7 @@ impl RecoveryPlan {
                     if DataDir::member_at(&path, id)
                         .is_some_and(|member| self.former_members().contains_key(&member)) =>
                 {
-                    let nodes = format!("node {id} runs here as process {pid}");
+                    let nodes = format!("node {id} is running on this machine as process {pid}");
                     return Err(DisasterRecoveryError::Lives { nodes }.into());
                 }
                 // Data in a newer format may also be more recent.
@@ -237,16 +237,15 @@ impl RecoveryPlan {
         let (cluster, contents) = (&self.cluster.to_string()[..12], ledger.record_counts().summary());
         let origin = match &self.source {
             RecoverySource::Backup { created_unix_ms, .. } => {
-                format!("as it was on {}", format_local(*created_unix_ms))
+                format!("from the backup of {}", format_local(*created_unix_ms))
             }
             RecoverySource::Disk(directory) => {
-                let stale_note =
-                    if directory.stale_data()?.is_some() { ", an older copy of the node's data" } else { "" };
+                let stale_note = if directory.stale_data()?.is_some() { " (stale data)" } else { "" };
                 let (path, date) = (self.path.display(), format_local(ledger.date().0));
-                format!("with the data in {path}{stale_note}, whose log ends at {position} on {date}")
+                format!("from {path}{stale_note}, with the log ending at {position} on {date}")
             }
         };
-        Ok(format!("cluster {cluster} goes on with node {node} alone, {origin}: {contents}"))
+        Ok(format!("cluster {cluster} continues with node {node} as its only member, {origin}: {contents}"))
     }
 
     /// Creates the data directory from which the node starts as the only member. An existing directory is preserved

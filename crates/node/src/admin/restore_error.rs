@@ -10,57 +10,68 @@ use thiserror::Error;
 /// A restore or rescue that was rejected without changing anything.
 #[derive(Debug, Error)]
 pub enum DisasterRecoveryError {
-    #[error("cannot read {path}: {source}; name a backup that `client backup` has made")]
+    #[error("cannot read {path}: {source}; hint: pass a backup created by `client backup`")]
     Unreadable { path: PathBuf, source: io::Error },
-    #[error("{path} cannot be restored: {why}")]
+    #[error("cannot restore {path}: {why}")]
     NoBackup { path: PathBuf, why: BackupError },
     #[error(
-        "{path} lacks the cluster key {key}, without which the locked pictures of this backup would not open: name a copy of its cluster's \
-         secrets with --secrets"
+        "{path} is missing cluster key {key}, which is required to decrypt this backup's images; hint: pass a copy \
+         of the cluster's secrets with --secrets"
     )]
     MissingKey { path: PathBuf, key: KeyId },
     #[error(
-        "{path} lacks the cluster key {key}: it has the secrets of another cluster, or old ones. Move it away, or name an empty place with --data"
+        "{path} is missing cluster key {key}, so its secrets are outdated or belong to another cluster; hint: move \
+         it away, or pass an empty directory with --data"
     )]
     ForeignSecrets { path: PathBuf, key: KeyId },
     #[error(
-        "this machine has data of the cluster that is not older than the backup, that of node {nodes}: `cloud-node up` goes on with it if a majority of \
-         the nodes has theirs, else `cloud-node rescue NODE`. To go back to the backup, delete it first with `cloud-node reset NODE`"
+        "node {nodes} on this machine has data that is at least as recent as the backup; hint: run `cloud-node up` \
+         if a majority of the nodes still have their data, or otherwise `cloud-node rescue NODE` (to use the backup \
+         anyway, first delete that data with `cloud-node reset NODE`)"
     )]
     NewerThanBackup { nodes: String },
     #[error(
-        "node {heir} has gone on with this cluster, without node {id}: start it, and take node {id} in anew (`cloud-node reset {id} --yes`, start \
-         it, `client members add {id} ADDRESS`)"
+        "node {heir} has already continued this cluster without node {id}; hint: start node {heir}, run `cloud-node \
+         reset {id} --yes`, start node {id}, and run `client members add {id} ADDRESS`"
     )]
     WentOn { heir: NodeId, id: NodeId },
     #[error(
-        "the data of node {nodes} is here too, and with that of node {id} it is a majority: `cloud-node up` starts them, and nothing is lost. If \
-         they do not find one another any more, move the other directories away first"
+        "the data of node {nodes} is also on this machine and forms a majority with node {id}; hint: run `cloud-node \
+         up` to start them without data loss or, if they can no longer reach each other, move the other directories \
+         away first"
     )]
     MajorityIsHere { nodes: String, id: NodeId },
-    #[error("node {id} is the only member already: `cloud-node up` starts it")]
+    #[error("node {id} is already the only member; hint: run `cloud-node up` to start it")]
     IsAlone { id: NodeId },
-    #[error("node {newer} knows more than node {id}, its log ends at {position}: `cloud-node rescue {newer}`")]
+    #[error(
+        "node {newer} has a more recent log than node {id}, ending at {position}; hint: run `cloud-node rescue \
+         {newer}`"
+    )]
     NewerHere { newer: NodeId, position: LogPosition, id: NodeId },
     #[error(
-        "{path} has data of node {id} already: `cloud-node reset {id}` says what would be lost without it, and deletes it with --yes"
+        "{path} already contains data of node {id}; hint: run `cloud-node reset {id}` to see what would be lost, and \
+         add --yes to delete it"
     )]
     HasData { path: PathBuf, id: NodeId },
-    #[error("there is no {path}: name a node that has its data, or where that is with --data")]
+    #[error(
+        "{path} does not exist; hint: specify a node that still has its data, or pass the data location with --data"
+    )]
     NothingThere { path: PathBuf },
-    #[error("{path} has never belonged to a cluster: there is nothing to rescue")]
+    #[error("nothing to rescue: {path} has never belonged to a cluster")]
     NeverBegun { path: PathBuf },
     #[error(
-        "{path} is damaged ({what}): rescue another node that has its data, or go on from a backup with `cloud-node restore`"
+        "{path} is damaged ({what}); hint: rescue another node that still has its data, or restore a backup with \
+         `cloud-node restore`"
     )]
     Damaged { path: PathBuf, what: String },
     #[error(
-        "the cluster still lives: {nodes}. With two of it, every view could be spent twice. If a majority of its nodes can run, start them, and \
-         take in others with `client members replace`. Else stop these nodes first; `cloud-node rescue NODE` goes on from what one of them \
-         has on its disk, which is newer than a backup"
+        "the cluster is still running ({nodes}), and a second copy would allow every view to be spent twice; hint: \
+         if a majority of its nodes can run, start them and replace the rest with `client members replace`. Otherwise \
+         stop these nodes and run `cloud-node rescue NODE` on one of them, since its disk is more recent than a \
+         backup"
     )]
     Lives { nodes: String },
-    #[error("{0}; to do so, add --yes")]
+    #[error("{0}; hint: add --yes to confirm")]
     NotConfirmed(String),
 }
 

@@ -41,7 +41,10 @@ pub async fn track_address_changes(members: MembershipService) {
             match members.change(request).await {
                 Ok(_) => is_done = true,
                 Err(error) => {
-                    log::warn!("node {member} has moved to {}, which cannot be noted yet: {error}", advertised.http);
+                    log::warn!(
+                        "node {member} moved to {}, but the membership cannot be updated yet: {error}",
+                        advertised.http
+                    );
                 }
             }
         }

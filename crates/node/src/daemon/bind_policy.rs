@@ -16,8 +16,8 @@ pub(super) fn check(config: &ClusterConfig, node: &ConfiguredNode) -> Result<Opt
     Ok(is_plaintext.then(|| {
         let http = &node.http;
         format!(
-            "HTTP on {http} is not encrypted (--insecure-http, or http.tls = \"never\"): only a proxy with TLS on this machine may \
-             reach it; every call needs the admin token, which travels in clear"
+            "HTTP on {http} is not encrypted (--insecure-http or http.tls = \"never\") and must be reachable only by \
+             a local TLS proxy. Every request requires the admin token, which is sent in plaintext"
         )
     }))
 }

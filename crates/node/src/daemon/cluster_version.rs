@@ -15,7 +15,7 @@ pub async fn persist_cluster_version(directory: Arc<DataDir>, raft: RaftNode) {
     loop {
         let version = raft.cluster_version();
         if version > directory.cluster_version() {
-            log::info!("node {}: the cluster works like {version} from now on", directory.member().node);
+            log::info!("node {}: cluster version set to {version}", directory.member().node);
             let directory = directory.clone();
             let result = tokio::task::spawn_blocking(move || directory.set_cluster_version(version)).await;
             if let Ok(Err(error)) = result {

@@ -137,10 +137,13 @@ fn log_start(
     let NodeOptions { id, seed, .. } = &process.options;
     let address = http_socket.local_addr().map_err(NodeError::system)?;
     let scheme = if http.tls.is_some() { "https" } else { "http" };
-    log::info!("node {id}: {scheme}://{address}, incarnation {}, seed {seed}", process.directory.member().incarnation);
+    log::info!(
+        "node {id}: listening on {scheme}://{address}, incarnation {}, seed {seed}",
+        process.directory.member().incarnation
+    );
     for lan_listener in lan {
         let address = lan_listener.listener.local_addr().map_err(NodeError::system)?;
-        log::info!("node {id}: https://{address} for the home network");
+        log::info!("node {id}: listening on https://{address} for the home network");
     }
     Ok(())
 }
@@ -285,9 +288,9 @@ async fn run_until_stopped(
         () = node.stand_by.notified() => StopReason::ShutdownCommand,
     };
     let description = match reason {
-        StopReason::Removed => "removed from the cluster with this data directory",
+        StopReason::Removed => "this incarnation was removed from the cluster",
         StopReason::ProcessExit(description) => description,
-        StopReason::ShutdownCommand => "shut down by command",
+        StopReason::ShutdownCommand => "shutdown requested",
     };
     log::info!("node {id}: {description}, stopping");
     let (finish_timeout, drain_timeout) =
@@ -308,7 +311,7 @@ async fn run_until_stopped(
 async fn wait_for_raft_fault(raft: &RaftNode) -> RaftError {
     let mut fault = raft.fault();
     match fault.wait_for(Option::is_some).await {
-        Ok(fault) => fault.clone().expect("the wait ends when there is one"),
+        Ok(fault) => fault.clone().expect("`wait_for` returns only once a fault is set"),
         Err(_) => std::future::pending().await,
     }
 }

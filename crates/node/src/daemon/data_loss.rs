@@ -29,7 +29,7 @@ pub async fn stop_if_data_is_stale(directory: &DataDir, node: &Node) -> Infallib
         let caller = directory.member();
         if let Err(error) = directory.mark_stale(stale_data) {
             log::error!(
-                "node {}: it will not know after a restart that its data is an older copy: {error}",
+                "node {}: cannot persist the stale data marker, so it will be lost on restart: {error}",
                 caller.node
             );
         }

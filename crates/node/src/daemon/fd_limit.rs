@@ -14,8 +14,8 @@ pub fn connection_limit(requested: u32) -> u32 {
     let allowed = clamp_connections(requested, available);
     if allowed < requested {
         log::warn!(
-            "the system allows {} open files: {allowed} connections instead of {requested}; raise it with ulimit -Hn, or lower \
-             http.connections",
+            "the open file limit of {} allows only {allowed} of {requested} connections; raise it with `ulimit -Hn` or \
+             lower http.connections",
             available.unwrap_or_default()
         );
     }

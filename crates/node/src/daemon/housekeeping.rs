@@ -70,13 +70,13 @@ pub async fn run_housekeeping(
             Some(()) = async { sighup.as_mut()?.recv().await } => true,
         };
         if got_sighup {
-            log::info!("node {}: SIGHUP: reads its certificate and log level anew", options.id);
+            log::info!("node {}: received SIGHUP, reloading the certificate and log level", options.id);
             reload_log_level(&options);
         }
         if got_sighup || now().since(last_reload) >= CERTIFICATE_CHECK_INTERVAL {
             last_reload = now();
             if let Err(error) = reload_certificate(&options, &mut reloader).await {
-                log::error!("node {}: the certificate stays as it was: {error}", options.id);
+                log::error!("node {}: cannot reload the certificate, keeping the current one: {error}", options.id);
             }
         }
         let usage = measure_resources(&node, directory.path(), &options.config, &reloader.credentials);
@@ -101,7 +101,7 @@ async fn reload_certificate(options: &NodeOptions, reloader: &mut CertificateRel
         .and_then(|()| reloader.certificate.renew(&credentials))
         .map_err(|error| error.to_string())?;
     reloader.credentials = credentials;
-    log::info!("node {node}: uses a new certificate");
+    log::info!("node {node}: loaded a new certificate");
     Ok(())
 }
 
@@ -109,7 +109,7 @@ async fn reload_certificate(options: &NodeOptions, reloader: &mut CertificateRel
 fn reload_log_level(options: &NodeOptions) {
     match ClusterConfig::load(options.config.origins.file()) {
         Ok(config) => set_log_level(config.log_level.map(LevelFilter::from)),
-        Err(error) => log::error!("node {}: the log level stays as it was: {error}", options.id),
+        Err(error) => log::error!("node {}: cannot reload the log level, keeping the current one: {error}", options.id),
     }
 }
 

@@ -18,7 +18,7 @@ impl InboundHandler {
     /// Logs a message dropped because the actor's mailbox is full. Dropping is safe: senders already retry to tolerate
     /// network loss.
     fn log_dropped(&self, description: &str) {
-        log::warn!("node {}: overloaded, {description} is dropped", self.0.shared.node());
+        log::warn!("node {}: overloaded, dropped {description}", self.0.shared.node());
     }
 }
 
@@ -31,7 +31,7 @@ impl PeerMessageHandler for InboundHandler {
 
     fn closed(&self, member: MemberId) {
         if self.0.actor.try_send(PeerClosed(member)).is_err() {
-            self.log_dropped("the end of a connection");
+            self.log_dropped("a disconnect notification");
         }
     }
 

@@ -48,7 +48,7 @@ pub(super) fn startup_addresses(options: &NodeOptions) -> Result<Vec<IpAddr>, No
     let Some(requested) = &options.home else { return Ok(Vec::new()) };
     match lan_addresses(&options.config, requested) {
         Err(error @ (NodeError::NoHomeNetwork | NodeError::NotOfThisMachine { .. })) => {
-            log::warn!("node {}: serves only this machine until it is started again: {error}", options.id);
+            log::warn!("node {}: listening on loopback only until the next restart: {error}", options.id);
             Ok(Vec::new())
         }
         addresses => addresses,

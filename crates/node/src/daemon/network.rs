@@ -73,7 +73,8 @@ impl Network {
             if !has_static_peers {
                 let http = if http.is_unspecified() { format!("HOST:{}", http.port()) } else { http.to_string() };
                 log::info!(
-                    "node {id}: waits to be taken in by `client members add {id} {http}`, or `replace` if there was a node {id} before"
+                    "node {id}: waiting to be added with `client members add {id} {http}` (use `replace` if node \
+                     {id} existed before)"
                 );
             }
         }
@@ -88,8 +89,9 @@ fn warn_if_address_differs(membership: &Membership, local_member: MemberId, adve
         && !advertised.http.is_unspecified()
     {
         log::warn!(
-            "node {}: the members look for it at {} and {}, it says that it is found at {} and {}. They find it if their configuration \
-             has it there; otherwise start it where it was, or tell them with `client members replace {} {} --peer {}`",
+            "node {}: the membership lists this node at {} and {}, but it advertises {} and {}. Peers can reach it \
+             only if their configuration has the new addresses. Otherwise, restart it at the old addresses or run \
+             `client members replace {} {} --peer {}`",
             local_member.node,
             recorded.http,
             recorded.peer,

@@ -52,8 +52,8 @@ pub(super) fn bind(node: NodeId, address: &Address, flag: &'static str) -> Resul
         && local_addr.ip().is_loopback()
     {
         log::warn!(
-            "node {node}: {} is {} on this machine, where no other one finds it: correct /etc/hosts, or listen on all addresses with \
-             {flag} 0.0.0.0:{}",
+            "node {node}: {} resolves to {}, which other machines cannot reach; fix /etc/hosts or listen on all \
+             interfaces with {flag} 0.0.0.0:{}",
             address.host(),
             local_addr.ip(),
             address.port()

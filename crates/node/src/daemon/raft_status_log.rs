@@ -63,7 +63,7 @@ fn format_status(local_member: MemberId, view: &RaftView, forwarded_calls: u64) 
         Some(leader) => {
             (format!("follower of node {leader}"), pluralize(forwarded_calls, "call", "calls") + " to the leader")
         }
-        None => ("without a leader".to_owned(), pluralize(forwarded_calls, "call", "calls")),
+        None => ("no leader".to_owned(), pluralize(forwarded_calls, "call", "calls")),
     };
     format!(
         "node {} term {}: {role}, {}, forwarded {forwarded}",

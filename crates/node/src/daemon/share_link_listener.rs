@@ -21,7 +21,7 @@ pub fn serve(node: &Arc<Node>) -> Result<Option<http::Server>, NodeError> {
         Ok(listener) => http::serve_share_links(listener, node.clone()).map(Some).map_err(NodeError::system),
         Err(error) => {
             log::warn!(
-                "node {}: opens no links to pictures, because port {port} is taken: {error}",
+                "node {}: share links are disabled because port {port} is unavailable: {error}",
                 node.shared.node()
             );
             Ok(None)

@@ -53,7 +53,7 @@ pub async fn shut_down(
         tokio::select! {
             _ = &mut shutdown => return is_exiting,
             _ = signals.next() => if std::mem::replace(&mut is_exiting, true) {
-                log::info!("node {}: told so again, stops without finishing its jobs", node.shared.node());
+                log::info!("node {}: received another signal, stopping without finishing jobs", node.shared.node());
                 return true;
             },
         }
@@ -83,21 +83,18 @@ async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Dura
     };
     tokio::select! {
         result = tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, transfer) => if result.is_err() {
-            log::warn!("node {node_id}: nobody took over within {} ms: stops as leader", LEADERSHIP_TRANSFER_TIMEOUT.as_millis());
+            log::warn!("node {node_id}: leadership transfer timed out after {} ms, stopping as leader", LEADERSHIP_TRANSFER_TIMEOUT.as_millis());
         },
-        () = wait_until_last_voter(raft) => log::info!("node {node_id}: the other nodes have stopped"),
+        () = wait_until_last_voter(raft) => log::info!("node {node_id}: all other nodes have stopped"),
     }
     if tokio::time::timeout(PENDING_WRITES_TIMEOUT, raft.wait_for_pending_writes()).await.is_err() {
         log::warn!(
-            "node {node_id}: writes are not answered after {} ms: whoever sent them asks the next leader",
+            "node {node_id}: writes still pending after {} ms; clients will retry on the next leader",
             PENDING_WRITES_TIMEOUT.as_millis()
         );
     }
     if tokio::time::timeout(finish_timeout, node.desk.idle()).await.is_err() {
-        log::warn!(
-            "node {node_id}: jobs are left after {} s (jobs.finish_s): they are dropped",
-            finish_timeout.as_secs_f64()
-        );
+        log::warn!("node {node_id}: dropping unfinished jobs after {} s (jobs.finish_s)", finish_timeout.as_secs_f64());
     }
 }
 
@@ -154,8 +151,8 @@ pub async fn wait_for_exit_request(
     tokio::select! {
         signal = signals.next() => match signal {
             ShutdownSignal::Interrupted => "interrupted",
-            ShutdownSignal::Terminated => "told to stop",
+            ShutdownSignal::Terminated => "termination requested",
         },
-        () = parent_exit => "its parent is gone",
+        () = parent_exit => "parent process exited",
     }
 }

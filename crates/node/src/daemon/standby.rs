@@ -67,14 +67,14 @@ pub async fn wait_for_restart(
     let restart_socket = socket.try_clone().map_err(NodeError::system)?;
     let server = http::serve_standby(socket, settings, standby.clone()).map_err(NodeError::system)?;
     let mut signals = ShutdownListener::listen().map_err(NodeError::system)?;
-    log::info!("node {node}: stands by; `client restart {node}` lets it take part again");
+    log::info!("node {node}: in standby; run `client restart {node}` to rejoin the cluster");
     let next_socket = tokio::select! {
         reason = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => {
             log::info!("node {node}: {reason}, stopping");
             None
         }
         () = standby.restart.notified() => {
-            log::info!("node {node}: told to restart");
+            log::info!("node {node}: restart requested");
             Some(restart_socket)
         }
     };

@@ -75,10 +75,7 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
     // The actor, Raft and the peer connections share the main thread. None of them is CPU-bound, and separate threads
     // would add a wakeup to every message between them. Image jobs and most HTTP handling run on other threads.
     let runtime = || {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .expect("a tokio runtime needs only what the process can have at its start")
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("failed to build the tokio runtime")
     };
     let system = System::with_tokio_rt(runtime);
     // Spawn the task, because the future passed to `block_on` is polled whenever any actor wakes.

@@ -69,7 +69,11 @@ mod tests {
         // Treat the local address of actix's test requests as the LAN address.
         let local_ip = TestRequest::default().to_http_request().app_config().local_addr().ip();
         assert_eq!(url_for(vec![local_ip], "http://127.0.0.1:8002"), format!("https://{local_ip}:8002"));
-        assert_eq!(url_for(vec![local_ip], "https://10.0.0.2:8001"), "https://10.0.0.2:8001", "found from everywhere");
+        assert_eq!(
+            url_for(vec![local_ip], "https://10.0.0.2:8001"),
+            "https://10.0.0.2:8001",
+            "routable addresses must be unchanged"
+        );
         assert_eq!(url_for(Vec::new(), "http://127.0.0.1:8002"), "http://127.0.0.1:8002", "without --home");
     }
 }

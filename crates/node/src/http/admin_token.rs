@@ -47,7 +47,7 @@ impl TokenFile {
             if let Some(read_error) =
                 read_error.as_ref().filter(|read_error| cached.read_error.as_ref() != Some(read_error))
             {
-                log::warn!("the admin token stays as it was: {read_error}");
+                log::warn!("cannot reload the admin token, keeping the current one: {read_error}");
             }
             cached.read_error = read_error;
         }

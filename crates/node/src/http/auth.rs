@@ -37,8 +37,9 @@ pub fn parse_claim(request: &HttpRequest) -> Result<Option<SignatureClaim>, ApiE
     };
     let authorization = Authorization::parse(parameters).map_err(|error| signature_error(error.to_string()))?;
     let id = request.headers().get(route::REQUEST_ID).and_then(|value| value.to_str().ok()?.parse().ok());
-    let id =
-        id.ok_or_else(|| signature_error(format!("a signed request has an id of its own in {}", route::REQUEST_ID)))?;
+    let id = id.ok_or_else(|| {
+        signature_error(format!("a signed request requires a unique ID in the {} header", route::REQUEST_ID))
+    })?;
     let path = request.uri().path_and_query().map_or_else(String::new, ToString::to_string);
     Ok(Some(SignatureClaim { authorization, id, method: request.method().to_string(), path }))
 }
@@ -47,7 +48,8 @@ pub fn parse_claim(request: &HttpRequest) -> Result<Option<SignatureClaim>, ApiE
 pub fn require_claim(request: &HttpRequest) -> Result<SignatureClaim, ApiError> {
     parse_claim(request)?.ok_or_else(|| {
         let detail = format!(
-            "{} {} needs a user's signature: `client` signs with the keys that `client register NAME` makes",
+            "{} {} requires a user's signature; hint: run `client register NAME` to create the keys that `client` \
+             signs with",
             request.method(),
             request.path()
         );
@@ -65,7 +67,7 @@ pub fn check_hash(claim: &SignatureClaim, body: BodyHash) -> Result<(), ApiError
     if claim.authorization.body == body {
         return Ok(());
     }
-    Err(ApiError::new(ProblemCode::SignatureRefused, "the body is not the one that was signed"))
+    Err(ApiError::new(ProblemCode::SignatureRefused, "the request body does not match the signed hash"))
 }
 
 /// Authenticates a command and parses its JSON body. The ledger checks the signature's timestamp.
@@ -135,15 +137,14 @@ pub fn check_timestamp(node: &web::Data<Node>, claim: &SignatureClaim) -> Result
 
 /// Parses a JSON request body.
 pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    serde_json::from_slice(body).map_err(|error| {
-        ApiError::new(ProblemCode::BadRequest, format!("the body is not what this route takes: {error}"))
-    })
+    serde_json::from_slice(body)
+        .map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("invalid request body: {error}")))
 }
 
 /// Decodes a base64 image header and pairs it with the request's signer.
 pub fn decode_signed_header(signer: AuthenticatedUser, header: &str) -> Result<SignedHeader, ApiError> {
     let header = BASE64_STANDARD.decode(header).map_err(|error| {
-        ApiError::new(ProblemCode::BadRequest, format!("the header of the image is not base64: {error}"))
+        ApiError::new(ProblemCode::BadRequest, format!("the image header is not valid base64: {error}"))
     })?;
     Ok(SignedHeader { signer, header })
 }

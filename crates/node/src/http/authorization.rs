@@ -108,29 +108,28 @@ impl AccessPolicy {
                 if let Some(node) = request.app_data::<web::Data<Node>>() {
                     node.shared.record_auth_failure(peer_ip(request));
                 }
-                let detail = format!(
-                    "this is not the admin token of this cluster, which is in {file}: pass that file with --admin-token-file"
-                );
+                let detail = format!("invalid admin token for this cluster; hint: pass --admin-token-file {file}");
                 Err(ApiError::new(error_code, detail))
             }
             None if required.accepts_signature() => {
                 let detail = format!(
-                    "this call needs a user's signature or the cluster's admin token: sign as a user of this cluster, as `client encrypt \
-                     --owner NAME` and `client label --user NAME` do, or pass the token's file, {file}, with --admin-token-file"
+                    "this request requires a user's signature or the admin token; hint: sign it as a registered \
+                     user, as `client encrypt --owner NAME` and `client label --user NAME` do, or pass \
+                     --admin-token-file {file}"
                 );
                 Err(ApiError::new(ProblemCode::Unauthorized, detail))
             }
             None if required == RequiredAuth::ReadTokenIfRemote => {
                 let detail = format!(
-                    "this call needs a token: `client invite --read-only` prints one that can only look; or pass the admin token's file, {file}, \
-                     with --admin-token-file"
+                    "this request requires a token; hint: get a read-only token with `client invite --read-only`, or \
+                     pass --admin-token-file {file}"
                 );
                 Err(ApiError::new(ProblemCode::Unauthorized, detail))
             }
             None => {
                 let detail = format!(
-                    "this call needs the cluster's admin token: pass its file, {file}, with --admin-token-file; \
-                     with curl: -H \"Authorization: Bearer $(cat {file})\""
+                    "this request requires the admin token; hint: pass --admin-token-file {file}, or with curl, -H \
+                     \"Authorization: Bearer $(cat {file})\""
                 );
                 Err(ApiError::new(ProblemCode::Unauthorized, detail))
             }
@@ -177,36 +176,37 @@ async fn require_admin(
 fn describe_action(request: &ServiceRequest) -> String {
     let path = request.match_info().as_str();
     let action = match path {
-        backup::route::BACKUP => "a backup was taken",
-        sharing::route::INVITATIONS => "somebody was invited",
-        membership::route::MEMBERS => "a change of the members was ordered",
-        job::route::FAIL => "a failure was simulated",
-        job::route::FAULTS => "faults of links were simulated",
-        job::route::SHUTDOWN => "the node was shut down",
-        job::route::RESTART => "the node was let take part again",
+        backup::route::BACKUP => "backup created",
+        sharing::route::INVITATIONS => "invitation created",
+        membership::route::MEMBERS => "membership change requested",
+        job::route::FAIL => "failure injected",
+        job::route::FAULTS => "link faults injected",
+        job::route::SHUTDOWN => "node shut down",
+        job::route::RESTART => "node restarted",
         _ => match path.strip_prefix(sharing::route::USERS) {
             Some(user) => {
                 let user: String = user.trim_start_matches('/').chars().take(12).collect();
                 return match *request.method() {
-                    Method::DELETE => format!("user {user} was expelled"),
-                    _ => format!("user {user} may have new keys"),
+                    Method::DELETE => format!("user {user} removed"),
+                    _ => format!("keys of user {user} reset"),
                 };
             }
-            None => return format!("{} {path} was called", request.method()),
+            None => return format!("{} {path} called", request.method()),
         },
     };
     action.to_owned()
 }
 
 fn peer_ip(request: &HttpRequest) -> String {
-    request.peer_addr().map_or_else(|| "an unknown address".to_owned(), |address| address.ip().to_string())
+    request.peer_addr().map_or_else(|| "unknown address".to_owned(), |address| address.ip().to_string())
 }
 
 /// Requires a token, or a user's signature if `required` accepts one. If the user is unknown, the node first catches up
 /// with the leader.
 async fn authorize(request: &ServiceRequest, required: RequiredAuth, verifier: Verifier) -> Result<(), ApiError> {
     let access = request.app_data::<web::Data<AccessPolicy>>();
-    let access = access.ok_or_else(|| ApiError::new(ProblemCode::Internal, "the server has no access settings"))?;
+    let access =
+        access.ok_or_else(|| ApiError::new(ProblemCode::Internal, "access policy is missing from the server state"))?;
     match (auth::parse_claim(request.request())?, request.app_data::<web::Data<Node>>()) {
         (Some(claim), Some(node)) if required.accepts_signature() => {
             if verifier == Verifier::Middleware {

@@ -31,7 +31,7 @@ impl Default for BackupLimiter {
 /// Contains the users, permissions, view counts, keys and values at the time of the request. Restore it with
 /// `cloud-node restore`.
 #[utoipa::path(get, path = route::BACKUP, operation_id = "backup", tag = "cluster", security(("admin_token" = [])),
-    responses((status = 200, description = "A file that ends with a hash of all before it", body = [u8],
+    responses((status = 200, description = "The backup file, ending with a hash of its contents", body = [u8],
         content_type = "application/octet-stream"), BackupErrors))]
 pub async fn backup(
     node: web::Data<Node>,
@@ -39,7 +39,7 @@ pub async fn backup(
     request: HttpRequest,
 ) -> Result<HttpResponse, ApiError> {
     let Ok(permit) = limiter.0.clone().try_acquire_owned() else {
-        let detail = "another backup is on its way from this node: try again, or at another node";
+        let detail = "another backup is in progress on this node; hint: retry later or use another node";
         return Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
     let chunks = backup::start_backup(&node).await?;

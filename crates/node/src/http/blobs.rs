@@ -35,9 +35,9 @@ const CHUNK_SIZE: usize = 256 << 10;
 /// by its preview. `Content-Length` is required. The response is sent once a majority of the nodes have stored it on
 /// disk. Unless an offer references it within an hour, it is quarantined and later deleted.
 #[utoipa::path(put, path = route::BLOBS, operation_id = "kept_put", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Of this request")),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
     request_body(content = [u8], content_type = "application/octet-stream"), security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = BlobRef), BlobWriteErrors))]
+    responses((status = 200, description = "Stored on a majority of the nodes", body = BlobRef), BlobWriteErrors))]
 pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload) -> Result<HttpResponse, ApiError> {
     let claim = auth::require_claim(&request)?;
     auth::check_timestamp(&node, &claim)?;
@@ -45,7 +45,7 @@ pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload
     let hash = FileHash(claim.authorization.body.0);
     auth::authenticate(&node, &request, claim).await?;
     let bytes = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    let bytes = bytes.ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "send the file with its Content-Length"))?;
+    let bytes = bytes.ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "the Content-Length header is required"))?;
     let blob = BlobRef { hash, bytes };
     let (writer, _permit) = node.kept.start_upload(blob).await?;
     receive_body(writer, body).await?;
@@ -57,7 +57,8 @@ pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload
 async fn receive_body(mut writer: Option<BlobWriter>, mut body: web::Payload) -> Result<(), ApiError> {
     loop {
         let chunk = timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await.map_err(|_| {
-            let detail = format!("nothing has come for {} s: send the file again", UPLOAD_IDLE_TIMEOUT.as_secs());
+            let detail =
+                format!("the upload stalled for {} s; hint: upload the file again", UPLOAD_IDLE_TIMEOUT.as_secs());
             ApiError::new(ProblemCode::TooSlow, detail)
         })?;
         match chunk {
@@ -91,9 +92,9 @@ pub struct BlobQuery {
 ///
 /// The image is still encrypted twice. The offer contains the outer key, encrypted for its recipient.
 #[utoipa::path(get, path = route::BLOBS, operation_id = "kept_get", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Of this request"), BlobQuery),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), BlobQuery),
     security(("signature" = [])),
-    responses((status = 200, description = "The file from that byte on", body = [u8], content_type = "application/octet-stream"),
+    responses((status = 200, description = "The file, starting at the requested offset", body = [u8], content_type = "application/octet-stream"),
         BlobReadErrors))]
 pub async fn get(
     node: web::Data<Node>,
@@ -104,10 +105,13 @@ pub async fn get(
     let BlobQuery { letter, from } = query.into_inner();
     let (mut file, blob, permit) = node.kept.open(signer.user, letter).await?;
     let Some(remaining) = blob.bytes.checked_sub(from) else {
-        return Err(ApiError::new(ProblemCode::BadRequest, format!("from={from}: the file has {} bytes", blob.bytes)));
+        return Err(ApiError::new(
+            ProblemCode::BadRequest,
+            format!("from={from} is beyond the end of the file ({} bytes)", blob.bytes),
+        ));
     };
     let seek_result = file.seek(SeekFrom::Start(from));
-    seek_result.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the picture: {error}")))?;
+    seek_result.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the image: {error}")))?;
     let body = SizedStream::new(remaining, stream_file(file, node.into_inner(), permit));
     Ok(HttpResponse::Ok().content_type("application/octet-stream").body(body))
 }
@@ -120,7 +124,7 @@ pub fn stream_file(file: File, node: Arc<Node>, permit: Permit) -> impl Stream<I
         let has_failed = node.shared.failures() != failures;
         async move {
             if has_failed {
-                return Err(io::Error::other("the node failed meanwhile"));
+                return Err(io::Error::other("the node failed during the download"));
             }
             let mut chunk = vec![0; CHUNK_SIZE];
             let length = file.read(&mut chunk)?;

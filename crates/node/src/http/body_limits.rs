@@ -62,7 +62,7 @@ impl BodyBudget {
     pub fn reserve_response(&self, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
         let bytes = bytes.clamp(1, MAX_BUFFERED_BYTES as usize) as u32;
         self.responses.clone().try_acquire_many_owned(bytes).map_err(|_| {
-            let detail = "too many large answers are on their way to slow readers: try again, or at another node";
+            let detail = "too many large responses are pending for slow clients (retry or use another node)";
             Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
         })
     }
@@ -74,7 +74,7 @@ impl BodyBudget {
         // check.
         let bytes = content_length.unwrap_or(limit as u64).clamp(1, limit as u64) as u32;
         self.requests.clone().try_acquire_many_owned(bytes).map_err(|_| {
-            let detail = "too many large requests arrive at the same time: nothing was done, try again";
+            let detail = "too many concurrent large requests, so this one was not processed; hint: retry later";
             Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
         })
     }
@@ -181,7 +181,7 @@ where
     let (Some(node), Some(budget)) =
         (request.app_data::<web::Data<Node>>(), request.app_data::<web::Data<BodyBudget>>())
     else {
-        return Err(ApiError::new(ProblemCode::Internal, "the server was put together without its node").into());
+        return Err(ApiError::new(ProblemCode::Internal, "node is missing from the server state").into());
     };
     let limits = node.limits;
     let bytes = limit(&limits);
@@ -210,7 +210,7 @@ fn body_timeout(bytes: usize, upload_timeout: Duration) -> Duration {
 
 fn timeout_error(read_timeout: Duration) -> ApiError {
     let detail = format!(
-        "the body took longer than {} s: it must arrive at {} KiB/s at least, within http.upload_s",
+        "request body timed out after {} s; hint: send at least {} KiB/s and finish within http.upload_s",
         read_timeout.as_secs_f64(),
         MIN_UPLOAD_RATE >> 10
     );

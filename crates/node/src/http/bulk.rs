@@ -35,7 +35,7 @@ enum ValidatedRequest {
 /// while others succeed. The response is sent when the slowest one completes. The writes together are subject to the
 /// size limit of a single request, and the values read are limited to 2 MiB in total.
 #[utoipa::path(post, path = route::BULK, operation_id = "kv_bulk", tag = "kv", request_body = BulkBody,
-    responses((status = 200, description = "What came of each request", body = BulkResponse), CommandErrors))]
+    responses((status = 200, description = "The result of each request", body = BulkResponse), CommandErrors))]
 pub async fn bulk(
     node: web::Data<Node>,
     metrics: web::Data<RequestMetrics>,
@@ -45,7 +45,7 @@ pub async fn bulk(
     let start = now();
     let requests = body.0.requests;
     if requests.is_empty() || requests.len() > MAX_OPERATIONS {
-        let detail = format!("{} requests in one message, 1 to {MAX_OPERATIONS} are allowed", requests.len());
+        let detail = format!("a bulk request must contain 1 to {MAX_OPERATIONS} requests, found {}", requests.len());
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let mut writes = Vec::new();
@@ -75,7 +75,7 @@ pub async fn bulk(
         let (kind, result) = match request {
             ValidatedRequest::Rejected(kind, problem) => (kind, Err(problem)),
             ValidatedRequest::Write(id) => {
-                let result = write_results.next().expect("each write has an outcome");
+                let result = write_results.next().expect("one result per write");
                 (
                     RequestKind::Write,
                     result.and_then(|result| kv::to_write_response(&result, id)).map(BulkResult::Written),
@@ -94,7 +94,10 @@ pub async fn bulk(
         return Err(problem.clone().into());
     }
     chunked_body::json(&BulkResponse { answers: responses }, &request).map_err(|error| {
-        let detail = format!("{}; writes are done all the same: repeat them with the same ids", error.0.detail);
+        let detail = format!(
+            "{}, but the writes were still processed; hint: retry them with the same request IDs",
+            error.0.detail
+        );
         if has_writes { ApiError::new(ProblemCode::OutcomeUnknown, detail) } else { error }
     })
 }
@@ -127,12 +130,11 @@ fn build_write(
 async fn read_key(node: &Node, key: String, remaining_bytes: &mut usize) -> Result<BulkResult, Problem> {
     let result = node.ledger.read(KvQuery::Key(key.into()), true).await?;
     let item = result.items.into_iter().next();
-    *remaining_bytes =
-        remaining_bytes.checked_sub(item.as_ref().map_or(0, |item| item.value.len())).ok_or_else(|| {
-            let detail = format!(
-                "the values in one answer may have {MAX_RESPONSE_VALUE_BYTES} bytes: read this key in another request"
-            );
-            Problem::new(ProblemCode::TooLarge, detail)
-        })?;
+    *remaining_bytes = remaining_bytes.checked_sub(item.as_ref().map_or(0, |item| item.value.len())).ok_or_else(|| {
+        let detail =
+            format!("the values in one response are limited to {MAX_RESPONSE_VALUE_BYTES} bytes; hint: read this key in a separate \
+                 request");
+        Problem::new(ProblemCode::TooLarge, detail)
+    })?;
     Ok(BulkResult::Read { commit: result.commit, revision: result.revision, item: item.map(KvItem::from) })
 }

@@ -64,7 +64,7 @@ impl ResponseBody {
 /// Returns `Overloaded` if the response is large and the memory budget is exhausted.
 pub fn json(value: &impl Serialize, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let bytes = serde_json::to_vec(value).map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string()))?;
-    let budget = request.app_data::<web::Data<BodyBudget>>().expect("every server is given one");
+    let budget = request.app_data::<web::Data<BodyBudget>>().expect("every server registers a body budget");
     Ok(HttpResponse::Ok().content_type("application/json").body(ResponseBody::new(bytes.into(), budget)?))
 }
 
@@ -118,7 +118,7 @@ mod tests {
         let large = Bytes::from(vec![7; 1 << 20]);
         let mut held: Vec<ResponseBody> = Vec::new();
         let error = loop {
-            assert!(held.len() <= 64, "there is a bound");
+            assert!(held.len() <= 64, "the budget must be bounded");
             match ResponseBody::new(large.clone(), &budget) {
                 Ok(body) => held.push(body),
                 Err(error) => break error,

@@ -83,7 +83,7 @@ pub fn json_error(error: JsonPayloadError, _request: &HttpRequest) -> actix_web:
         JsonPayloadError::Deserialize(reason) => reason.to_string(),
         other => other.to_string(),
     };
-    ApiError::new(code, format!("the body is not what this route takes: {reason}")).into()
+    ApiError::new(code, format!("invalid request body: {reason}")).into()
 }
 
 /// Error handler for invalid query strings.
@@ -92,36 +92,44 @@ pub fn query_error(error: QueryPayloadError, request: &HttpRequest) -> actix_web
         QueryPayloadError::Deserialize(reason) => reason.to_string(),
         other => other.to_string(),
     };
-    ApiError::new(ProblemCode::BadRequest, format!("the query of {} is not right: {reason}", request.path())).into()
+    ApiError::new(ProblemCode::BadRequest, format!("invalid query for {}: {reason}", request.path())).into()
 }
 
 /// Returns the error for an oversized or interrupted body.
 pub fn payload_error(error: &PayloadError, limit: usize) -> ApiError {
     match error {
         PayloadError::Overflow => {
-            let detail = format!("the body has more than the {limit} bytes that this route takes");
+            let detail = format!("the request body exceeds this route's limit of {limit} bytes");
             let mut api_error = ApiError::new(ProblemCode::TooLarge, detail);
             api_error.0.have = Some(limit as u64);
             api_error
         }
-        other => ApiError::new(ProblemCode::BadRequest, format!("the upload broke off: {other}")),
+        other => ApiError::new(ProblemCode::BadRequest, format!("the upload was interrupted: {other}")),
     }
 }
 
 /// Returns the error for an upload that timed out.
 pub fn upload_timeout_error(limit: Duration) -> ApiError {
-    let detail = format!("the upload took longer than {} s (http.upload_s)", limit.as_secs_f64());
+    let detail = format!("the upload timed out after {} s (http.upload_s)", limit.as_secs_f64());
     ApiError::new(ProblemCode::TooSlow, detail)
 }
 
 pub async fn not_found(request: HttpRequest) -> Result<HttpResponse, ApiError> {
-    let detail =
-        format!("there is no {} {}; GET {} lists the routes", request.method(), request.path(), route::OPENAPI);
+    let detail = format!(
+        "no route for {} {}; hint: GET {} for the list of routes",
+        request.method(),
+        request.path(),
+        route::OPENAPI
+    );
     Err(ApiError::new(ProblemCode::NotFound, detail))
 }
 
 pub async fn method_not_allowed(request: HttpRequest) -> Result<HttpResponse, ApiError> {
-    let detail =
-        format!("{} does not take {}; GET {} lists the routes", request.path(), request.method(), route::OPENAPI);
+    let detail = format!(
+        "{} does not support {}; hint: GET {} for the list of routes",
+        request.path(),
+        request.method(),
+        route::OPENAPI
+    );
     Err(ApiError::new(ProblemCode::MethodNotAllowed, detail))
 }

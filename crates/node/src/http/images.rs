@@ -73,13 +73,13 @@ pub struct LabelQuery {
 /// original.
 #[utoipa::path(post, path = route::SEAL, operation_id = "images_seal", tag = "images",
     params(
-        ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt: one job"),
+        ("idempotency-key" = Option<RequestId>, Header, description = "Reuse in retries, so that the job runs only once"),
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
-    responses((status = 200, description = "The locked PNG", body = [u8], content_type = "image/png", headers(
-        ("x-node" = NodeId, description = "The node that did the job"),
-        ("x-job-micros" = u64, description = "Time from admission to the finished answer, in microseconds"),
-        ("x-repeated" = Option<bool>, description = "`true` if the id was answered before"),
+    responses((status = 200, description = "The encrypted PNG", body = [u8], content_type = "image/png", headers(
+        ("x-node" = NodeId, description = "The node that ran the job"),
+        ("x-job-micros" = u64, description = "Time from admission to completion, in microseconds"),
+        ("x-repeated" = Option<bool>, description = "`true` if this is the cached response to an earlier request with the same ID"),
     )), JobErrors))]
 pub async fn seal(
     node: web::Data<Node>,
@@ -89,13 +89,15 @@ pub async fn seal(
 ) -> Result<HttpResponse, ApiError> {
     let SealQuery { form, name, to, expires, leases_returnable } = query.into_inner();
     if name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
-        let detail = format!("the name must have at most {MAX_NAME_BYTES} bytes and no control characters");
+        let detail =
+            format!("the file name must be at most {MAX_NAME_BYTES} bytes and must not contain control characters");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let claim = auth::parse_claim(&request)?;
     let terms = match &claim {
         None if to.is_some() || expires.is_some() || leases_returnable => {
-            let detail = "rights are the owner's to give: sign the request, as `client encrypt --owner NAME` does";
+            let detail =
+                "only an owner can grant permissions; hint: sign the request, e.g. with `client encrypt --owner NAME`";
             return Err(ApiError::new(ProblemCode::SignatureRefused, detail));
         }
         None => AccessTerms::default(),
@@ -128,13 +130,13 @@ async fn resolve_rights(
 /// PNG, with the names and quota embedded in its least significant bits.
 #[utoipa::path(post, path = route::LABEL, operation_id = "images_label", tag = "images",
     params(
-        ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt: one job"),
+        ("idempotency-key" = Option<RequestId>, Header, description = "Reuse in retries, so that the job runs only once"),
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
-    responses((status = 200, description = "The labelled PNG", body = [u8], content_type = "image/png", headers(
-        ("x-node" = NodeId, description = "The node that did the job"),
-        ("x-job-micros" = u64, description = "Time from admission to the finished answer, in microseconds"),
-        ("x-repeated" = Option<bool>, description = "`true` if the id was answered before"),
+    responses((status = 200, description = "The labeled PNG", body = [u8], content_type = "image/png", headers(
+        ("x-node" = NodeId, description = "The node that ran the job"),
+        ("x-job-micros" = u64, description = "Time from admission to completion, in microseconds"),
+        ("x-repeated" = Option<bool>, description = "`true` if this is the cached response to an earlier request with the same ID"),
     )), JobErrors))]
 pub async fn label(
     node: web::Data<Node>,
@@ -147,7 +149,7 @@ pub async fn label(
     if usernames.len() > MAX_LABEL_USERS
         || usernames.iter().any(|name| name.is_empty() || name.chars().any(char::is_control))
     {
-        let detail = format!("to= takes 1 to {MAX_LABEL_USERS} names with commas between them, as in to=alice,bob");
+        let detail = format!("to= requires 1 to {MAX_LABEL_USERS} comma-separated names, e.g. to=alice,bob");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let claim = auth::parse_claim(&request)?;
@@ -204,7 +206,10 @@ fn job_response(node: &web::Data<Node>, output: CompletedJob, repeated: bool) ->
 fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, ApiError> {
     // Memory is reserved before the body is read, so its length must be known.
     if request.headers().contains_key(TRANSFER_ENCODING) {
-        return Err(ApiError::new(ProblemCode::BadRequest, "send the image with its Content-Length, not in chunks"));
+        return Err(ApiError::new(
+            ProblemCode::BadRequest,
+            "chunked uploads are not supported; hint: send the image with a Content-Length header",
+        ));
     }
     let declared = request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     let declared = declared.unwrap_or(0);
@@ -213,7 +218,7 @@ fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, 
         let mut error = ApiError::new(
             ProblemCode::TooLarge,
             format!(
-                "the image takes {}, the limit is {} (limits.original_mib)",
+                "the image size of {} exceeds the limit of {} (limits.original_mib)",
                 format_size(declared),
                 format_size(limit)
             ),
@@ -261,12 +266,13 @@ async fn for_each_chunk(
         let mut received = 0;
         let mut hasher = claim.map(|_| blake3::Hasher::new());
         while let Some(chunk) = body.next().await {
-            let chunk = chunk
-                .map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("the upload broke off: {error}")))?;
+            let chunk = chunk.map_err(|error| {
+                ApiError::new(ProblemCode::BadRequest, format!("the upload was interrupted: {error}"))
+            })?;
             received += chunk.len() as u64;
             // With an `Upgrade` header, actix-web delivers all incoming bytes, even beyond the reserved length.
             if received > length {
-                let detail = format!("the upload is longer than its Content-Length of {length} bytes");
+                let detail = format!("the upload exceeds its Content-Length of {length} bytes");
                 return Err(ApiError::new(ProblemCode::BadRequest, detail));
             }
             on_chunk(&chunk);

@@ -30,9 +30,9 @@ pub struct InboxQuery {
 ///
 /// Includes pending and resolved items, which are retained for 30 days.
 #[utoipa::path(get, path = route::INBOX, operation_id = "letters_list", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Of this request"), InboxQuery),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), InboxQuery),
     security(("signature" = [])),
-    responses((status = 200, description = "A page; `more` says whether there are others behind it", body = InboxPage), SignedReadErrors))]
+    responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = InboxPage), SignedReadErrors))]
 pub async fn list(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -48,9 +48,9 @@ pub async fn list(
 /// Request views from the owner of an encrypted image, offer one of your own images, or approve, reject or withdraw an
 /// item. Resending a pending item keeps its number. A request for a different number of views replaces the pending one.
 #[utoipa::path(post, path = route::INBOX, operation_id = "letters_write", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
     request_body = InboxRequest, security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = InboxResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = InboxResponse), SignedWriteErrors))]
 pub async fn write(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -67,10 +67,10 @@ fn validate(inbox_request: &InboxRequest) -> Result<(), ApiError> {
         InboxRequest::Request { views, .. } | InboxRequest::Approve { views: Some(views), .. }
             if !(1..=MAX_VIEWS).contains(views) =>
         {
-            bad_request(format!("views: 1 to {MAX_VIEWS} are expected, not {views}"))
+            bad_request(format!("views must be between 1 and {MAX_VIEWS}, found {views}"))
         }
         InboxRequest::Appear(presence) if presence.addresses.len() > MAX_PRESENCE_ADDRESSES => {
-            bad_request(format!("addresses: at most {MAX_PRESENCE_ADDRESSES} are kept, the best first"))
+            bad_request(format!("addresses must have at most {MAX_PRESENCE_ADDRESSES} entries, in order of preference"))
         }
         _ => Ok(()),
     }

@@ -83,13 +83,13 @@ pub struct AddQuery {
 #[utoipa::path(get, path = route::KEY, operation_id = "kv_get", tag = "kv",
     params(("key" = String, Path, description = "The key, UTF-8")),
     responses(
-        (status = 200, description = "The value's bytes", body = [u8], content_type = "application/octet-stream", headers(
-            ("x-commit" = u64, description = "Entries of the log that the answer comes from"),
+        (status = 200, description = "The raw value", body = [u8], content_type = "application/octet-stream", headers(
+            ("x-commit" = u64, description = "Number of log entries applied at the time of the read"),
             ("x-revision" = u64, description = "The ledger's revision"),
-            ("x-create-revision" = u64, description = "Revision in which the key was made"),
-            ("x-mod-revision" = u64, description = "Revision of its last change"),
-            ("x-version" = u64, description = "Changes since it was made"),
-            ("x-expires-unix-ms" = Option<u64>, description = "When it is gone, in milliseconds since 1970, if ever"),
+            ("x-create-revision" = u64, description = "Revision in which the key was created"),
+            ("x-mod-revision" = u64, description = "Revision in which the key was last modified"),
+            ("x-version" = u64, description = "Number of changes since the key was created"),
+            ("x-expires-unix-ms" = Option<u64>, description = "Expiry time in Unix milliseconds, if the key expires"),
         )),
         ReadErrors,
     ))]
@@ -102,7 +102,7 @@ pub async fn get(
     let key = parse_key(&request, &node.limits)?;
     let result = node.ledger.read(KvQuery::Key(key.clone()), query.stale).await?;
     let Some(item) = result.items.into_iter().next() else {
-        let detail = format!("there is no key {:?}", String::from_utf8_lossy(&key));
+        let detail = format!("key {:?} not found", String::from_utf8_lossy(&key));
         let mut error = ApiError::new(ProblemCode::NotFound, detail);
         (error.0.commit, error.0.revision) = (Some(result.commit), Some(result.revision));
         return Err(error);
@@ -125,7 +125,7 @@ pub async fn get(
 ///
 /// A page holds at most 1 MiB of keys and values, regardless of `limit`.
 #[utoipa::path(get, path = route::KV, operation_id = "kv_list", tag = "kv",
-    responses((status = 200, description = "A page; `more` says whether there are others behind it", body = ListResponse), ReadErrors))]
+    responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = ListResponse), ReadErrors))]
 pub async fn list(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -134,7 +134,8 @@ pub async fn list(
     let ListQuery { prefix, after, limit, stale } = query.into_inner();
     let limit = limit.unwrap_or(DEFAULT_LIST_LIMIT);
     if limit == 0 || limit > MAX_LIST_LIMIT {
-        let detail = format!("limit={limit}: a list has 1 to {MAX_LIST_LIMIT} keys; ask on with after=");
+        let detail =
+            format!("limit={limit} is out of range (1 to {MAX_LIST_LIMIT}); hint: use after= to fetch further pages");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let kv_query = KvQuery::Prefix { prefix: prefix.into(), after: after.map(Bytes::from), limit };
@@ -162,12 +163,12 @@ fn page_length(items: &[KeyValue]) -> usize {
 #[utoipa::path(put, path = route::KEY, operation_id = "kv_put", tag = "kv",
     params(
         ("key" = String, Path, description = "The key, UTF-8"),
-        ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt"),
+        ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries"),
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
     responses(
-        (status = 200, description = "On the disks of a majority", body = WriteResponse),
-        (status = 412, description = "`conflict`: the key is not as `If-Match` or `If-None-Match` requires", body = Problem,
+        (status = 200, description = "Committed on a majority of the nodes", body = WriteResponse),
+        (status = 412, description = "`conflict`: the `If-Match` or `If-None-Match` precondition failed", body = Problem,
             content_type = "application/problem+json"),
         WriteErrors,
     ))]
@@ -194,11 +195,11 @@ pub async fn put(
 #[utoipa::path(delete, path = route::KEY, operation_id = "kv_delete", tag = "kv",
     params(
         ("key" = String, Path, description = "The key, UTF-8"),
-        ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt"),
+        ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries"),
     ),
     responses(
-        (status = 200, description = "Whether it was there", body = WriteResponse),
-        (status = 412, description = "`conflict`: the key is not as `If-Match` or `If-None-Match` requires", body = Problem,
+        (status = 200, description = "Whether the key existed", body = WriteResponse),
+        (status = 412, description = "`conflict`: the `If-Match` or `If-None-Match` precondition failed", body = Problem,
             content_type = "application/problem+json"),
         WriteErrors,
     ))]
@@ -216,11 +217,11 @@ pub async fn delete(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
 #[utoipa::path(post, path = route::KEY, operation_id = "kv_add", tag = "kv",
     params(
         ("key" = String, Path, description = "The key, UTF-8"),
-        ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt"),
+        ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries"),
     ),
     responses(
-        (status = 200, description = "The sum", body = WriteResponse),
-        (status = 412, description = "`conflict`: the key is not as `If-Match` or `If-None-Match` requires", body = Problem,
+        (status = 200, description = "The new value", body = WriteResponse),
+        (status = 412, description = "`conflict`: the `If-Match` or `If-None-Match` precondition failed", body = Problem,
             content_type = "application/problem+json"),
         WriteErrors,
     ))]
@@ -239,9 +240,9 @@ pub async fn add(
 
 /// Apply several operations atomically
 #[utoipa::path(post, path = route::KV, operation_id = "kv_batch", tag = "kv",
-    params(("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt")),
+    params(("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries")),
     request_body = Batch,
-    responses((status = 200, description = "What came of each operation", body = WriteResponse), WriteErrors))]
+    responses((status = 200, description = "The result of each operation", body = WriteResponse), WriteErrors))]
 pub async fn batch(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -253,7 +254,7 @@ pub async fn batch(
 /// Converts the operations of a batch to their log representation.
 pub(super) fn parse_operations(operations: Vec<BatchOperation>) -> Result<Vec<KvOperation>, ApiError> {
     if operations.is_empty() || operations.len() > MAX_OPERATIONS {
-        let detail = format!("{} operations in one request, 1 to {MAX_OPERATIONS} are allowed", operations.len());
+        let detail = format!("a request must contain 1 to {MAX_OPERATIONS} operations, found {}", operations.len());
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let operations = operations.into_iter().map(BatchOperation::into_operation).collect::<Result<Vec<_>, _>>();
@@ -264,7 +265,7 @@ pub(super) fn parse_operations(operations: Vec<BatchOperation>) -> Result<Vec<Kv
 ///
 /// The hash is identical on all nodes that have applied the same number of entries.
 #[utoipa::path(get, path = route::HASH, operation_id = "cluster_hash", tag = "cluster",
-    responses((status = 200, description = "How much, and its BLAKE3-256", body = StateHash), HashErrors))]
+    responses((status = 200, description = "The number of applied entries and the BLAKE3-256 hash", body = StateHash), HashErrors))]
 pub async fn hash(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
     let (commit, hash) = node.state_hash().await?;
     let hash = HEXLOWER.encode(&hash);
@@ -280,8 +281,10 @@ fn parse_preconditions(request: &HttpRequest, key: &Bytes) -> Result<Vec<KvOpera
             None => {}
             Some(b"*") => operations.push(KvOperation::Require { key: key.clone(), expect }),
             Some(_) => {
-                let detail =
-                    format!("{name} is * here, or absent: a value has no tag; if_mod_revision names a revision");
+                let detail = format!(
+                    "{name} supports only *, because values have no entity tags; hint: use if_mod_revision to \
+                         require a revision"
+                );
                 return Err(ApiError::new(ProblemCode::BadRequest, detail));
             }
         }
@@ -327,8 +330,7 @@ pub(super) fn check_operations(operations: &[KvOperation], limits: &RequestLimit
             return Err(too_large("the value", size, limits.value_bytes, " (limits.value_kib)"));
         }
         if let KvOperation::Put { expires_in_ms: Some(0), .. } = operation {
-            let detail =
-                "the key would be gone at once: let it expire after 1ms at least (expires_in_ms), or not at all";
+            let detail = "expires_in_ms must be at least 1; hint: omit it for a key that never expires";
             return Err(ApiError::new(ProblemCode::BadRequest, detail));
         }
     }
@@ -343,7 +345,10 @@ pub(super) fn check_size(bytes: usize, limits: &RequestLimits) -> Result<(), Api
 
 pub(super) fn check_key(key: &[u8], limits: &RequestLimits) -> Result<(), ApiError> {
     if key.is_empty() {
-        return Err(ApiError::new(ProblemCode::BadRequest, "the key is empty: name one, as in /api/v1/kv/color"));
+        return Err(ApiError::new(
+            ProblemCode::BadRequest,
+            "the key is empty; hint: add it to the path, e.g. /api/v1/kv/color",
+        ));
     }
     if key.len() > limits.key_bytes {
         return Err(too_large("the key", key.len(), limits.key_bytes, " (limits.key_bytes)"));
@@ -352,7 +357,7 @@ pub(super) fn check_key(key: &[u8], limits: &RequestLimits) -> Result<(), ApiErr
 }
 
 fn too_large(subject: &str, size: usize, limit: usize, config_key: &str) -> ApiError {
-    let detail = format!("{subject} has {size} bytes, at most {limit} are allowed{config_key}");
+    let detail = format!("{subject} is {size} bytes, which exceeds the limit of {limit}{config_key}");
     let mut error = ApiError::new(ProblemCode::TooLarge, detail);
     (error.0.need, error.0.have) = (Some(size as u64), Some(limit as u64));
     error
@@ -362,7 +367,7 @@ fn too_large(subject: &str, size: usize, limit: usize, config_key: &str) -> ApiE
 fn parse_key(request: &HttpRequest, limits: &RequestLimits) -> Result<Bytes, ApiError> {
     let path = request.uri().path();
     let key = route::path_to_key(path).map_err(|_| {
-        let detail = format!("the key of {path} is not UTF-8 when its percent signs are decoded");
+        let detail = format!("the key in {path} is not valid UTF-8 after percent-decoding");
         ApiError::new(ProblemCode::BadRequest, detail)
     })?;
     check_key(key.as_bytes(), limits)?;

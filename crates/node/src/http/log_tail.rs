@@ -31,15 +31,14 @@ pub struct LogQuery {
 /// Some entries may be uncommitted: `commit` is the number of committed entries. The users and images that an entry
 /// refers to are not shown.
 #[utoipa::path(get, path = route::LOG, operation_id = "cluster_log", tag = "cluster",
-    responses((status = 200, description = "The last entries, the oldest first", body = LogTail), QueryErrors))]
+    responses((status = 200, description = "The last entries, oldest first", body = LogTail), QueryErrors))]
 pub async fn log(node: web::Data<Node>, query: web::Query<LogQuery>) -> Result<HttpResponse, ApiError> {
     let last = query.last.unwrap_or(DEFAULT_ENTRY_COUNT);
     if last == 0 || last > MAX_ENTRIES {
-        let detail = format!("last={last}: an answer has 1 to {MAX_ENTRIES} entries");
+        let detail = format!("last={last} is out of range (1 to {MAX_ENTRIES})");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let tail = node.ledger.raft.last_entries(last, query.all).await;
-    let tail =
-        tail.map_err(|error| ApiError::new(ProblemCode::Internal, format!("the log cannot be read: {error}")))?;
+    let tail = tail.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the log: {error}")))?;
     Ok(HttpResponse::Ok().json(tail))
 }

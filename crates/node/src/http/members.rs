@@ -19,7 +19,7 @@ pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
 ///
 /// The response is sent once the change is complete and any new member has caught up.
 #[utoipa::path(post, path = route::MEMBERS, operation_id = "change_members", tag = "cluster", security(("admin_token" = [])),
-    responses((status = 200, description = "It is done", body = MembershipChangeResponse), MembershipErrors))]
+    responses((status = 200, description = "The change is complete", body = MembershipChangeResponse), MembershipErrors))]
 pub async fn change(node: web::Data<Node>, change: Json<MembershipChangeRequest>) -> Result<HttpResponse, ApiError> {
     Ok(HttpResponse::Ok().json(node.membership.change(change.0).await?))
 }

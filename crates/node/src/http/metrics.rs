@@ -16,13 +16,13 @@ use crate::services::Node;
 
 /// Get the node's Prometheus metrics
 #[utoipa::path(get, path = route::METRICS, operation_id = "metrics", tag = "health",
-    responses((status = 200, description = "In Prometheus' text form", body = String, content_type = TEXT_FORMAT), CommonErrors))]
+    responses((status = 200, description = "Metrics in the Prometheus text format", body = String, content_type = TEXT_FORMAT), CommonErrors))]
 pub async fn metrics(
     node: web::Data<Node>,
     request_metrics: web::Data<RequestMetrics>,
 ) -> Result<HttpResponse, ApiError> {
     let text = encode_metrics(&node.status().await?, &request_metrics, node.ledger.raft.sync_stats());
-    let text = text.map_err(|error| Problem::new(ProblemCode::Internal, format!("the figures: {error}")))?;
+    let text = text.map_err(|error| Problem::new(ProblemCode::Internal, format!("cannot encode metrics: {error}")))?;
     Ok(HttpResponse::Ok().content_type(TEXT_FORMAT).body(text))
 }
 
@@ -46,7 +46,8 @@ fn encode_metrics(
     };
     let seconds = |milliseconds: u64| milliseconds as f64 / 1000.0;
 
-    let states = GaugeVec::new(Opts::new("image_cloud_state", "1 for the state that the node is in."), &["state"])?;
+    let states =
+        GaugeVec::new(Opts::new("image_cloud_state", "1 for the node's current state, otherwise 0."), &["state"])?;
     for (state, name) in [
         (NodeState::Active, "active"),
         (NodeState::Failed, "failed"),
@@ -57,28 +58,28 @@ fn encode_metrics(
     }
     register(Box::new(states))?;
     let is_leader = status.role == RaftRole::Leader && status.without_quorum_ms.is_none();
-    gauge("image_cloud_leader", "1 if a majority confirms that the node leads.", f64::from(is_leader))?;
+    gauge("image_cloud_leader", "1 if the node is the leader and has a quorum.", f64::from(is_leader))?;
     gauge("image_cloud_term", "The node's Raft term.", status.term.0 as f64)?;
     let without_quorum = seconds(status.without_quorum_ms.unwrap_or_default());
-    gauge("image_cloud_without_quorum_seconds", "For how long no majority has confirmed a leader.", without_quorum)?;
-    gauge("image_cloud_log_committed_entries", "Entries of the log known to be committed.", status.commit as f64)?;
-    gauge("image_cloud_log_applied_entries", "Entries of the log applied.", status.applied as f64)?;
+    gauge("image_cloud_without_quorum_seconds", "Time since a quorum last confirmed a leader.", without_quorum)?;
+    gauge("image_cloud_log_committed_entries", "Number of log entries known to be committed.", status.commit as f64)?;
+    gauge("image_cloud_log_applied_entries", "Number of log entries applied.", status.applied as f64)?;
     gauge("image_cloud_load", "Image jobs per worker.", status.load.into())?;
-    gauge("image_cloud_jobs_queued", "Image jobs that wait for a worker.", status.queued.into())?;
-    gauge("image_cloud_jobs_running", "Image jobs that a worker is doing.", status.running.into())?;
-    counter("image_cloud_jobs_done_total", "Image jobs done.", status.jobs_done as f64)?;
+    gauge("image_cloud_jobs_queued", "Image jobs waiting for a worker.", status.queued.into())?;
+    gauge("image_cloud_jobs_running", "Image jobs currently running.", status.running.into())?;
+    counter("image_cloud_jobs_done_total", "Image jobs completed.", status.jobs_done as f64)?;
     counter(
         "image_cloud_jobs_refused_total",
-        "Image jobs refused because too many waited.",
+        "Image jobs rejected because the queue was full.",
         status.jobs_refused as f64,
     )?;
     counter(
         "image_cloud_placements_total",
-        "Image jobs that the node has placed as coordinator.",
+        "Image jobs assigned by this node as coordinator.",
         status.placements as f64,
     )?;
     let heartbeat_ages = GaugeVec::new(
-        Opts::new("image_cloud_peer_silence_seconds", "Time since the last heartbeat of another node."),
+        Opts::new("image_cloud_peer_silence_seconds", "Time since the last heartbeat from a peer."),
         &["peer"],
     )?;
     for peer in &status.peers {
@@ -87,15 +88,15 @@ fn encode_metrics(
         }
     }
     register(Box::new(heartbeat_ages))?;
-    counter("process_cpu_seconds_total", "Processor time used.", seconds(status.cpu_ms))?;
+    counter("process_cpu_seconds_total", "Total CPU time used.", seconds(status.cpu_ms))?;
     gauge("process_resident_memory_bytes", "Resident memory.", status.memory_bytes as f64)?;
     let NodeResources { ledger_bytes, ledger_limit_bytes, disk_free_bytes, disk_bytes, certificate_ends_unix_ms } =
         status.resources;
-    gauge("image_cloud_ledger_bytes", "What the ledger takes.", ledger_bytes as f64)?;
-    gauge("image_cloud_ledger_limit_bytes", "What the ledger may take.", ledger_limit_bytes as f64)?;
-    gauge("image_cloud_disk_free_bytes", "What is free on the disk with the node's data.", disk_free_bytes as f64)?;
-    gauge("image_cloud_disk_bytes", "The size of that disk.", disk_bytes as f64)?;
-    let expiry_help = "When the node's certificate ends, in seconds since 1970.";
+    gauge("image_cloud_ledger_bytes", "Size of the ledger in bytes.", ledger_bytes as f64)?;
+    gauge("image_cloud_ledger_limit_bytes", "Maximum size of the ledger in bytes.", ledger_limit_bytes as f64)?;
+    gauge("image_cloud_disk_free_bytes", "Free space on the data disk in bytes.", disk_free_bytes as f64)?;
+    gauge("image_cloud_disk_bytes", "Total size of the data disk in bytes.", disk_bytes as f64)?;
+    let expiry_help = "Expiry time of the node's certificate, in Unix seconds.";
     gauge("image_cloud_certificate_end_seconds", expiry_help, seconds(certificate_ends_unix_ms))?;
     let warnings =
         GaugeVec::new(Opts::new("image_cloud_warning", "1 for each warning in `client status`."), &["about"])?;
@@ -106,8 +107,8 @@ fn encode_metrics(
         warnings.with_label_values(&[name]).set(f64::from(is_active));
     }
     register(Box::new(warnings))?;
-    counter("image_cloud_log_syncs_total", "Syncs of the log to the disk.", syncs.0 as f64)?;
-    counter("image_cloud_log_sync_seconds_total", "Time that they took.", syncs.1.as_secs_f64())?;
-    gauge("image_cloud_uptime_seconds", "Time since the node's start.", seconds(status.uptime_ms))?;
+    counter("image_cloud_log_syncs_total", "Number of log fsyncs.", syncs.0 as f64)?;
+    counter("image_cloud_log_sync_seconds_total", "Total time spent in log fsyncs.", syncs.1.as_secs_f64())?;
+    gauge("image_cloud_uptime_seconds", "Time since the node started.", seconds(status.uptime_ms))?;
     TextEncoder::new().encode_to_string(&registry.gather())
 }

@@ -60,7 +60,8 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
     request: ServiceRequest,
     next: Next<B>,
 ) -> Result<ServiceResponse<EitherBody<B>>, Error> {
-    let dropped_error = || ApiError::new(ProblemCode::Dropped, "the node failed meanwhile: send the request again");
+    let dropped_error =
+        || ApiError::new(ProblemCode::Dropped, "the node failed while handling the request; hint: retry the request");
     if let Some(recovery) = node.shared.until_failure_ends() {
         recovery.await;
         // Still serve watches: a browser's `EventSource` never reconnects after an error response.
@@ -101,7 +102,8 @@ pub(super) fn check_host_and_origin(
     let header = |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok());
     if header(HeaderName::from_static(route::CLUSTER)).is_some_and(|cluster| cluster != access.cluster) {
         let detail = format!(
-            "another cluster than that of your directory listens on {local_addr}: go to its directory, or give one of the two clusters other ports"
+            "the node at {local_addr} belongs to a different cluster than the current directory; hint: change to that \
+             cluster's directory, or move one of the clusters to other ports"
         );
         return Err(ApiError::new(ProblemCode::WrongCluster, detail));
     }
@@ -111,7 +113,8 @@ pub(super) fn check_host_and_origin(
         |name: &str| is_known_name(name) || access.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
     if request.headers().contains_key(HOST) && !is_allowed_host(host, local_addr.ip(), is_known_name) {
         let detail = format!(
-            "this node is not \"{host}\": use {local_addr}, or write \"{}\" under hosts in [http] of the configuration",
+            "unknown host \"{host}\"; hint: connect to {local_addr}, or add \"{}\" to hosts in the [http] section of the \
+             configuration",
             strip_port(host)
         );
         return Err(ApiError::new(ProblemCode::Forbidden, detail));
@@ -120,7 +123,7 @@ pub(super) fn check_host_and_origin(
         && let Some(origin) = header(ORIGIN)
         && origin.strip_prefix("https://").or(origin.strip_prefix("http://")) != Some(host)
     {
-        let detail = format!("pages of {origin} may not change anything here");
+        let detail = format!("cross-origin writes from {origin} are not allowed");
         return Err(ApiError::new(ProblemCode::Forbidden, detail));
     }
     Ok(())

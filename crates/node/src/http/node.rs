@@ -27,7 +27,7 @@ use crate::state::SharedState;
 /// contain up to 256 jobs.
 #[utoipa::path(post, path = route::ANNOUNCEMENTS, operation_id = "announce", tag = "images",
     request_body = Announcement,
-    responses((status = 200, description = "An answer for each, in the same order", body = [EncryptionResponse]), CommandErrors))]
+    responses((status = 200, description = "One response per job, in request order", body = [EncryptionResponse]), CommandErrors))]
 pub async fn announcements(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -39,7 +39,7 @@ pub async fn announcements(
     let announcement: Announcement = auth::parse_json(&body.0)?;
     if announcement.requests.len() > Announcement::MAX_REQUESTS {
         let detail = format!(
-            "{} requests in one announcement, at most {} are allowed",
+            "the announcement contains {} requests, which exceeds the limit of {}",
             announcement.requests.len(),
             Announcement::MAX_REQUESTS
         );
@@ -50,7 +50,7 @@ pub async fn announcements(
 
 /// Get the node's status
 #[utoipa::path(get, path = route::STATUS, operation_id = "status", tag = "node",
-    responses((status = 200, description = "State, load, log, peers", body = NodeStatus), CommonErrors))]
+    responses((status = 200, description = "State, load, log position and peers, as seen by this node", body = NodeStatus), CommonErrors))]
 pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut status = node.status().await?;
     for address in status.peers.iter_mut().filter_map(|peer| peer.address.as_mut()) {
@@ -72,7 +72,7 @@ pub struct EventsQuery {
 
 /// List the node's recent events
 #[utoipa::path(get, path = route::EVENTS, operation_id = "events", tag = "node",
-    responses((status = 200, description = "Its last events, at most 1,024, the oldest first", body = [Event]), QueryErrors))]
+    responses((status = 200, description = "Up to 1,024 recent events, oldest first", body = [Event]), QueryErrors))]
 pub async fn events(node: web::Data<Node>, request: HttpRequest, query: web::Query<EventsQuery>) -> HttpResponse {
     events_response(&node.shared, &request, &query)
 }
@@ -113,7 +113,7 @@ fn is_legacy_event(kind: &EventKind) -> bool {
 
 /// List the elections recorded in the log
 #[utoipa::path(get, path = route::ELECTIONS, operation_id = "cluster_elections", tag = "cluster",
-    responses((status = 200, description = "At most 64, the oldest first", body = [ElectionResult]), CommonErrors))]
+    responses((status = 200, description = "Up to 64 elections, oldest first", body = [ElectionResult]), CommonErrors))]
 pub async fn elections(node: web::Data<Node>) -> HttpResponse {
     HttpResponse::Ok().json(node.ledger.raft.elections())
 }
@@ -122,13 +122,13 @@ pub async fn elections(node: web::Data<Node>) -> HttpResponse {
 ///
 /// The node ignores all communication for the given duration and then recovers.
 #[utoipa::path(post, path = route::FAIL, operation_id = "node_fail", tag = "node", security(("admin_token" = [])),
-    responses((status = 202, description = "It fails now", body = FailCommand), CommandErrors))]
+    responses((status = 202, description = "The failure has started", body = FailCommand), CommandErrors))]
 pub async fn fail(node: web::Data<Node>, command: Json<FailCommand>) -> Result<HttpResponse, ApiError> {
     let command = command.0;
     let duration_ms = command.duration_ms;
     let max_ms = FailCommand::MAX_DURATION.as_millis() as u64;
     if duration_ms == 0 || duration_ms > max_ms {
-        let detail = format!("duration_ms is {duration_ms}; a failure lasts from 1 to {max_ms} ms");
+        let detail = format!("duration_ms must be between 1 and {max_ms}, found {duration_ms}");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     node.fail(Duration::from_millis(duration_ms)).await?;
@@ -140,7 +140,7 @@ pub async fn fail(node: web::Data<Node>, command: Json<FailCommand>) -> Result<H
 /// The node transfers leadership if it is the leader, finishes its jobs and enters standby. The process keeps running,
 /// but stays out of the cluster until it is restarted.
 #[utoipa::path(post, path = route::SHUTDOWN, operation_id = "node_shutdown", tag = "node", security(("admin_token" = [])),
-    responses((status = 202, description = "It begins to, or stands by already", body = StandbyResponse), CommonErrors))]
+    responses((status = 202, description = "Shutdown has started, or the node is already in standby", body = StandbyResponse), CommonErrors))]
 pub async fn shutdown(node: web::Data<Node>) -> HttpResponse {
     node.stand_by.notify_one();
     HttpResponse::Accepted().json(StandbyResponse { node: node.shared.node(), stood_by: false })
@@ -150,11 +150,11 @@ pub async fn shutdown(node: web::Data<Node>) -> HttpResponse {
 ///
 /// The node catches up with its peers and becomes Active. Has no effect on a node that is already running.
 #[utoipa::path(post, path = route::RESTART, operation_id = "node_restart", tag = "node", security(("admin_token" = [])),
-    responses((status = 202, description = "It takes part, or will in a moment", body = StandbyResponse), ReadinessErrors))]
+    responses((status = 202, description = "The node is running or about to start", body = StandbyResponse), ReadinessErrors))]
 pub async fn restart(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
     let id = node.shared.node();
     if node.status().await?.state == NodeState::Stopping {
-        let detail = format!("node {id} is still shutting down: wait until it stands by");
+        let detail = format!("node {id} is still shutting down; hint: retry once it is in standby");
         return Err(Problem::new(ProblemCode::NotActive, detail).retry_after(1000).into());
     }
     Ok(HttpResponse::Accepted().json(StandbyResponse { node: id, stood_by: false }))
@@ -162,7 +162,7 @@ pub async fn restart(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
 
 /// List the node's injected link faults
 #[utoipa::path(get, path = route::FAULTS, operation_id = "faults", tag = "node",
-    responses((status = 200, description = "All that stand", body = [LinkFault]), CommonErrors))]
+    responses((status = 200, description = "The active link faults", body = [LinkFault]), CommonErrors))]
 pub async fn faults(node: web::Data<Node>) -> HttpResponse {
     HttpResponse::Ok().json(node.faults.active_faults())
 }
@@ -171,7 +171,7 @@ pub async fn faults(node: web::Data<Node>) -> HttpResponse {
 ///
 /// Replaces the current list. An empty list clears all faults.
 #[utoipa::path(post, path = route::FAULTS, operation_id = "set_faults", tag = "node", security(("admin_token" = [])),
-    responses((status = 200, description = "All that stand now", body = [LinkFault]), CommandErrors))]
+    responses((status = 200, description = "The link faults now active", body = [LinkFault]), CommandErrors))]
 pub async fn set_faults(node: web::Data<Node>, faults: Json<Vec<LinkFault>>) -> Result<HttpResponse, ApiError> {
     node.set_faults(&faults.0)?;
     Ok(HttpResponse::Ok().json(node.faults.active_faults()))
@@ -181,7 +181,7 @@ pub async fn set_faults(node: web::Data<Node>, faults: Json<Vec<LinkFault>>) -> 
 ///
 /// Succeeds whenever the process is running, with or without a quorum.
 #[utoipa::path(get, path = route::LIVEZ, operation_id = "livez", tag = "health", security(()),
-    responses((status = 200, description = "It does", body = String, content_type = "text/plain; charset=utf-8"), CommonErrors))]
+    responses((status = 200, description = "The process is running", body = String, content_type = "text/plain; charset=utf-8"), CommonErrors))]
 pub async fn livez() -> &'static str {
     "live\n"
 }
@@ -200,7 +200,7 @@ pub struct ReadinessQuery {
 /// Succeeds if the node accepts jobs. With `for=store`, the node must also be able to serve reads, writes and views,
 /// all of which require contact with a coordinator.
 #[utoipa::path(get, path = route::READYZ, operation_id = "readyz", tag = "health", security(()), params(ReadinessQuery),
-    responses((status = 200, description = "It does", body = String, content_type = "text/plain; charset=utf-8"), ReadinessErrors))]
+    responses((status = 200, description = "The node is ready", body = String, content_type = "text/plain; charset=utf-8"), ReadinessErrors))]
 pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessQuery>) -> Result<&'static str, ApiError> {
     node.check_ready(query.need)?;
     Ok("ready\n")

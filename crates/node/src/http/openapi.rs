@@ -21,9 +21,10 @@ use super::{
 #[openapi(
     info(
         title = "Image Cloud",
-        description = "A cluster that locks images to the people you name, with a replicated key-value store. Every node answers; what \
-                       only the leader can do is handed on to it, and `x-leader` names it. HEAD works wherever GET does. Refusals are problems (RFC 9457) \
-                       with a `code` that programs may rely on, and `Retry-After` where another attempt is worth while."
+        description = "A cluster that encrypts images for the recipients you choose, with a replicated key-value store. Any \
+             node accepts requests. Leader-only requests are forwarded to the leader, which the `x-leader` header \
+             identifies. Every GET route also supports HEAD. Errors are problem details (RFC 9457) with a stable \
+             `code`, and include `Retry-After` if a retry may succeed."
     ),
     paths(
         kv::list, kv::batch, kv::get, kv::put, kv::delete, kv::add, bulk::bulk, kv::hash, watch::watch,
@@ -39,12 +40,12 @@ use super::{
     security((), ("admin_token" = [])),
     tags(
         (name = "kv", description = "The key-value store"),
-        (name = "images", description = "Locking and labelling"),
+        (name = "images", description = "Image encryption and labeling"),
         (name = "users", description = "Users and their keys"),
-        (name = "letters", description = "Requests for views and offers of pictures, from user to user"),
-        (name = "cluster", description = "The cluster as the log knows it"),
-        (name = "node", description = "One node's own affairs"),
-        (name = "health", description = "For whoever restarts and routes"),
+        (name = "letters", description = "View requests and image offers between users"),
+        (name = "cluster", description = "Cluster state from the replicated log"),
+        (name = "node", description = "Status and control of a single node"),
+        (name = "health", description = "Health checks and metrics for supervisors and load balancers"),
     ),
     modifiers(&SecuritySchemes),
 )]
@@ -55,13 +56,14 @@ struct SecuritySchemes;
 impl Modify for SecuritySchemes {
     fn modify(&self, spec: &mut Description) {
         let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(
-            "The admin token of the cluster. Calls that administer need it everywhere; off loopback every call does, but for those \
-             that say that they need nothing.",
+            "The cluster's admin token. Admin requests always require it. On non-loopback addresses, all requests \
+             require it unless they are marked as public.",
         ));
         let signature = ApiKey::Header(ApiKeyValue::with_description(
             "authorization",
-            "`Image-Cloud user=…,key=…,time=…,body=…,signature=…`: an Ed25519 signature over cluster id, user id, key id, method, path with \
-             query, BLAKE3-256 of the body, time and request id; docs/http-api.md has the exact text.",
+            "`Image-Cloud user=…,key=…,time=…,body=…,signature=…`: an Ed25519 signature over the cluster ID, user \
+             ID, key ID, method, path and query, BLAKE3-256 hash of the body, timestamp and request ID. See \
+             docs/http-api.md for the exact format.",
         ));
         let components = spec.components.get_or_insert_default();
         components.add_security_scheme("signature", SecurityScheme::ApiKey(signature));
@@ -71,7 +73,7 @@ impl Modify for SecuritySchemes {
 
 /// Returns the OpenAPI document as pretty-printed JSON.
 pub fn openapi_json() -> String {
-    ApiDoc::openapi().to_pretty_json().expect("a document of strings and numbers can be written as JSON")
+    ApiDoc::openapi().to_pretty_json().expect("the OpenAPI document is serializable")
 }
 
 struct RenderedDocument {
@@ -87,13 +89,13 @@ static RENDERED: LazyLock<RenderedDocument> = LazyLock::new(|| {
 
 /// Get this OpenAPI document
 #[utoipa::path(get, path = route::OPENAPI, operation_id = "openapi", tag = "node", security(()),
-    params(("if-none-match" = Option<String>, Header, description = "The `etag` of a copy, or several; `*` for any")),
+    params(("if-none-match" = Option<String>, Header, description = "One or more cached `etag` values, or `*` to match any")),
     responses(
-        (status = 200, description = "OpenAPI 3.1", body = Object, content_type = "application/json", headers(
-            ("etag" = String, description = "Changes with the document"),
-            ("cache-control" = String, description = "It may be kept for an hour"),
+        (status = 200, description = "The OpenAPI 3.1 document", body = Object, content_type = "application/json", headers(
+            ("etag" = String, description = "Changes whenever the document changes"),
+            ("cache-control" = String, description = "Cacheable for one hour"),
         )),
-        (status = 304, description = "It is the one that `if-none-match` names"),
+        (status = 304, description = "The document matches `if-none-match`"),
         CommonErrors,
     ))]
 pub async fn document(request: HttpRequest) -> HttpResponse {

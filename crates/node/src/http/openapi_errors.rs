@@ -78,9 +78,11 @@ fn error_response(status: u16, codes: &str) -> Response {
         header
     };
     match status {
-        307 => response.header("location", header("The same call at the leader")),
-        401 => response.header("www-authenticate", header("The scheme: `Bearer`, `Basic` or `Image-Cloud`")),
-        503 => response.header("retry-after", header("Seconds to wait, where another attempt is worth while")),
+        307 => response.header("location", header("URL of the same request on the leader")),
+        401 => {
+            response.header("www-authenticate", header("The authentication scheme: `Bearer`, `Basic` or `Image-Cloud`"))
+        }
+        503 => response.header("retry-after", header("Seconds to wait before retrying, if a retry may succeed")),
         _ => response,
     }
     .build()

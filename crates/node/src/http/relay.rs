@@ -124,7 +124,7 @@ impl Relays {
 }
 
 fn overloaded_error() -> ApiError {
-    let detail = "too many connections go through this node already: try later";
+    let detail = "too many relay connections on this node; hint: retry later";
     Problem::new(ProblemCode::Overloaded, detail).retry_after(1000).into()
 }
 
@@ -158,13 +158,13 @@ pub struct RelayQuery {
 /// recipient connects. Data is forwarded unchanged in both directions.
 #[utoipa::path(get, path = route::RELAY, operation_id = "joint", tag = "letters",
     params(
-        ("idempotency-key" = RequestId, Header, description = "Of this request"),
-        ("upgrade" = String, Header, description = "`websocket`, though no frames follow"),
+        ("idempotency-key" = RequestId, Header, description = "Unique ID of this request"),
+        ("upgrade" = String, Header, description = "Must be `websocket`, although no WebSocket frames are used"),
         RelayQuery,
     ),
     security(("signature" = [])),
-    responses((status = 101, description = "From here on, what one side sends reaches the other", headers(
-        ("x-node" = u16, description = "The node"),
+    responses((status = 101, description = "Upgraded: data sent by either side is forwarded to the other", headers(
+        ("x-node" = u16, description = "The relaying node"),
     )), RelayErrors))]
 pub async fn joint(
     node: web::Data<Node>,
@@ -188,7 +188,7 @@ async fn open_relay(
 ) -> Result<HttpResponse, ApiError> {
     let protocol = request.headers().get(UPGRADE).and_then(|protocol| protocol.to_str().ok());
     if !request.head().upgrade() || !protocol.is_some_and(|protocol| protocol.eq_ignore_ascii_case(UPGRADE_PROTOCOL)) {
-        let detail = format!("this route needs the headers connection: upgrade and upgrade: {UPGRADE_PROTOCOL}");
+        let detail = format!("this route requires the headers `connection: upgrade` and `upgrade: {UPGRADE_PROTOCOL}`");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let signer = auth::authenticate_read(node, request).await?;
@@ -215,9 +215,9 @@ async fn open_relay(
             && matches!(item.state, InboxItemState::Open | InboxItemState::Fetched)
     });
     let not_found = |detail: String| ApiError::new(ProblemCode::NotFound, detail);
-    let offer = offer.ok_or_else(|| not_found(format!("{number} offers you nothing")))?;
+    let offer = offer.ok_or_else(|| not_found(format!("you have no offer with number {number}")))?;
     let owner = offer.from;
-    let owner_not_connected = || not_found(format!("{} does not wait at this node", owner.name));
+    let owner_not_connected = || not_found(format!("{} is not connected to this node", owner.name));
     if offer.presence.and_then(|presence| presence.node) != Some(node.shared.node()) {
         return Err(owner_not_connected());
     }

@@ -56,9 +56,12 @@ pub struct RequestMetrics {
 
 impl RequestMetrics {
     pub fn new() -> prometheus::Result<RequestMetrics> {
-        let latency = HistogramOpts::new("image_cloud_request_seconds", "Time from a request's head to its answer's.");
+        let latency = HistogramOpts::new(
+            "image_cloud_request_seconds",
+            "Latency from request headers to response headers, in seconds.",
+        );
         let latency = HistogramVec::new(latency.buckets(LATENCY_BUCKETS.to_vec()), &["kind"])?;
-        let results = Opts::new("image_cloud_requests_total", "Requests by what came of them: 2xx, 4xx or 5xx.");
+        let results = Opts::new("image_cloud_requests_total", "Number of requests by result: 2xx, 4xx or 5xx.");
         let results = IntCounterVec::new(results, &["kind", "result"])?;
         let handles_for = |(_, kind): &(RequestKind, &str)| {
             let counters = RESULT_LABELS.map(|result| results.with_label_values(&[*kind, result]));

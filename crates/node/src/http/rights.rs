@@ -28,9 +28,9 @@ pub struct ImagesQuery {
 /// For a view or lease, the response contains the image key, encrypted for the caller. As long as the cluster has a
 /// record of the image, repeating a request ID returns the same response without using another view.
 #[utoipa::path(post, path = route::RIGHTS, operation_id = "images_rights", tag = "images",
-    params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
     request_body = RightsRequest, security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = RightsResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = RightsResponse), SignedWriteErrors))]
 pub async fn rights(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -44,9 +44,9 @@ pub async fn rights(
 ///
 /// Does not use a view. The owner also sees every user's permissions and the audit chain.
 #[utoipa::path(post, path = route::RIGHTS_INFO, operation_id = "images_look", tag = "images",
-    params(("idempotency-key" = RequestId, Header, description = "Of this request")),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
     request_body = RightsInfoRequest, security(("signature" = [])),
-    responses((status = 200, description = "The caller's right", body = RightsInfo), SignedReadErrors))]
+    responses((status = 200, description = "The caller's permissions", body = RightsInfo), SignedReadErrors))]
 pub async fn look(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -60,9 +60,9 @@ pub async fn look(
 ///
 /// Includes only images that the cluster has a record of. The record is created by the first view or grant.
 #[utoipa::path(get, path = route::IMAGES, operation_id = "images_list", tag = "images",
-    params(("idempotency-key" = RequestId, Header, description = "Of this request")),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
     security(("signature" = [])),
-    responses((status = 200, description = "A page; `more` says whether there are others behind it", body = ImageList), SignedReadErrors))]
+    responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = ImageList), SignedReadErrors))]
 pub async fn images(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -77,9 +77,9 @@ pub async fn images(
 /// The image is not sent to the cluster. The client sends the image key encrypted with the cluster's public key, and
 /// the node generates the nonce.
 #[utoipa::path(post, path = route::HEADER, operation_id = "images_header", tag = "images",
-    params(("idempotency-key" = RequestId, Header, description = "Of this request")),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
     request_body = HeaderRequest, security(("signature" = [])),
-    responses((status = 200, description = "The finished header", body = HeaderResponse), SignedReadErrors))]
+    responses((status = 200, description = "The image header", body = HeaderResponse), SignedReadErrors))]
 pub async fn header(
     node: web::Data<Node>,
     request: HttpRequest,

@@ -17,9 +17,9 @@ use crate::services::Node;
 ///
 /// Returns the active links with their view counts.
 #[utoipa::path(get, path = route::SHARE_LINKS, operation_id = "links_list", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Of this request")),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
     security(("signature" = [])),
-    responses((status = 200, description = "The oldest first", body = ShareLinkList), SignedReadErrors))]
+    responses((status = 200, description = "The share links, oldest first", body = ShareLinkList), SignedReadErrors))]
 pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let signer = auth::authenticate_read(&node, &request).await?;
     let links = node.rights.links(signer).await?;
@@ -31,9 +31,9 @@ pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpRes
 /// The images and the encrypted image list must already be stored in the cluster. If the caller already has a link with
 /// this ID, the images are added to it.
 #[utoipa::path(post, path = route::SHARE_LINKS, operation_id = "links_make", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
     request_body = CreateShareLinkRequest, security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = CreateShareLinkResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = CreateShareLinkResponse), SignedWriteErrors))]
 pub async fn make(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -56,9 +56,9 @@ pub struct ShareLinkQuery {
 ///
 /// A revoked link no longer opens any image, including images for which a view was already used.
 #[utoipa::path(delete, path = route::SHARE_LINKS, operation_id = "links_close", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "The same in every attempt"), ShareLinkQuery),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries"), ShareLinkQuery),
     security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = InboxResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = InboxResponse), SignedWriteErrors))]
 pub async fn close(
     node: web::Data<Node>,
     request: HttpRequest,

@@ -96,6 +96,6 @@ async fn restart(standby: web::Data<StandbyState>) -> HttpResponse {
 
 async fn not_active(standby: web::Data<StandbyState>) -> Result<HttpResponse, ApiError> {
     let node = standby.status.node;
-    let detail = format!("node {node} stands by: `client restart {node}` lets it take part again");
+    let detail = format!("node {node} is in standby; hint: run `client restart {node}`");
     Err(ApiError::new(ProblemCode::NotActive, detail))
 }

@@ -53,7 +53,7 @@ pub async fn identity(
 
 /// List users in ID order
 #[utoipa::path(get, path = route::USERS, operation_id = "users_list", tag = "users",
-    responses((status = 200, description = "A page; `more` says whether there are others behind it", body = UserList), ReadErrors))]
+    responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = UserList), ReadErrors))]
 pub async fn list(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -63,7 +63,7 @@ pub async fn list(
         UsersQuery { name: Some(name), id: None, after: None } => UserFilter::Named(name),
         UsersQuery { name: None, id: Some(id), after: None } => UserFilter::Id(id),
         UsersQuery { name: None, id: None, after } => UserFilter::After(after),
-        _ => return Err(ApiError::new(ProblemCode::BadRequest, "give at most one of name=, id= and after=")),
+        _ => return Err(ApiError::new(ProblemCode::BadRequest, "name=, id= and after= are mutually exclusive")),
     };
     json(&node.rights.users(filter).await?, &request)
 }
@@ -72,9 +72,9 @@ pub async fn list(
 ///
 /// The request must be signed with the keys in its body. On non-loopback addresses, it requires an invitation.
 #[utoipa::path(post, path = route::USERS, operation_id = "users_register", tag = "users",
-    params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
     request_body = Registration, security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = UserChangeResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = UserChangeResponse), SignedWriteErrors))]
 pub async fn register(
     node: web::Data<Node>,
     access: web::Data<AccessPolicy>,
@@ -94,9 +94,9 @@ pub async fn register(
 ///
 /// The request must be signed with the old keys.
 #[utoipa::path(post, path = route::KEYS, operation_id = "users_rotate", tag = "users",
-    params(("idempotency-key" = RequestId, Header, description = "The same in every attempt")),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
     request_body = KeyRotation, security(("signature" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = UserChangeResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = UserChangeResponse), SignedWriteErrors))]
 pub async fn rotate(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -111,9 +111,9 @@ pub async fn rotate(
 /// If a name is given, the invitation is valid only for that name, and the response includes the invitation code for
 /// `client join`.
 #[utoipa::path(post, path = route::INVITATIONS, operation_id = "users_invite", tag = "users",
-    params(("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt")),
+    params(("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries")),
     request_body = InvitationRequest, security(("admin_token" = [])),
-    responses((status = 200, description = "The secret to hand over", body = Invitation), InvitationErrors))]
+    responses((status = 200, description = "The secret to pass to the invited user", body = Invitation), InvitationErrors))]
 pub async fn invite(
     node: web::Data<Node>,
     access: web::Data<AccessPolicy>,
@@ -123,7 +123,7 @@ pub async fn invite(
     let InvitationRequest { for_ms, name } = invitation_request.0;
     if for_ms == 0 || for_ms > MAX_INVITATION_TTL_MS {
         let [max_ttl, requested] = [MAX_INVITATION_TTL_MS, for_ms].map(|ms| format_duration(Duration::from_millis(ms)));
-        let detail = format!("an invitation is open for 1ms to {max_ttl}, not {requested}");
+        let detail = format!("the validity of an invitation must be between 1ms and {max_ttl}, found {requested}");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let id = request_id(&node, &request)?;
@@ -131,8 +131,9 @@ pub async fn invite(
     if let Some(name) = &name {
         check_name(name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
         if nodes.is_empty() {
-            let detail = "these nodes have no address for other machines: start them with `cloud-node up --home`, then invite again; on their \
-                          own machine nobody needs an invitation, and behind a proxy `client invite` makes one without a name";
+            let detail = "the nodes have no address that other machines can reach (local users need no invitation); hint: \
+                 start the nodes with `cloud-node up --home` and invite again, or behind a proxy, run `client invite` \
+                 without a name";
             return Err(ApiError::new(ProblemCode::Conflict, detail));
         }
     }
@@ -147,11 +148,11 @@ pub async fn invite(
 /// All further requests from the user are rejected. The name remains reserved.
 #[utoipa::path(delete, path = route::USER, operation_id = "users_expel", tag = "users",
     params(
-        ("user" = UserId, Path, description = "The user's id"),
-        ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt"),
+        ("user" = UserId, Path, description = "The user's ID"),
+        ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries"),
     ),
     security(("admin_token" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = UserChangeResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = UserChangeResponse), SignedWriteErrors))]
 pub async fn expel(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -168,11 +169,11 @@ pub async fn expel(
 /// the reset is visible to all users.
 #[utoipa::path(post, path = route::USER, operation_id = "users_reset", tag = "users",
     params(
-        ("user" = UserId, Path, description = "The user's id"),
-        ("idempotency-key" = Option<RequestId>, Header, description = "The same in every attempt"),
+        ("user" = UserId, Path, description = "The user's ID"),
+        ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries"),
     ),
     security(("admin_token" = [])),
-    responses((status = 200, description = "On the disks of a majority", body = UserChangeResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = UserChangeResponse), SignedWriteErrors))]
 pub async fn reset(
     node: web::Data<Node>,
     request: HttpRequest,

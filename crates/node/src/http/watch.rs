@@ -75,9 +75,9 @@ struct Watcher {
 /// changes, the server sends keep-alive comment lines, which start with a colon.
 #[utoipa::path(get, path = route::WATCH, operation_id = "kv_watch", tag = "kv",
     params(
-        ("last-event-id" = Option<u64>, Header, description = "The last `id` of a stream that broke off: goes on behind it, whatever `after` says"),
+        ("last-event-id" = Option<u64>, Header, description = "The last `id` received on an interrupted stream. Resumes after it and overrides `after`"),
     ),
-    responses((status = 200, description = "A stream without end", body = String, content_type = "text/event-stream"), WatchErrors))]
+    responses((status = 200, description = "An unbounded event stream", body = String, content_type = "text/event-stream"), WatchErrors))]
 pub async fn watch(
     node: web::Data<Node>,
     slots: web::Data<WatchSlots>,
@@ -88,7 +88,9 @@ pub async fn watch(
     let cursor = last_event_id(&request)?.or(after).unwrap_or_else(|| node.ledger.revision());
     node.ledger.changes_after(cursor, prefix.as_bytes(), 1)?;
     let Ok(permit) = slots.0.clone().try_acquire_owned() else {
-        let detail = format!("{MAX_WATCHERS} watchers are here already: try another node, or later");
+        let detail = format!(
+            "this node has reached its limit of {MAX_WATCHERS} watchers; hint: use another node or retry later"
+        );
         return Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
     let failures = node.shared.failures();
@@ -99,7 +101,9 @@ pub async fn watch(
 fn last_event_id(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
     let Some(id) = request.headers().get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else { return Ok(None) };
     id.to_str().ok().and_then(|id| id.parse().ok()).map(Some).ok_or_else(|| {
-        let detail = format!("{LAST_EVENT_ID}: {id:?} is no revision: send the last id of the stream, or leave it out");
+        let detail = format!(
+            "{LAST_EVENT_ID} {id:?} is not a revision; hint: send the last id from the stream, or omit the header"
+        );
         ApiError::new(ProblemCode::BadRequest, detail)
     })
 }

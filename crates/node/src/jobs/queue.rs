@@ -131,7 +131,9 @@ impl JobQueue {
         let item = WorkItem { ticket: job_permit, work: request.work, image, permit: memory_permit };
         match self.workers.send(item).await {
             Ok(result) => result,
-            Err(error) => Err(Problem::new(ProblemCode::Dropped, format!("no worker took the job: {error}"))),
+            Err(error) => {
+                Err(Problem::new(ProblemCode::Dropped, format!("cannot dispatch the job to a worker: {error}")))
+            }
         }
     }
 
@@ -235,7 +237,9 @@ struct CachedResponse {
 
 fn busy_error(busy: Busy) -> Problem {
     let retry_after_ms = busy.retry_after.as_millis() as u64;
-    let detail =
-        format!("busy: the bound on {} is reached; try again in {retry_after_ms} ms, or at another node", busy.bound);
+    let detail = format!(
+        "the node is busy: reached the limit on {}; hint: retry in {retry_after_ms} ms or use another node",
+        busy.bound
+    );
     Problem::new(ProblemCode::Busy, detail).retry_after(retry_after_ms)
 }

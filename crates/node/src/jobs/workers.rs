@@ -65,7 +65,7 @@ impl Handler<WorkItem> for Worker {
         drop(permit);
         let output = result.unwrap_or_else(|_| {
             self.scratch = BufferPool::default();
-            Err(Problem::new(ProblemCode::BadImage, "the decoder gave up on this file; it is damaged or hostile"))
+            Err(Problem::new(ProblemCode::BadImage, "cannot decode the file: it is corrupt or malicious"))
         })?;
         let remaining_delay = self.worker_context.simulated_delay.saturating_sub(time::now().since(started));
         if !remaining_delay.is_zero() {
@@ -86,8 +86,7 @@ impl Worker {
             }
             ImageTask::Seal { form, name, terms } => {
                 let Some(cluster_id) = worker_context.cluster_id.get() else {
-                    let detail =
-                        "this node has not learned the cluster id yet: it locks pictures after the first election";
+                    let detail = "this node has no cluster ID yet; it can encrypt images only after the first election";
                     return Err(Problem::new(ProblemCode::NoClusterId, detail));
                 };
                 let keys = SealKeys {
@@ -108,6 +107,6 @@ impl Worker {
 pub fn random_bytes<const N: usize>() -> Result<[u8; N], Problem> {
     let mut bytes = [0; N];
     let result = SystemRandom::new().fill(&mut bytes);
-    result.map_err(|_| Problem::new(ProblemCode::Internal, "the system gave no random bytes"))?;
+    result.map_err(|_| Problem::new(ProblemCode::Internal, "the system random number generator failed"))?;
     Ok(bytes)
 }

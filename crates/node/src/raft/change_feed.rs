@@ -20,7 +20,7 @@ const MAX_BYTES: usize = 16 << 20;
 
 /// Some of the requested changes have been evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("only the changes after revision {after} are kept: read the present state, and watch from there")]
+#[error("changes up to revision {after} have been compacted; hint: read the current state and watch from its revision")]
 pub struct RevisionCompacted {
     /// All changes after this revision are retained. Changes at or before it may be missing.
     pub after: u64,
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(feed.changes_after(12, b"", 100).unwrap(), (Vec::new(), 12));
         assert_eq!(feed.changes_after(9, b"", 100), Err(RevisionCompacted { after: 10 }));
         let (matches, last_revision) = feed.changes_after(10, b"", 1).unwrap();
-        assert_eq!((matches.len(), last_revision), (2, 11), "a revision is not cut in two");
+        assert_eq!((matches.len(), last_revision), (2, 11), "a revision must not be split");
 
         for revision in 13..13 + MAX_CHANGES as u64 {
             feed.push(vec![change(revision, "k")]);

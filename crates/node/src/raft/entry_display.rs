@@ -21,21 +21,21 @@ const MAX_LISTED_CHANGES: usize = 5;
 pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<LogEntry> {
     let log_position = log_position(Some(entry.log_id));
     let description = match &entry.payload {
-        Payload::Blank => "a leader begins its term".to_owned(),
+        Payload::Blank => "new leader started its term".to_owned(),
         Payload::Membership(membership) => {
             let voters: Vec<_> = membership.voter_ids().map(|voter| voter.node).collect();
-            format!("the voters are nodes {}", format_list(&voters))
+            format!("voters set to nodes {}", format_list(&voters))
         }
         Payload::Normal(Command::RecordElection(result)) => {
             let (node, term) = (result.coordinator.node, result.coordinator.term);
             format!("node {node} was elected in term {term}: {}", result.cause)
         }
-        Payload::Normal(Command::ProveLeadership) => "the leader proves that it has a majority".to_owned(),
-        Payload::Normal(Command::Level(level)) => format!("the cluster works like {level} from here on"),
+        Payload::Normal(Command::ProveLeadership) => "leader confirmed its quorum".to_owned(),
+        Payload::Normal(Command::Level(level)) => format!("cluster version set to {level}"),
         Payload::Normal(Command::Ledger { writes, .. }) if !writes.is_empty() => {
             join_truncated(writes.iter().map(describe_write), "; ")
         }
-        Payload::Normal(Command::Ledger { .. }) if include_ticks => "the ledger's time goes on".to_owned(),
+        Payload::Normal(Command::Ledger { .. }) if include_ticks => "ledger time advanced".to_owned(),
         Payload::Normal(Command::Ledger { .. }) => return None,
     };
     Some(LogEntry { entry: log_position.length, term: log_position.term, does: description })
@@ -45,25 +45,25 @@ fn describe_write(write: &WriteCommand) -> String {
     let text = match &write.request {
         LedgerRequest::Kv(operations) => return join_truncated(operations.iter().map(describe_operation), ", "),
         LedgerRequest::User { command, .. } => match command {
-            UserCommand::Register { .. } => "a user registers",
-            UserCommand::Rotate { .. } => "a user changes keys",
-            UserCommand::Invite { .. } => "somebody is invited",
-            UserCommand::Expel { .. } => "a user is expelled",
-            UserCommand::Reset { .. } => "a user may have new keys",
+            UserCommand::Register { .. } => "user registered",
+            UserCommand::Rotate { .. } => "user keys rotated",
+            UserCommand::Invite { .. } => "invitation created",
+            UserCommand::Expel { .. } => "user removed",
+            UserCommand::Reset { .. } => "user keys reset",
         },
         LedgerRequest::Image(command) => match command.action {
-            ImageAction::View => "a locked picture is opened",
-            _ => "the rights to a picture change",
+            ImageAction::View => "encrypted image viewed",
+            _ => "image permissions changed",
         },
         LedgerRequest::Letter(command) => match command.action {
-            InboxAction::Appear(_) => "a user can be reached",
-            InboxAction::OfferKept { .. } => "a picture is offered, which the cluster keeps",
-            _ => "a request for a picture, or an offer",
+            InboxAction::Appear(_) => "user came online",
+            InboxAction::OfferKept { .. } => "stored image offered",
+            _ => "image request or offer",
         },
         LedgerRequest::Link(command) => match command.action {
-            ShareLinkAction::Make { .. } => "a link to pictures is made",
-            ShareLinkAction::Close { .. } => "a link is taken back",
-            ShareLinkAction::View { .. } => "a picture is opened by a link",
+            ShareLinkAction::Make { .. } => "share link created",
+            ShareLinkAction::Close { .. } => "share link revoked",
+            ShareLinkAction::View { .. } => "image viewed through a share link",
         },
     };
     text.to_owned()
@@ -87,13 +87,13 @@ fn describe_operation(operation: &KvOperation) -> String {
         KvOperation::Delete { key } => format!("delete {}", format_bytes(key)),
         KvOperation::Add { key, by, floor: None } => format!("add {by} to {}", format_bytes(key)),
         KvOperation::Add { key, by, floor: Some(floor) } => {
-            format!("add {by} to {}, if it stays above {floor}", format_bytes(key))
+            format!("add {by} to {} (minimum {floor})", format_bytes(key))
         }
         KvOperation::Require { key, expect } => match expect {
             Expectation::Value(value) => format!("if {} is {}", format_bytes(key), format_bytes(value)),
-            Expectation::Absent => format!("if there is no {}", format_bytes(key)),
-            Expectation::Present => format!("if there is a {}", format_bytes(key)),
-            Expectation::ModRevision(revision) => format!("if {} is of revision {revision}", format_bytes(key)),
+            Expectation::Absent => format!("if {} does not exist", format_bytes(key)),
+            Expectation::Present => format!("if {} exists", format_bytes(key)),
+            Expectation::ModRevision(revision) => format!("if {} is at revision {revision}", format_bytes(key)),
         },
     }
 }

@@ -14,56 +14,57 @@ pub enum RaftError {
     #[error("node {node}: cannot {what} {path}: {error}")]
     Directory { node: MemberId, what: &'static str, path: PathBuf, error: String },
     #[error(
-        "node {node}: {path} is damaged ({error}): move the node's directory away, start it with an empty one, and take it in with `client members \
-         replace {} ADDRESS`; do not restore a backup, as the cluster refuses older copies of a node's data", .node.node
+        "node {node}: {path} is corrupt ({error}); hint: move the node's directory aside, start the node with an \
+         empty one, and run `client members replace {} ADDRESS` (do not restore a copy of the directory: the cluster \
+         rejects stale data)", .node.node
     )]
     Corrupt { node: MemberId, path: PathBuf, error: String },
-    #[error("node {node}: the timing of Raft is impossible: {error}")]
+    #[error("node {node}: invalid Raft timing settings: {error}")]
     Settings { node: MemberId, error: String },
     /// The disk failed at run time: it is full or read-only, or an fsync failed. A failed fsync is never retried. The
     /// node must exit.
-    #[error("node {node}: its disk has failed ({error}): make space or mend it, then start the node again")]
+    #[error("node {node}: disk failure: {error}; hint: free up space or repair the disk, then restart the node")]
     Disk { node: MemberId, error: String },
     /// Raft stopped because of a bug. The node must exit. Writes that it acknowledged are safe on the other nodes.
-    #[error("node {node}: raft has stopped: {error}")]
+    #[error("node {node}: Raft stopped: {error}")]
     Stopped { node: MemberId, error: String },
 }
 
 /// Failure to start a campaign: Raft was unavailable or rejected the request immediately.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CampaignError {
-    #[error("raft did not answer within {} ms", .0.as_millis())]
+    #[error("Raft did not respond within {} ms", .0.as_millis())]
     Hung(Duration),
     #[error(transparent)]
     Stopped(#[from] RaftError),
-    #[error("an agreed death must name the leadership that was found vacant")]
+    #[error("a campaign after a confirmed failure must specify the failed leader")]
     NoVacancy,
     /// The confirmed failure is outdated: there is already a later term or a different leader.
-    #[error("the agreement was about node {} in term {}, this node has seen term {latest}", .vacancy.node, .vacancy.term)]
+    #[error("the confirmed failure of node {} in term {} is outdated (this node has seen term {latest})", .vacancy.node, .vacancy.term)]
     Moved { vacancy: Leadership, latest: Term },
-    #[error("to initialise, name the members")]
+    #[error("cannot initialize a cluster without members")]
     NoMembers,
-    #[error("the cluster has begun already: this node is in term {term}")]
+    #[error("the cluster is already initialized (this node is in term {term})")]
     AlreadyInitialised { term: Term },
-    #[error("node {me} is not among the members that it should begin with")]
+    #[error("node {me} is not one of the initial members")]
     NotAMember { me: MemberId },
-    #[error("raft said no: {0}")]
+    #[error("Raft rejected the campaign: {0}")]
     Refused(String),
 }
 
 /// Failure to start a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LeadershipTransferError {
-    #[error("raft did not answer within {} ms", .0.as_millis())]
+    #[error("Raft did not respond within {} ms", .0.as_millis())]
     Hung(Duration),
     #[error(transparent)]
     Stopped(#[from] RaftError),
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader,
-    #[error("node {to} is not another voter")]
+    #[error("node {to} is not one of the other voters")]
     NotAVoter { to: MemberId },
     /// The target is down or far behind. As leader, it could not accept writes.
-    #[error("node {to} is not ready to lead: {why}")]
+    #[error("node {to} is not ready to become leader: {why}")]
     NotReady { to: MemberId, why: String },
 }
 
@@ -71,7 +72,7 @@ pub enum LeadershipTransferError {
 #[derive(Debug, Error)]
 pub enum HashError {
     /// Another hash is in progress. Only one runs at a time, because each occupies a CPU core.
-    #[error("the state is being hashed for somebody else: try again")]
+    #[error("another state hash is in progress; hint: retry later")]
     Busy,
     /// The state could not be encoded, which indicates a bug.
     #[error(transparent)]
@@ -80,8 +81,13 @@ pub enum HashError {
 
 fn full_message(limit: u64) -> String {
     match limit {
-        0 => "too little room is left on the disk of the node that leads: make room there (`client status` shows it), or delete keys".to_owned(),
-        limit => format!("the ledger is full: it may hold {} MiB (limits.ledger_mib); delete keys or remove images first", limit >> 20),
+        0 => "not enough disk space on the leader; hint: find the leader with `client status` and free up space \
+             there, or delete keys"
+            .to_owned(),
+        limit => format!(
+            "the ledger has reached its limit of {} MiB (limits.ledger_mib); hint: delete keys or remove images",
+            limit >> 20
+        ),
     }
 }
 
@@ -89,16 +95,16 @@ fn full_message(limit: u64) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {
     /// This node is not the leader. The command was not accepted.
-    #[error("{}", .leader.map_or_else(|| "no node leads now".to_owned(), |leader| format!("node {leader} leads")))]
+    #[error("{}", .leader.map_or_else(|| "there is currently no leader".to_owned(), |leader| format!("node {leader} is the leader")))]
     NotLeader {
         /// The leader, if known.
         leader: Option<MemberId>,
     },
     /// No quorum is reachable. The command was not accepted.
-    #[error("no quorum: no majority of the nodes answers")]
+    #[error("no quorum: a majority of the nodes is unreachable")]
     NoQuorum,
     /// Too many writes are pending. The command was not accepted.
-    #[error("too many writes wait already")]
+    #[error("too many pending writes")]
     Overloaded,
     /// The ledger or the disk is full. The command was not accepted.
     #[error("{}", full_message(*.limit))]
@@ -108,7 +114,7 @@ pub enum ProposeError {
     },
     /// The command was forwarded, but the leader failed or was replaced before it responded. The command may still be
     /// committed.
-    #[error("its leader was lost before it answered")]
+    #[error("the leader was lost before it responded")]
     LeaderLost,
     /// The command may or may not be committed. Retry it with the same request ID.
     #[error("the outcome is unknown: {0}")]

@@ -55,7 +55,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the error for a write that exceeded `REQUEST_TIMEOUT`.
 pub fn request_timeout_error() -> ProposeError {
-    ProposeError::Unknown(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()))
+    ProposeError::Unknown(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()))
 }
 
 /// Timeout for a quorum to confirm leadership during a read.
@@ -327,7 +327,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let is_caught_up = target_log.length + MAX_CATCH_UP_LAG >= local_log.length;
         if target_term != term || !is_caught_up {
             let target_position = format!("its log ends at {target_log} in term {target_term}");
-            return Err(not_ready(format!("{target_position}, this one at {local_log} in term {term}")));
+            return Err(not_ready(format!("{target_position}, but the leader's ends at {local_log} in term {term}")));
         }
         match with_timeout::<R, _>(self.raft.trigger().transfer_leader(to)).await {
             Ok(result) => result.map_err(|fatal| self.to_raft_error(&fatal).into()),
@@ -354,7 +354,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let transfer = Request::Transfer(TransferRequest { from: vote, to, last_log: None });
         match network::call(self.transport.as_ref(), self.me, to, RaftLane::Vote, transfer, PEER_RPC_TIMEOUT).await {
             Ok(Response::Transfer(Ok(()))) => Ok(()),
-            Ok(_) => Err(not_ready("it knows of another leader".to_owned())),
+            Ok(_) => Err(not_ready("it follows a different leader".to_owned())),
             Err(error) => Err(not_ready(error.to_string())),
         }
     }
@@ -373,7 +373,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let (transport, request) = (self.transport.as_ref(), Request::Position);
         match network::call(transport, self.me, to, RaftLane::Vote, request, PEER_RPC_TIMEOUT).await {
             Ok(Response::Position { term, last_log }) => Ok((term, last_log)),
-            Ok(_) => Err("it answered with something else".to_owned()),
+            Ok(_) => Err("unexpected response type".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -452,7 +452,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns [`ProposeError::Overloaded`] if this node lags too far behind.
     pub async fn wait_until_applied(&self, entries: u64) -> Result<(), ProposeError> {
         let last = entries.checked_sub(1);
-        let applied = self.raft.wait(Some(READ_INDEX_TIMEOUT)).applied_index_at_least(last, "a read").await;
+        let applied = self.raft.wait(Some(READ_INDEX_TIMEOUT)).applied_index_at_least(last, "read barrier").await;
         applied.map(drop).map_err(|_| ProposeError::Overloaded)
     }
 
@@ -468,8 +468,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     ) -> Vec<u8> {
         let response = match codec::decode::<Envelope>(&request) {
             Ok(Envelope { to, from, .. }) if to != self.me => {
-                verbose!("node {}: node {from} means {to}, another incarnation of this disk", self.me);
-                Response::Refused(format!("node {} lives here now, not {to}", self.me))
+                verbose!("node {}: request from node {from} is addressed to another incarnation, {to}", self.me);
+                Response::Refused(format!("this is node {}, not {to}", self.me))
             }
             Ok(envelope) => {
                 match admit(caller, envelope.from, request_kind(&envelope.request), self.caller_status(caller)) {
@@ -483,7 +483,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                         result.unwrap_or_else(|fatal| Response::Refused(self.to_raft_error(&fatal).to_string()))
                     }
                     Err(reason) => {
-                        log::warn!("node {}: refused a request of Raft: {reason}", self.me);
+                        log::warn!("node {}: rejected a Raft request: {reason}", self.me);
                         Response::Refused(reason.to_string())
                     }
                 }
@@ -558,7 +558,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 Ok(None) => Response::Chunk,
                 Err(reason) => Response::Refused(reason),
             },
-            Request::Write(_) => Response::Refused("a write is none of Raft's own requests".to_owned()),
+            Request::Write(_) => Response::Refused("a write is not a Raft RPC".to_owned()),
             Request::Position => {
                 let (term, last_log) = self.log_end().await?;
                 Response::Position { term, last_log }
@@ -600,7 +600,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     fn append_chunk(&self, chunk: SnapshotChunk) -> Result<Option<(Vote, Snapshot)>, String> {
         let SnapshotChunk { vote, meta, offset, total, bytes } = chunk;
         if total > MAX_SNAPSHOT_BYTES {
-            return Err(format!("a snapshot of {total} bytes is over the limit of {MAX_SNAPSHOT_BYTES}"));
+            return Err(format!("the snapshot size of {total} bytes exceeds the limit of {MAX_SNAPSHOT_BYTES}"));
         }
         let mut partial_snapshot = self.partial_snapshot.lock();
         if offset == 0 {
@@ -611,7 +611,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         };
         let Some(current) = partial_snapshot.as_mut().filter(is_contiguous) else {
             *partial_snapshot = None;
-            return Err(format!("a chunk of a snapshot at {offset} does not follow the one before it"));
+            return Err(format!("snapshot chunk at offset {offset} is out of sequence"));
         };
         current.bytes.extend_from_slice(&bytes.0);
         if (current.bytes.len() as u64) < total {
@@ -626,7 +626,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Stops Raft. The log closes shortly afterward, when its last handle is dropped.
     pub async fn shutdown(&self) {
         if self.raft.shutdown().await.is_err() {
-            verbose!("node {}: raft ended with a panic", self.me);
+            verbose!("node {}: the Raft task panicked", self.me);
         }
     }
 

@@ -26,16 +26,18 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MembershipError {
     /// This node is not the leader. Nothing was changed.
-    #[error("{}", .leader.map_or_else(|| "no node leads now".to_owned(), |leader| format!("node {leader} leads")))]
+    #[error("{}", .leader.map_or_else(|| "no leader is currently elected".to_owned(), |leader| format!("node {leader} is the leader")))]
     NotLeader { leader: Option<MemberId> },
-    #[error("the membership has changed meanwhile: nothing was done, look at it and try again")]
+    #[error(
+        "the membership changed concurrently, so nothing was done; hint: check the current membership and try again"
+    )]
     Changed,
     #[error(
-        "node {member} has {has} of {of} entries after {} s: it stays a learner and goes on; repeat the command to wait on, or \
-         `client members remove {}` gives it up", .limit.as_secs(), .member.node
+        "node {member} has replicated {has} of {of} entries after {} s and is still catching up as a learner; hint: \
+         repeat the command to keep waiting, or run `client members remove {}` to cancel", .limit.as_secs(), .member.node
     )]
     Behind { member: MemberId, has: u64, of: u64, limit: Duration },
-    #[error("the outcome is unknown: {0}; `client members` shows the membership")]
+    #[error("the outcome is unknown: {0}; hint: run `client members` to check the membership")]
     Unknown(String),
     #[error(transparent)]
     Stopped(#[from] RaftError),
@@ -162,7 +164,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(ApiError::Fatal(fatal))) => Err(self.to_raft_error(&fatal).into()),
             Ok(Err(ApiError::APIError(error))) => Err(self.to_membership_error(error)),
-            Err(_) => Err(MembershipError::Unknown(format!("no answer within {} s", CHANGE_TIMEOUT.as_secs()))),
+            Err(_) => Err(MembershipError::Unknown(format!("no response within {} s", CHANGE_TIMEOUT.as_secs()))),
         }
     }
 

@@ -339,7 +339,7 @@ impl RaftNode {
     /// Commits and applies a ledger write, batched with other pending writes. Leader only.
     pub async fn write(&self, write: WriteCommand) -> Result<CommandResult, ProposeError> {
         let mut results = self.write_bulk(vec![write]).await?;
-        results.pop().ok_or_else(|| ProposeError::Unknown("the entry has no answer".to_owned()))
+        results.pop().ok_or_else(|| ProposeError::Unknown("the entry produced no result".to_owned()))
     }
 
     /// Commits and applies the writes of a bulk request. Each is applied independently, and the results are returned
@@ -618,7 +618,7 @@ async fn finish_stalled_membership_changes(group: RaftGroup<Tokio>, mut membersh
             && let Err(error) = group.finish_change(&membership).await
         {
             // Every node tries, but only the leader can succeed.
-            verbose!("node {}: an unfinished change of members stands: {error}", group.me());
+            verbose!("node {}: cannot complete the pending membership change: {error}", group.me());
         }
     }
 }

@@ -79,7 +79,7 @@ pub enum TransportError {
     #[error("unreachable: {0}")]
     Unreachable(String),
     /// The node did not respond in time.
-    #[error("no answer in time")]
+    #[error("request timed out")]
     Timeout,
 }
 
@@ -163,11 +163,11 @@ pub(crate) enum RaftRpcError {
     Transport(#[from] TransportError),
     #[error(transparent)]
     Codec(#[from] CodecError),
-    #[error("node {to} did not carry out the request: {reason}")]
+    #[error("node {to} rejected the request: {reason}")]
     Rejected { to: MemberId, reason: String },
-    #[error("node {to} answered with something else")]
+    #[error("unexpected response from node {to}")]
     UnexpectedResponse { to: MemberId },
-    #[error("this leader hears no majority, and lets the others elect another one")]
+    #[error("leader lost its quorum and paused replication to allow a new election")]
     Muted,
 }
 

@@ -142,7 +142,7 @@ impl ProposalQueue {
         let (reply_tx, reply_rx) = oneshot::channel();
         // Holding a slot guarantees capacity. If the queue is closed, the receive below fails.
         let _ = self.queue.try_send((Proposal { writes, reservation, reply_tx }, slot));
-        reply_rx.await.unwrap_or_else(|_| Err(ProposeError::Unknown("raft is stopping".to_owned())))
+        reply_rx.await.unwrap_or_else(|_| Err(ProposeError::Unknown("Raft is shutting down".to_owned())))
     }
 }
 
@@ -344,7 +344,7 @@ impl<R: AsyncRuntime> Batcher<R> {
                 }
             }
             Ok(CommandOutcome::Recorded) => {
-                log::error!("node {}: writes were taken for something else", self.group.me())
+                log::error!("node {}: batch of writes was applied without producing results", self.group.me())
             }
             Err(error) => {
                 for (waiter, ..) in waiters {

@@ -111,6 +111,6 @@ mod tests {
         }
         assert_eq!(first.await, Ok(()));
         assert_eq!(later.await, [Ok(()), Ok(()), Ok(())]);
-        assert_eq!(rounds.load(Ordering::Relaxed), 2, "three reads share a question");
+        assert_eq!(rounds.load(Ordering::Relaxed), 2, "three reads must share one round");
     }
 }

@@ -74,8 +74,10 @@ impl Replica {
                 None => break,
                 Some(first) if first.log_id.index() == next_index => {}
                 Some(first) => {
-                    let message =
-                        format!("the log goes on with entry {}, those from {next_index} on are missing", first.log_id);
+                    let message = format!(
+                        "log continues at entry {}, but entries from index {next_index} are missing",
+                        first.log_id
+                    );
                     return Err(read_error(std::io::Error::new(std::io::ErrorKind::InvalidData, message)));
                 }
             }

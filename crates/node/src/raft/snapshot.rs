@@ -91,10 +91,10 @@ impl SnapshotStore for FileSnapshotStore {
             |reason| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {reason}", self.path().display()));
         let mut magic = [0; MAGIC.len()];
         if file.read_exact(&mut magic).is_err() || magic != MAGIC {
-            return Err(corrupt("not a snapshot of this version"));
+            return Err(corrupt("not a snapshot, or an unsupported format version"));
         }
         let mut header = [0; HASH_BYTES + LENGTH_BYTES];
-        file.read_exact(&mut header).map_err(|_| corrupt("it ends too early"))?;
+        file.read_exact(&mut header).map_err(|_| corrupt("snapshot is truncated"))?;
         let (hash, length) = header.split_at(HASH_BYTES);
         let mut hasher = blake3::Hasher::new();
         hasher.update(length);
@@ -105,7 +105,7 @@ impl SnapshotStore for FileSnapshotStore {
         let mut state = Vec::new();
         file.read_to_end(&mut state)?;
         if hasher.update(&meta).update(&state).finalize().as_bytes() != hash {
-            return Err(corrupt("its checksum is wrong"));
+            return Err(corrupt("checksum mismatch"));
         }
         Ok(Some(StoredSnapshot { description: meta, state }))
     }
@@ -127,7 +127,7 @@ mod tests {
         let store = FileSnapshotStore::open(directory.path()).unwrap();
         let expected = StoredSnapshot { description: b"two".to_vec(), state: b"second".to_vec() };
         assert_eq!(store.load().unwrap(), Some(expected));
-        assert!(!store.temp_path().exists(), "what a crash has left takes no space");
+        assert!(!store.temp_path().exists(), "temporary file should be removed");
 
         let mut bytes = fs::read(store.path()).unwrap();
         let assert_rejected = |bytes: &[u8], context: &str| {
@@ -138,7 +138,7 @@ mod tests {
             bytes[offset] ^= 1;
             assert_rejected(&bytes, &format!("byte {offset}"));
             bytes[offset] ^= 1;
-            assert_rejected(&bytes[..offset], &format!("cut at {offset}"));
+            assert_rejected(&bytes[..offset], &format!("truncated at {offset}"));
         }
     }
 }

@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn elapsed_is_measured_from_start_until_stop() {
         let timer = StallTimer::default();
-        assert_eq!(timer.elapsed(ms(9000)), Duration::ZERO, "nothing waits");
+        assert_eq!(timer.elapsed(ms(9000)), Duration::ZERO, "timer has not been started");
         timer.start(ms(9000));
         assert_eq!(timer.elapsed(ms(9500)), Duration::from_millis(500));
         timer.stop();

@@ -70,7 +70,7 @@ impl ReplicatedState {
             [VERSIONED_SNAPSHOT_TAG, version, ..] => match ClusterVersion(version.into()) {
                 // Check the version first, because the rest of a newer snapshot has an unknown format.
                 version if version > max_supported_version() => {
-                    return Err(CodecError::Malformed(format!("it is the state of {version}")));
+                    return Err(CodecError::Malformed(format!("the snapshot requires {version}")));
                 }
                 version if version >= ClusterVersion::WITHDRAWALS => codec::decode_snapshot(bytes)?,
                 _ => (codec::decode_snapshot(bytes)?, Withdrawals::default()),
@@ -200,7 +200,7 @@ mod tests {
 
         let mut other = ReplicatedState::default();
         other.apply_membership(&BTreeSet::new(), &BTreeSet::from([member(1, 7), member(2, 9)]));
-        assert_ne!(other.cluster_id(), original_id, "members with other incarnations form another cluster");
+        assert_ne!(other.cluster_id(), original_id, "different incarnations should yield a different cluster ID");
     }
 
     /// The oldest entries are evicted first.

@@ -91,7 +91,7 @@ async fn removed_node_cannot_append_under_any_incarnation() {
             views.wait_for(|view| view.leader == Some(NodeId(1))).await.unwrap();
             memberships.wait_for(predicate).await.unwrap().clone()
         };
-        tokio::time::timeout(Duration::from_secs(10), wait).await.expect("node 1 leads")
+        tokio::time::timeout(Duration::from_secs(10), wait).await.expect("node 1 should become leader")
     };
     let membership = wait_for_leader(|membership| membership.places.len() == 1).await;
     // The initial membership must be committed before it can be changed.
@@ -104,7 +104,7 @@ async fn removed_node_cannot_append_under_any_incarnation() {
         let response = raft.receive(caller, request).await;
         match codec::decode::<Response>(&response).unwrap() {
             Response::Refused(reason) => reason,
-            _ => panic!("it was carried out"),
+            _ => panic!("request should be rejected"),
         }
     };
     // Even a member cannot impersonate another one, either as the sender or as the leader.
@@ -121,7 +121,7 @@ async fn removed_node_cannot_append_under_any_incarnation() {
         );
     }
     assert_eq!(raft.views().borrow().term, term);
-    raft.group().propose(Command::ProveLeadership).await.expect("node 1 still leads");
+    raft.group().propose(Command::ProveLeadership).await.expect("node 1 should still be the leader");
 }
 
 /// A full deduplication table is drained only by time, and keys must still expire on schedule. Ledger time must
@@ -146,7 +146,7 @@ async fn keys_expire_while_all_writes_are_rejected() {
 
     let deadline = time::now() + Duration::from_secs(20);
     while raft.read(|ledger| ledger.get(&[0]).is_some()).1 {
-        assert!(time::now() < deadline, "the key is still there");
+        assert!(time::now() < deadline, "key did not expire");
         // A stalled disk makes the write fail with `NoQuorum`.
         assert!(matches!(put(u8::MAX).await, Err(ProposeError::Overloaded | ProposeError::NoQuorum)));
         tokio::time::sleep(Duration::from_millis(20)).await;

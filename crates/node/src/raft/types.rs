@@ -41,11 +41,11 @@ impl fmt::Display for Command {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Command::RecordElection(result) => {
-                write!(formatter, "record the election of term {}", result.coordinator.term)
+                write!(formatter, "record election for term {}", result.coordinator.term)
             }
             Command::ProveLeadership => write!(formatter, "prove leadership"),
-            Command::Ledger { writes, .. } => write!(formatter, "{} writes of the ledger", writes.len()),
-            Command::Level(level) => write!(formatter, "work like {level}"),
+            Command::Ledger { writes, .. } => write!(formatter, "{} ledger writes", writes.len()),
+            Command::Level(level) => write!(formatter, "set cluster version to {level}"),
         }
     }
 }
@@ -128,7 +128,7 @@ impl<R> Default for TypeConfig<R> {
 }
 impl<R> fmt::Debug for TypeConfig<R> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Types")
+        formatter.write_str("TypeConfig")
     }
 }
 impl<R> PartialEq for TypeConfig<R> {

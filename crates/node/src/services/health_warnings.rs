@@ -30,7 +30,8 @@ pub fn health_warnings(
         *resources;
     let ledger = (ledger_bytes * 100 > ledger_limit_bytes * LEDGER_WARNING_PERCENT).then(|| {
         let text = format!(
-            "the ledger has taken {} % of its {}: delete keys that nobody needs (`client delete`), or raise limits.ledger_mib on all nodes",
+            "the ledger is at {}% of its {} limit: delete unused keys with `client delete`, or raise \
+             limits.ledger_mib on all nodes",
             ledger_bytes * 100 / ledger_limit_bytes.max(1),
             format_size(ledger_limit_bytes)
         );
@@ -39,8 +40,8 @@ pub fn health_warnings(
     let threshold = (disk_bytes / 20).clamp(MIN_DISK_THRESHOLD_BYTES, MAX_DISK_THRESHOLD_BYTES);
     let disk = (disk_free_bytes < threshold && disk_bytes > 0).then(|| {
         let text = format!(
-            "{} are free on the disk with the data of node {node}: make room there, or delete keys; the last {} are for views and deletions \
-             only, and other writes are refused then",
+            "only {} is free on the data disk of node {node}: free up disk space or delete keys. The last {} is \
+             reserved for views and deletions; other writes will be rejected",
             format_size(disk_free_bytes),
             format_size(reserved_bytes(disk_bytes))
         );
@@ -51,8 +52,8 @@ pub fn health_warnings(
     let window = if auto_renews { CERTIFICATE_WARNING_WINDOW / 3 } else { CERTIFICATE_WARNING_WINDOW };
     let certificate = (remaining < window && certificate_ends_unix_ms > 0).then(|| {
         let text = format!(
-            "the certificate of node {node} ends on {}: make new ones with `cloud-node init --renew --out secrets` where ca.key is, and copy the bundle to \
-             the node, which takes it without a restart",
+            "the certificate of node {node} expires on {}: run `cloud-node init --renew --out secrets` on the \
+             machine with ca.key, and copy the bundle to the node (no restart is needed)",
             format_local(certificate_ends_unix_ms)
         );
         (WarningKind::Certificate, text)

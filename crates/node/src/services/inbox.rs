@@ -43,7 +43,7 @@ impl RightsService {
             InboxRequest::Offer { header, to, bytes, hash, kept } => {
                 let image_header = self.open_base64_header(&header)?;
                 if image_header.terms.owner != user {
-                    return Err(Problem::new(ProblemCode::Denied, "only the owner of a picture offers it"));
+                    return Err(Problem::new(ProblemCode::Denied, "only the owner of an image can offer it"));
                 }
                 let item = self.new_inbox_item(image_header, to, InboxItemKind::Offer { bytes, hash }).await?;
                 match kept {
@@ -64,7 +64,7 @@ impl RightsService {
         let request = LedgerRequest::Letter(Box::new(command));
         let response = self.write(WriteCommand { caller: Caller::User(user), id, request }).await?;
         let CommandResult { commit, outcome: Ok(CommandOutput::Letter(outcome)), .. } = response.answer else {
-            return Err(Problem::new(ProblemCode::Internal, "the ledger answered something else than was asked"));
+            return Err(Problem::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let (number, state) = outcome.letter.unzip();
         Ok(InboxResponse { commit, number, state })
@@ -72,7 +72,7 @@ impl RightsService {
 
     pub(super) fn open_base64_header(&self, header: &str) -> Result<OpenedHeader, Problem> {
         let header = BASE64_STANDARD.decode(header).map_err(|error| {
-            Problem::new(ProblemCode::BadRequest, format!("the header of the image is not base64: {error}"))
+            Problem::new(ProblemCode::BadRequest, format!("the image header is not valid base64: {error}"))
         })?;
         self.open_header(&header)
     }
@@ -88,12 +88,12 @@ impl RightsService {
             self.read_barrier().await?;
         }
         let recipient =
-            self.user(to).ok_or_else(|| Problem::new(ProblemCode::NotFound, format!("there is no user {to}")))?;
+            self.user(to).ok_or_else(|| Problem::new(ProblemCode::NotFound, format!("user {to} not found")))?;
         let cluster = self.cluster_id()?;
         let purpose = SealContext::Letter { cluster, image, user: to };
         let name = identity::seal(wrap.name.as_bytes(), &recipient.keys.agreement, &purpose);
-        let name = name
-            .ok_or_else(|| Problem::new(ProblemCode::Conflict, "nothing can be encrypted to the key of that user"))?;
+        let name =
+            name.ok_or_else(|| Problem::new(ProblemCode::Conflict, "cannot encrypt to the recipient's public key"))?;
         Ok(NewInboxItem { to, image, terms, name, matter: kind })
     }
 
@@ -115,7 +115,7 @@ impl RightsService {
 /// Rejects a malformed key, which the ledger would otherwise retain for a month.
 fn check_key(blob: &OfferBlob) -> Result<(), Problem> {
     let is_valid = BASE64_STANDARD.decode(&blob.key).is_ok_and(|key| key.len() == SEALED_KEY_BYTES);
-    let detail = "kept.key: a key of 32 bytes, encrypted to the reader, is expected in base64";
+    let detail = "kept.key must be a base64-encoded 32-byte key, encrypted for the recipient";
     if is_valid { Ok(()) } else { Err(Problem::new(ProblemCode::BadRequest, detail)) }
 }
 

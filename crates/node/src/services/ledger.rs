@@ -26,7 +26,7 @@ use crate::state::SharedState;
 use crate::state::quorum::time_without_quorum;
 
 /// Error detail for writes rejected due to overload.
-const OVERLOADED_DETAIL: &str = "too many writes wait already: nothing was done yet";
+const OVERLOADED_DETAIL: &str = "too many pending writes; the request was not applied";
 
 /// `Retry-After` value if no leader was found in time, in milliseconds.
 const ELECTION_RETRY_AFTER_MS: u64 = 20;
@@ -339,7 +339,7 @@ impl LedgerService {
         match self.member_url(leader) {
             Some(url) => Problem::not_leader(leader.node, url),
             None => {
-                let detail = format!("node {} leads, at no known address", leader.node);
+                let detail = format!("node {} is the leader, but its address is unknown", leader.node);
                 Problem::new(ProblemCode::Internal, detail)
             }
         }
@@ -354,7 +354,7 @@ impl LedgerService {
             },
             // A quorum is reachable, but writes are delayed by a slow disk or CPU.
             ProposeError::NoQuorum => {
-                self.overloaded_error("earlier writes still wait for a majority: nothing was done yet")
+                self.overloaded_error("earlier writes are still waiting for a quorum; the request was not applied")
             }
             ProposeError::Overloaded => self.overloaded_error(OVERLOADED_DETAIL),
             ProposeError::Full { .. } => Problem::new(ProblemCode::StorageFull, error.to_string()),
@@ -366,7 +366,7 @@ impl LedgerService {
 
     fn no_leader_error(&self) -> Problem {
         self.no_quorum_error().unwrap_or_else(|| {
-            let default_detail = || "no leader is confirmed at this moment: nothing was done yet".to_owned();
+            let default_detail = || "no leader is currently confirmed; the request was not applied".to_owned();
             let detail = self.bootstrap_wait_reason().unwrap_or_else(default_detail);
             Problem::new(ProblemCode::NoLeader, detail).retry_after(ELECTION_RETRY_AFTER_MS)
         })
@@ -396,7 +396,7 @@ impl LedgerService {
             return None;
         }
         let leaderless = leaderless.as_secs_f64();
-        let detail = format!("no quorum: no majority of the nodes has confirmed a leader for {leaderless:.1} s");
+        let detail = format!("no quorum: no leader has been confirmed by a majority for {leaderless:.1} s");
         Some(Problem::new(ProblemCode::NoQuorum, detail))
     }
 
@@ -410,16 +410,20 @@ impl LedgerService {
         let unreachable = self.first_nodes.iter().filter(|node| !reachable.contains(node));
         let unreachable: Vec<String> = unreachable.map(|node| format!("node {node}")).collect();
         Some(match unreachable.is_empty() {
-            true => "this node knows of no cluster yet, which begins when all configured nodes answer one another"
-                .to_owned(),
-            false => format!("this node knows of no cluster yet, and waits for {}", unreachable.join(", ")),
+            true => {
+                "this node has not joined a cluster yet; the cluster starts once all configured nodes can reach each \
+                 other"
+                    .to_owned()
+            }
+            false => format!("this node has not joined a cluster yet and is waiting for {}", unreachable.join(", ")),
         })
     }
 
     /// Returns the error for a request that needs the cluster ID before this node has learned it.
     pub fn no_cluster_id(&self) -> Problem {
         let detail = self.bootstrap_wait_reason().unwrap_or_else(|| {
-            "this node has not learned the cluster id yet: it checks signatures and locks pictures after the first election"
+            "this node has no cluster ID yet; it can verify signatures and encrypt images only after the first \
+             election"
                 .to_owned()
         });
         Problem::new(ProblemCode::NoClusterId, detail).retry_after(BOOTSTRAP_RETRY_AFTER_MS)
@@ -427,7 +431,9 @@ impl LedgerService {
 }
 
 fn outcome_unknown(request_id: RequestId, reason: &str) -> Problem {
-    let detail =
-        format!("it may or may not be done later ({reason}): repeat it with {} {request_id}", route::REQUEST_ID);
+    let detail = format!(
+        "the write may or may not be applied ({reason}); hint: retry it with {} {request_id}",
+        route::REQUEST_ID
+    );
     Problem::new(ProblemCode::OutcomeUnknown, detail)
 }

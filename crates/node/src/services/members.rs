@@ -169,7 +169,8 @@ impl MembershipService {
     ) -> Result<MembershipChangeResponse, Problem> {
         let outcome_unknown = |reason: String| {
             let detail = format!(
-                "node {leader} leads, and it is not known what came of the change there ({reason}): see `client members`"
+                "the outcome of the change on the leader, node {leader}, is unknown ({reason}); hint: check `client \
+                 members`"
             );
             Problem::new(ProblemCode::OutcomeUnknown, detail)
         };
@@ -214,7 +215,7 @@ impl MembershipService {
             }
         };
         let view = self.ledger.raft.views().borrow().clone();
-        log::info!("node {node_id} term {}: members: {summary}", view.term);
+        log::info!("node {node_id} term {}: membership changed: {summary}", view.term);
         let members = self.list().await?;
         Ok(MembershipChangeResponse { done: summary, members })
     }
@@ -261,7 +262,7 @@ impl MembershipService {
                     .change_voters(&membership, None, &leaving)
                     .await
                     .map_err(|error| self.problem(error))?;
-                Ok(format!("node {node} is removed"))
+                Ok(format!("node {node} removed"))
             }
             _ => Err(self.transfer_leadership().await),
         }
@@ -288,18 +289,18 @@ impl MembershipService {
                     .add_learner(&membership, member, addresses.clone())
                     .await
                     .map_err(|error| self.problem(error))?;
-                log::info!("node {}: {member} at {} is a learner now", self.ledger.shared.node(), addresses.http);
+                log::info!("node {}: added {member} at {} as a learner", self.ledger.shared.node(), addresses.http);
                 raft.group().wait_until_caught_up(member, wait).await.map_err(|error| self.problem(error))?;
                 self.promote(change, node, addresses.clone(), &peer_info, &leaving).await?;
                 let verb = if change == MembershipChangeKind::Add { "added" } else { "replaced" };
-                Ok(format!("node {node} is {verb}: {member} at {} is a voter", addresses.http))
+                Ok(format!("node {node} {verb}: {member} at {} is now a voter", addresses.http))
             }
             ChangePlan::Move { member, place: addresses } => {
                 raft.group()
                     .add_learner(&membership, member, addresses.clone())
                     .await
                     .map_err(|error| self.problem(error))?;
-                Ok(format!("node {node} ({member}) is found at {} from now on", addresses.http))
+                Ok(format!("node {node} ({member}) moved to {}", addresses.http))
             }
             ChangePlan::HandOverFirst | ChangePlan::Remove { .. } => Err(self.transfer_leadership().await),
         }
@@ -337,20 +338,21 @@ impl MembershipService {
         self.links.identify(node, addresses.peer.clone(), self.ledger.raft.cluster_version(), CONNECT_TIMEOUT).await.map_err(|error| {
             let detail = match error {
                 DialError::Unwelcome { refusal: rejection @ frame::HandshakeRejection::OldCopy { .. }, .. } => rejection.to_string(),
-                DialError::Wire { error: WireError::OtherLevel(error), .. } => format!("node {node} answers there, but {error}"),
-                DialError::NoAddress(error) => format!("{error}, as node {local_member} sees it: correct its DNS or /etc/hosts"),
+                DialError::Wire { error: WireError::OtherLevel(error), .. } => format!("node {node} is reachable at that address, but {error}"),
+                DialError::NoAddress(error) => format!("{error} on node {local_member}; hint: fix DNS or /etc/hosts on that node"),
                 error => {
                     let MemberAddresses { http, peer, .. } = addresses;
                     let command = format!("cloud-node {node} --listen {http} --join");
                     let command = match http.is_loopback() {
                         true => format!("`{command}`"),
                         false => format!(
-                            "`{command} --secrets node-{node}`, with the bundle that `cloud-node init --out secrets --add {node}={http}` makes"
+                            "`{command} --secrets node-{node}` (create the bundle with `cloud-node init --out \
+                             secrets --add {node}={http}`)"
                         ),
                     };
                     format!(
-                        "no node {node} of this cluster answers there ({error}): start it first, with an empty directory and {command}; \
-                         --peer names its address for other nodes, if that is another than {peer}"
+                        "cannot reach node {node} of this cluster at that address ({error}); hint: start it with an \
+                         empty data directory using {command}, and pass --peer if its peer address is not {peer}"
                     )
                 }
             };
@@ -374,7 +376,9 @@ impl MembershipService {
             _ => None,
         };
         let Some(leader) = leader else {
-            let detail = format!("node {node_id} leads and could hand over to nobody: nothing was done, try again");
+            let detail = format!(
+                "node {node_id} could not transfer leadership, so the membership is unchanged; hint: retry the command"
+            );
             return Problem::new(ProblemCode::Conflict, detail);
         };
         match self.ledger.raft.group().membership().resolve_member(leader) {

@@ -196,8 +196,10 @@ impl Node {
         let Some(leaderless) = time_without_quorum(&self.shared).filter(|_| kind == ReadinessKind::Store) else {
             return Ok(());
         };
-        let detail =
-            format!("this node has had no coordinator for {:.0} s: it takes image jobs only", leaderless.as_secs_f64());
+        let detail = format!(
+            "this node has had no coordinator for {:.0} s and accepts only image jobs",
+            leaderless.as_secs_f64()
+        );
         Err(Problem::new(ProblemCode::NoQuorum, detail).retry_after(RETRY_AFTER_MS))
     }
 
@@ -224,8 +226,10 @@ fn stopping_error(error: actix::MailboxError) -> Problem {
 
 fn not_active_error(state: NodeState) -> Problem {
     let advice = match state {
-        NodeState::Stopping => "it finishes its jobs and takes no new ones; send the request to another node",
-        _ => "it takes jobs when it is Active",
+        NodeState::Stopping => {
+            "is not accepting new jobs while it finishes its current ones; hint: send the request to another node"
+        }
+        _ => "will accept jobs once it is Active",
     };
-    Problem::new(ProblemCode::NotActive, format!("this node is {state}: {advice}")).retry_after(RETRY_AFTER_MS)
+    Problem::new(ProblemCode::NotActive, format!("this node is {state} and {advice}")).retry_after(RETRY_AFTER_MS)
 }

@@ -102,13 +102,14 @@ impl RightsService {
             return Err(to_problem(image_cloud_image::ImageError::Tampered { part: "header" }));
         }
         if parsed.public.cluster_id != cluster {
-            let detail = format!("this image belongs to the cluster {}, this is {cluster}", parsed.public.cluster_id);
+            let detail =
+                format!("this image belongs to cluster {}, not to this cluster ({cluster})", parsed.public.cluster_id);
             return Err(Problem::new(ProblemCode::WrongCluster, detail));
         }
         let wrap = self.tools.keys.open_header(&parsed).map_err(to_problem)?;
         let AccessTerms { owner, rights, expires_at_ms, leases_returnable } = wrap.terms.clone();
         let Some(owner) = owner else {
-            let detail = "this image has no owner: it opens only where the cluster's key is, with `client decrypt`";
+            let detail = "this image has no owner; hint: run `client decrypt` on a machine that has the cluster key";
             return Err(Problem::new(ProblemCode::Denied, detail));
         };
         let terms = WrapTerms { owner, rights, expires: expires_at_ms.map(UnixMillis), leases_returnable };
@@ -129,7 +130,7 @@ impl RightsService {
             let lease = Duration::from_millis(for_ms);
             if lease.is_zero() || lease > MAX_LEASE_TTL {
                 let detail = format!(
-                    "a lease lasts from 1ms to {}, not {}",
+                    "the lease duration must be between 1ms and {}, found {}",
                     format_duration(MAX_LEASE_TTL),
                     format_duration(lease)
                 );
@@ -155,7 +156,7 @@ impl RightsService {
         let AppliedWrite { answer: result, keys } =
             self.write(WriteCommand { caller: Caller::User(user), id, request }).await?;
         let CommandResult { commit, outcome: Ok(CommandOutput::Image(outcome)), .. } = result else {
-            return Err(Problem::new(ProblemCode::Internal, "the ledger answered something else than was asked"));
+            return Err(Problem::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let key = if releases_key { Some(self.seal_view_key(image, user, id, &wrap, keys)?) } else { None };
         Ok(RightsResponse { commit, image, right: outcome.right, until: outcome.until, key })
@@ -164,7 +165,7 @@ impl RightsService {
     /// Returns an error if the user can no longer open the image, even by retrying an earlier view.
     fn revocation_error(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<Problem> {
         if self.user(owner).is_some_and(|owner| owner.is_expelled) {
-            let detail = "the owner of this picture was expelled from the cluster: nobody opens it any more";
+            let detail = "this image can no longer be opened because its owner was removed from the cluster";
             return Some(Problem::new(ProblemCode::Denied, detail));
         }
         let is_revoked = self.ledger.raft.read(|ledger| ledger.is_revoked(image, user)).1;
@@ -182,13 +183,14 @@ impl RightsService {
     ) -> Result<String, Problem> {
         let cluster = self.cluster_id()?;
         let internal = |detail: &str| Problem::new(ProblemCode::Internal, detail);
-        let keys = keys.ok_or_else(|| internal("the ledger did not tell the keys of the user who asked"))?;
+        let keys = keys.ok_or_else(|| internal("the ledger did not return the requesting user's keys"))?;
         let Wrap { data_key, media_type, name, .. } = wrap;
         let view_key = ViewKey { data_key: data_key.0, media_type: media_type.clone(), name: name.clone() };
         let plaintext = codec::encode(&view_key).map_err(|error| internal(&error.to_string()))?;
         let purpose = SealContext::Release { cluster, image, user, id };
         let sealed = identity::seal(&plaintext, &keys.agreement, &purpose);
-        let sealed = sealed.ok_or_else(|| internal("nothing can be encrypted to the user's key: make other keys"))?;
+        let sealed =
+            sealed.ok_or_else(|| internal("cannot encrypt to the user's public key; hint: generate new keys"))?;
         Ok(BASE64_STANDARD.encode(sealed))
     }
 
@@ -244,15 +246,17 @@ impl RightsService {
         check_rights(&rights).map_err(|error| bad_request(error.to_string()))?;
         if Format::from_media_type(&media_type).is_none() {
             let supported = Format::ALL.map(Format::media_type).join(", ");
-            return Err(bad_request(format!("media_type: one of {supported} is expected")));
+            return Err(bad_request(format!("media_type must be one of {supported}")));
         }
         if name.chars().any(|c| c.is_control() || matches!(c, '/' | '\\')) {
-            return Err(bad_request("name: a file name without folders and control characters is expected".to_owned()));
+            return Err(bad_request(
+                "name must be a file name without path separators or control characters".to_owned(),
+            ));
         }
         let limit = self.tools.limits.original_bytes;
         if payload_bytes > limit {
             let detail =
-                format!("the original takes {}, the limit is {}", format_size(payload_bytes), format_size(limit));
+                format!("the image size of {} exceeds the limit of {}", format_size(payload_bytes), format_size(limit));
             return Err(Problem::new(ProblemCode::TooLarge, detail));
         }
         for user in rights.keys() {
@@ -267,8 +271,9 @@ impl RightsService {
         let mut decryptors = ring.keys().map(|key| ClusterKeyPair::new(key.secret_bytes()));
         let data_key = decryptors.find_map(|decryptor| decryptor.open(&data_key, &purpose));
         let data_key: Option<[u8; 32]> = data_key.and_then(|key| key.try_into().ok());
-        let data_key = data_key
-            .ok_or_else(|| bad_request("data_key does not open: encrypt it to the cluster's present key".into()))?;
+        let data_key = data_key.ok_or_else(|| {
+            bad_request("cannot decrypt data_key; hint: encrypt it with the cluster's current public key".into())
+        })?;
         let expires_at_ms = expires.map(|timestamp| timestamp.0);
         let terms = AccessTerms { owner: Some(signer.user), rights, expires_at_ms, leases_returnable };
         let wrap = Wrap { data_key: DataKey(data_key), terms, media_type, name };

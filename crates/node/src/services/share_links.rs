@@ -47,20 +47,26 @@ impl RightsService {
         // For an existing link, a request without images only replaces the list and the note.
         let is_empty = images.is_empty() && self.ledger_with_link(id).await?.active_link(id).is_none();
         if is_empty || images.len() > MAX_IMAGES_PER_LINK {
-            return bad_request(format!("a link has 1 to {MAX_IMAGES_PER_LINK} pictures, not {}", images.len()));
+            return bad_request(format!(
+                "a share link must contain 1 to {MAX_IMAGES_PER_LINK} images, found {}",
+                images.len()
+            ));
         }
         if !(1..=MAX_VIEWS).contains(&views) {
-            return bad_request(format!("views: 1 to {MAX_VIEWS} are expected, not {views}"));
+            return bad_request(format!("views must be between 1 and {MAX_VIEWS}, found {views}"));
         }
         let Some(note) = BASE64_STANDARD.decode(note).ok().filter(|note| note.len() <= MAX_NOTE_BYTES) else {
-            return bad_request(format!("note: at most {MAX_NOTE_BYTES} bytes are expected, in base64"));
+            return bad_request(format!("note must be base64 and at most {MAX_NOTE_BYTES} bytes"));
         };
         self.kept.check_exists(list).await?;
         let mut validated = Vec::new();
         for ShareLinkImage { file, header } in images {
             let OpenedHeader { image, terms, .. } = self.open_base64_header(&header)?;
             if terms.owner != signer.user {
-                return Err(Problem::new(ProblemCode::Denied, "only the owner of a picture makes a link to it"));
+                return Err(Problem::new(
+                    ProblemCode::Denied,
+                    "only the owner of an image can create a share link for it",
+                ));
             }
             self.kept.check_exists(file).await?;
             validated.push((file, image, terms));
@@ -83,7 +89,8 @@ impl RightsService {
         action: ShareLinkAction,
     ) -> Result<InboxResponse, Problem> {
         if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
-            let detail = "there are no links before the upgrade is finished: `client upgrade finish`";
+            let detail =
+                "share links are unavailable until the upgrade is finalized; hint: run `client upgrade finish`";
             return Err(Problem::new(ProblemCode::Conflict, detail));
         }
         let AuthenticatedUser { user, signed, id } = signer;
@@ -91,7 +98,7 @@ impl RightsService {
         let request = LedgerRequest::Link(Box::new(command));
         let response = self.write(WriteCommand { caller: Caller::User(user), id, request }).await?;
         let CommandResult { commit, outcome: Ok(CommandOutput::Letter(outcome)), .. } = response.answer else {
-            return Err(Problem::new(ProblemCode::Internal, "the ledger answered something else than was asked"));
+            return Err(Problem::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let (number, state) = outcome.letter.unzip();
         Ok(InboxResponse { commit, number, state })
@@ -159,7 +166,7 @@ impl RightsService {
         let request = LedgerRequest::Link(Box::new(command));
         let response = self.write(WriteCommand { caller: Caller::User(id), id: view_request.id, request }).await?;
         let CommandResult { outcome: Ok(CommandOutput::Image(outcome)), .. } = response.answer else {
-            return Err(Problem::new(ProblemCode::Internal, "the ledger answered something else than was asked"));
+            return Err(Problem::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let views_left = outcome.right.map_or(0, |right| right.left);
         Ok(ShareLinkViewResponse { image, key: BASE64_STANDARD.encode(wrap.data_key.0), left: views_left })

@@ -87,7 +87,10 @@ impl RightsService {
         let Registration { name, keys, invitation } = registration;
         let AuthenticatedUser { user, signed, id } = self.check_signature(&claim, &keys.signing)?;
         if user != keys.user() || signed.key != keys.id() {
-            return Err(Problem::new(ProblemCode::SignatureRefused, "the signature is in the name of other keys"));
+            return Err(Problem::new(
+                ProblemCode::SignatureRefused,
+                "the signature's user and key IDs do not match the submitted keys",
+            ));
         }
         check_keys(&keys)?;
         let admission = match invitation {
@@ -142,8 +145,8 @@ impl RightsService {
         if let Some(name) = name {
             if self.ledger.raft.cluster_version() < ClusterVersion::NAMED_INVITATIONS {
                 // A new cluster reaches this version shortly after it starts.
-                let detail = "not all nodes know invitations with a name yet: if some run the older release, replace their programs, then run \
-                              `client upgrade finish`";
+                let detail = "not all nodes support named invitations yet; hint: upgrade any nodes that run an older release, \
+                     then run `client upgrade finish`";
                 return Err(Problem::new(ProblemCode::NoClusterId, detail).retry_after(VERSION_RETRY_AFTER_MS));
             }
             self.read_barrier().await?;
@@ -174,7 +177,8 @@ impl RightsService {
     /// Fails if the user does not exist or the cluster upgrade is not finalized.
     pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, Problem> {
         if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
-            let detail = "not all nodes know this command yet: finish the upgrade with `client upgrade finish`";
+            let detail =
+                "not all nodes support this command yet; hint: run `client upgrade finish` to finalize the upgrade";
             return Err(Problem::new(ProblemCode::Conflict, detail));
         }
         let until = UnixMillis(self.date().0.saturating_add(KEY_RESET_WINDOW_MS));
@@ -214,7 +218,7 @@ impl RightsService {
             let user =
                 resolve_recipient(&name, record).map_err(|detail| Problem::new(ProblemCode::NotFound, detail))?;
             if resolved.insert(user.id, views).is_some() {
-                let detail = format!("{} is named twice", user.name);
+                let detail = format!("{} is listed twice", user.name);
                 return Err(Problem::new(ProblemCode::BadRequest, detail));
             }
         }
@@ -255,7 +259,7 @@ impl RightsService {
         let identity::Authorization { user, key: key_id, at: signed_at, body, signature } = *authorization;
         let request = SignedRequest { cluster, user, key: key_id, method, path, body, at: signed_at, id: *id };
         if !request.is_signed_by(key, &signature) {
-            let detail = "the signature does not fit the request: it was made for another request, another cluster, or with other keys";
+            let detail = "invalid signature: it was created for a different request or cluster, or with different keys";
             return Err(Problem::new(ProblemCode::SignatureRefused, detail));
         }
         // `apply` checks the timestamp precisely against the log entry. This coarse check avoids an entry for a
@@ -287,5 +291,5 @@ fn check_keys(keys: &UserKeys) -> Result<(), Problem> {
     if keys.agreement.is_valid_recipient() {
         return Ok(());
     }
-    Err(Problem::new(ProblemCode::BadRequest, "nothing can be encrypted to this key for agreement: make other keys"))
+    Err(Problem::new(ProblemCode::BadRequest, "cannot encrypt to this key agreement key; hint: generate new keys"))
 }

@@ -104,13 +104,13 @@ impl KeyCache {
             match read_ring(&self.directory) {
                 Ok(ring) => {
                     (cached.files, cached.unreadable) = (files, None);
-                    log::info!("the cluster keys were read anew: new images are locked under {}", ring.current().id());
+                    log::info!("reloaded the cluster keys; new images are encrypted with key {}", ring.current().id());
                     cached.ring = Arc::new(ring);
                 }
                 // Every check retries, but the error is logged only once.
                 Err(error) if cached.unreadable != Some(files) => {
                     cached.unreadable = Some(files);
-                    log::error!("the cluster keys stay as they were: {error}");
+                    log::error!("cannot reload the cluster keys, keeping the current ones: {error}");
                 }
                 Err(_) => {}
             }
@@ -170,7 +170,7 @@ mod tests {
         let image = make_header(&first);
         let second = key_ring::rotate(&directory).unwrap();
         assert_eq!(keys.current().id(), second);
-        assert!(keys.ring().open(&image).is_ok(), "old images still open");
+        assert!(keys.ring().open(&image).is_ok(), "existing images must still open");
         key_ring::retire(&directory, first.id()).unwrap();
         assert_eq!(keys.ring().open(&image), Err(ImageError::RetiredKey { key: first.id() }));
         assert!(keys.ring().open(&make_header(&keys.current())).is_ok());

@@ -241,7 +241,7 @@ impl Connector {
         };
         log::log!(
             level,
-            "node {}: no {} connection to node {}: {message}",
+            "node {}: cannot open {} connection to node {}: {message}",
             self.dialer.local_id.node,
             self.purpose,
             self.peer_id

@@ -30,9 +30,9 @@ use crate::transport::tls::{NodeTls, PeerStream};
 pub enum DialError {
     #[error(transparent)]
     NoAddress(#[from] ResolveError),
-    #[error("{address} refuses connections: no node runs there")]
+    #[error("connection refused by {address} (no node is running there)")]
     Refused { address: Address },
-    #[error("{address} did not answer within {} ms", .limit.as_millis())]
+    #[error("{address} did not respond within {} ms", .limit.as_millis())]
     Silent { address: Address, limit: Duration },
     #[error("{address}: {refusal}")]
     Unwelcome { address: Address, refusal: HandshakeRejection },

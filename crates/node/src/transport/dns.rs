@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 /// A failed DNS lookup.
 #[derive(Clone, Debug, Error)]
-#[error("{host} has no address: {reason}")]
+#[error("cannot resolve {host}: {reason}")]
 pub struct ResolveError {
     host: String,
     reason: String,
@@ -52,7 +52,7 @@ pub async fn resolve(address: &Address) -> LookupResult {
 /// Returns an error if `address` is still being resolved. Used to attribute a connect timeout to DNS.
 pub fn pending_lookup_error(address: &Address) -> Option<ResolveError> {
     let is_pending = pending_lookups().contains_key(address);
-    is_pending.then(|| ResolveError { host: address.host(), reason: "the resolver has not answered yet".to_owned() })
+    is_pending.then(|| ResolveError { host: address.host(), reason: "DNS lookup is still pending".to_owned() })
 }
 
 /// Starts a lookup on a dedicated thread, or joins the one in flight. On tokio's blocking pool, a hung lookup would

@@ -31,16 +31,16 @@ pub enum WireError {
     /// One of the two binaries does not support the cluster version.
     #[error(transparent)]
     OtherLevel(#[from] VersionMismatchError),
-    #[error("a frame of {have} bytes was announced, the limit is {limit}")]
+    #[error("frame of {have} bytes exceeds the limit of {limit} bytes")]
     TooLong {
         /// The length from the frame's prefix.
         have: usize,
         /// The maximum accepted length.
         limit: usize,
     },
-    #[error("the connection ended within a frame")]
+    #[error("connection closed in the middle of a frame")]
     Truncated,
-    #[error("a frame was begun and not finished within {} ms", .limit.as_millis())]
+    #[error("frame was not completed within {} ms", .limit.as_millis())]
     Slow {
         /// The timeout that expired.
         limit: Duration,
@@ -196,6 +196,6 @@ pub async fn write_with_timeout<W: AsyncWrite + Unpin>(
     };
     match tokio::time::timeout(timeout, write).await {
         Ok(result) => result,
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the other side does not read")),
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "write timed out because the peer is not reading")),
     }
 }

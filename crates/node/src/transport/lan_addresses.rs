@@ -60,8 +60,12 @@ mod tests {
             join(select_lan_addresses(&home_host, &format!("{HEADER}{default_route}{docker_route}"))),
             "192.168.1.10"
         );
-        assert_eq!(join(select_lan_addresses(&home_host, HEADER)), "172.17.0.1 192.168.1.10", "no way out");
+        assert_eq!(
+            join(select_lan_addresses(&home_host, HEADER)),
+            "172.17.0.1 192.168.1.10",
+            "without a default route, all interfaces apply"
+        );
         let public_host = interfaces(&[("docker0", "172.17.0.1"), ("wlan0", "203.0.113.9")]);
-        assert_eq!(join(select_lan_addresses(&public_host, default_route)), "", "a public address is no home");
+        assert_eq!(join(select_lan_addresses(&public_host, default_route)), "", "public addresses must be excluded");
     }
 }

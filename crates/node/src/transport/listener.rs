@@ -99,19 +99,19 @@ type Writer = WriteHalf<PeerStream>;
 enum CloseReason {
     #[error(transparent)]
     Wire(#[from] WireError),
-    #[error("it did not say who it is within {} ms", .0.as_millis())]
+    #[error("peer did not complete the handshake within {} ms", .0.as_millis())]
     HandshakeTimeout(Duration),
-    #[error("this node's own Raft has not answered within {} ms", .0.as_millis())]
+    #[error("local Raft instance did not respond within {} ms", .0.as_millis())]
     RaftStalled(Duration),
     #[error("{0}")]
     Rejected(HandshakeRejection),
-    #[error("it sent a {frame_type} on its {purpose} connection")]
+    #[error("unexpected {frame_type} on a {purpose} connection")]
     UnexpectedFrame { frame_type: &'static str, purpose: ConnectionKind },
     #[error("the link to node {0} is cut")]
     LinkCut(NodeId),
-    #[error("it is no member any more")]
+    #[error("peer is no longer a member")]
     Evicted,
-    #[error("its heartbeat is in the name of {claimed}, its connection in the name of {authenticated}")]
+    #[error("heartbeat claims to be from {claimed}, but the connection is authenticated as {authenticated}")]
     IdentityMismatch { claimed: MemberId, authenticated: MemberId },
 }
 
@@ -211,7 +211,7 @@ impl<I: PeerMessageHandler> Listener<I> {
         };
         match result {
             Ok(()) | Err(CloseReason::Wire(WireError::Io(_) | WireError::Truncated)) => {
-                verbose!("node {local_id}: node {} ended its {} connection", hello.member, hello.purpose);
+                verbose!("node {local_id}: node {} closed its {} connection", hello.member, hello.purpose);
             }
             Err(reason) => {
                 let description = format!("the {} connection of node {}", hello.purpose, hello.member);
@@ -457,11 +457,11 @@ fn frame_type(frame: &NodeFrame) -> &'static str {
         NodeFrame::Election(_) => "election message",
         NodeFrame::StateSync { .. } => "state sync",
         NodeFrame::StateSyncResponse { .. } => "state sync response",
-        NodeFrame::Raft { .. } => "raft request",
-        NodeFrame::RaftResponse { .. } => "raft response",
-        NodeFrame::Change { .. } => "change of the members",
-        NodeFrame::ChangeResponse { .. } => "answer to a change of the members",
-        NodeFrame::Kept { .. } => "question about a kept file",
-        NodeFrame::KeptResponse { .. } => "answer about a kept file",
+        NodeFrame::Raft { .. } => "Raft request",
+        NodeFrame::RaftResponse { .. } => "Raft response",
+        NodeFrame::Change { .. } => "membership change request",
+        NodeFrame::ChangeResponse { .. } => "membership change response",
+        NodeFrame::Kept { .. } => "blob request",
+        NodeFrame::KeptResponse { .. } => "blob response",
     }
 }

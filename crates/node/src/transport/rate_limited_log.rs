@@ -31,7 +31,9 @@ impl WarningLimiter {
         match self.check(time::now(), remote.ip(), kind) {
             Some(0) => log::warn!("node {node}: closed {connection} from {remote}: {reason}"),
             Some(suppressed) => {
-                log::warn!("node {node}: closed {connection} from {remote}: {reason} (and {suppressed} times before)");
+                log::warn!(
+                    "node {node}: closed {connection} from {remote} (suppressed repeats: {suppressed}): {reason}"
+                );
             }
             None => {}
         }
@@ -74,7 +76,7 @@ mod tests {
             |after_ms: u64, kind: &str| limiter.check(start + Duration::from_millis(after_ms), peer, kind.to_owned());
         assert_eq!(check(0, "refused"), Some(0));
         assert_eq!((check(40, "refused"), check(80, "refused")), (None, None));
-        assert_eq!(check(80, "mute"), Some(0), "a warning of another kind is logged at once");
+        assert_eq!(check(80, "mute"), Some(0), "a different kind of warning should be logged immediately");
         assert_eq!(check(10_000, "refused"), Some(2));
         let logged = (0..1_000).filter(|i| check(10_001, &format!("kind {i}")).is_some()).count();
         assert!(logged < MAX_DISTINCT_WARNINGS, "{logged}");

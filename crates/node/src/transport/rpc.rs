@@ -28,19 +28,19 @@ const DELAYED_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug, Error)]
 pub enum RpcError {
     /// The node is not a member or, before the first membership, not in the configuration.
-    #[error("there is no such node in the cluster")]
+    #[error("no such node in the cluster")]
     UnknownNode,
-    #[error("{SEND_QUEUE_CAPACITY} messages wait for this connection already")]
+    #[error("send queue is full ({SEND_QUEUE_CAPACITY} messages)")]
     Busy,
     /// There is no connection, or it closed before the response arrived.
     #[error("not connected: {0}")]
     Unreachable(String),
-    #[error("no answer within {} ms", .0.as_millis())]
+    #[error("no response within {} ms", .0.as_millis())]
     Timeout(Duration),
     /// The message exceeds the frame size limit.
     #[error(transparent)]
     TooLong(#[from] CodecError),
-    #[error("the answer is of another kind than the question")]
+    #[error("response type does not match the request")]
     WrongAnswer,
 }
 
@@ -126,7 +126,7 @@ async fn send(
     }
     if connection.is_none() {
         if !connector.retry_delay().is_zero() {
-            fail_request(outgoing, "the last attempt failed just now");
+            fail_request(outgoing, "backing off after a failed connection attempt");
             return None;
         }
         match connector.connect().await {
@@ -175,7 +175,7 @@ fn deliver_response(
     | NodeFrame::ChangeResponse { id, .. }
     | NodeFrame::KeptResponse { id, .. }) = &frame
     else {
-        return Some("the peer asks where it should answer".to_owned());
+        return Some("the peer sent a frame that is not a response".to_owned());
     };
     if let Some(waiter) = waiters.remove(id).filter(|_| !gate.is_closed()) {
         let _ = waiter.send(Ok(frame));

@@ -119,7 +119,7 @@ async fn reconnects_are_throttled_when_peer_closes_immediately() {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
             let Ok(Some(AuthenticatedStream { stream, .. })) = server_tls.accept(stream).await else {
-                panic!("no handshake")
+                panic!("TLS handshake failed")
             };
             let (reader, mut writer) = tokio::io::split(stream);
             let mut reader = FrameReader::new(reader);
@@ -131,7 +131,7 @@ async fn reconnects_are_throttled_when_peer_closes_immediately() {
         }
     };
     assert!(tokio::time::timeout(Duration::from_secs(1), accept_loop).await.is_err());
-    assert!((1..=10 * EAGER_CONNECTIONS).contains(&connections), "{connections} connections in a second");
+    assert!((1..=10 * EAGER_CONNECTIONS).contains(&connections), "{connections} connections in one second");
 }
 
 #[tokio::test]
@@ -146,7 +146,7 @@ async fn unresponsive_peer_times_out_and_queue_is_bounded() {
 
     let message = ElectionMessage::Ok { round: RoundId { caller: NodeId(1), number: 1 } };
     let rejected = (0..1_000).filter(|_| pool.election(NodeId(2), message.clone()).is_err()).count();
-    assert!(rejected > 900, "only {rejected} of 1000 were refused");
+    assert!(rejected > 900, "only {rejected} of 1000 messages were rejected");
 }
 
 #[tokio::test]
@@ -181,7 +181,7 @@ async fn protocol_or_version_mismatch_is_reported() {
         ] {
             let (stream, _) = listener.accept().await.unwrap();
             let Ok(Some(AuthenticatedStream { mut stream, .. })) = server_tls.accept(stream).await else {
-                panic!("no handshake")
+                panic!("TLS handshake failed")
             };
             stream.write_all(response).await.unwrap();
             stream.flush().await.unwrap();
@@ -199,7 +199,7 @@ async fn protocol_or_version_mismatch_is_reported() {
     ] {
         match call().await {
             Err(error) => assert!(error.is_misconfiguration() && error.to_string().contains(expected), "{error}"),
-            Ok(_) => panic!("not: {expected}"),
+            Ok(_) => panic!("expected an error containing: {expected}"),
         }
     }
 }

@@ -11,33 +11,34 @@ use thiserror::Error;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TlsFault {
     #[error(
-        "it does not speak TLS (its first bytes are \"{}\"): is this an HTTP request to the node port, or a node of an older release?",
+        "peer is not using TLS (first bytes: \"{}\"); this may be an HTTP request to the node port, or a node \
+         running an older release",
         .found.escape_ascii()
     )]
     Plain { found: Vec<u8> },
-    #[error("it shows no certificate: only nodes of this cluster are let in")]
+    #[error("peer presented no certificate; only nodes of this cluster may connect")]
     NoCertificate,
-    #[error("its certificate is a stranger's: this cluster's authority did not sign it")]
+    #[error("peer certificate was not signed by this cluster's CA")]
     Stranger,
     #[error(
-        "it is a node of another cluster ({theirs}, this one is {ours}): give it the secrets of this cluster, or correct the address: \
-         before the first start in config/cluster.toml, later with `client members replace N ADDRESS`"
+        "peer belongs to another cluster ({theirs}, expected {ours}); give it this cluster's secrets, or correct its \
+         address in config/cluster.toml (before the first start) or with `client members replace N ADDRESS`"
     )]
     OtherCluster { theirs: String, ours: String },
-    #[error("its certificate has expired: make a new one with `cloud-node init --renew` and copy it there")]
+    #[error("peer certificate has expired; run `cloud-node init --renew` and copy the new certificate to the peer")]
     Expired,
-    #[error("its certificate is not valid yet: set the clocks of both machines")]
+    #[error("peer certificate is not valid yet; check the clocks on both machines")]
     NotYetValid,
     #[error(
-        "its certificate is that of node {0}: give each node the bundle that was made for it, or correct the address: before the \
-         first start in config/cluster.toml, later with `client members replace N ADDRESS`"
+        "peer certificate belongs to node {0}; give each node its own bundle, or correct the address in \
+         config/cluster.toml (before the first start) or with `client members replace N ADDRESS`"
     )]
     OtherNode(NodeId),
-    #[error("its certificate names no node")]
+    #[error("peer certificate does not identify a node")]
     NoNode,
-    #[error("it refuses this node's certificate ({0}): its log says why")]
+    #[error("peer rejected this node's certificate ({0}); see the peer's log for details")]
     RefusesUs(String),
-    #[error("what arrives is not what was sent, or is no TLS ({0})")]
+    #[error("data was modified in transit or is not TLS ({0})")]
     Altered(String),
     #[error("TLS failed: {0}")]
     Other(String),

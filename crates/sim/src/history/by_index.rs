@@ -123,7 +123,7 @@ pub fn check(history: &[Call]) -> Result<HistorySummary, LinearizabilityError> {
         }
         Err(Conflict { error, .. }) if replay.attempts <= MAX_ATTEMPTS => Err(error),
         Err(Conflict { error, .. }) => {
-            Err(LinearizabilityError(format!("undecided after {MAX_ATTEMPTS} tries: {}", error.0)))
+            Err(LinearizabilityError(format!("undecided after {MAX_ATTEMPTS} attempts: {}", error.0)))
         }
     }
 }
@@ -137,7 +137,8 @@ fn check_one_revision_per_commit(completed: &[CompletedCall<'_>]) -> Result<(), 
             && before.response.commit == after.response.commit
             && before.response.revision != after.response.revision
         {
-            let message = format!("{:?} and {:?} tell of two revisions in one place", before.call, after.call);
+            let message =
+                format!("{:?} and {:?} report different revisions at the same commit index", before.call, after.call);
             return Err(LinearizabilityError(message));
         }
     }
@@ -168,7 +169,7 @@ fn check_real_time_order(history: &[Call]) -> Result<Vec<u64>, LinearizabilityEr
         // Entries are acknowledged only once committed, so a write that starts later must get a later entry.
         if response.commit < commit || !call.request.is_read() && response.commit == commit {
             return Err(LinearizabilityError(format!(
-                "{call:?} began after {before:?} had ended, and stands before it"
+                "{call:?} started after {before:?} finished but is ordered before it"
             )));
         }
     }
@@ -192,7 +193,7 @@ impl Replay<'_> {
                     find_conflict_keys(&call.request, &actual, &response.payload)
                 };
                 let message =
-                    format!("{call:?}: in this place the answer is {actual:?} in revision {}", model.revision);
+                    format!("{call:?}: at this position the model returns {actual:?} at revision {}", model.revision);
                 return Err(Conflict { position, error: LinearizabilityError(message), keys });
             }
             position += 1;
@@ -210,7 +211,7 @@ impl Replay<'_> {
         let CompletedCall { call, response } = &self.completed[position];
         let commit = response.commit;
         let revision = model.revision + 1;
-        let message = format!("{call:?}: revision {revision} before it was made by no call of this history");
+        let message = format!("{call:?}: no call in this history created the preceding revision {revision}");
         let mut conflict = Conflict { position, error: LinearizabilityError(message), keys: BTreeSet::new() };
         let mut nogoods = self.nogoods.get(&revision).into_iter().flatten();
         if let Some((keys, _)) = nogoods.find(|(keys, hashes)| hashes.contains(&self.hash_state(model, keys))) {

@@ -81,7 +81,7 @@ impl<'a> LinearizationSearch<'a> {
             .filter(|call| call.response.is_some() || matches!(call.request, KvRequest::Write(_)))
             .collect();
         calls.sort_by_key(|call| call.start);
-        assert!(calls.len() <= MAX_CALLS, "{} calls are too many for a search", calls.len());
+        assert!(calls.len() <= MAX_CALLS, "too many calls to search: {}", calls.len());
         LinearizationSearch { calls, visited: HashSet::new(), best_prefix: 0 }
     }
 
@@ -99,7 +99,7 @@ impl<'a> LinearizationSearch<'a> {
             }
             if self.visited.len() > MAX_STATES {
                 return Err(LinearizabilityError(format!(
-                    "undecided after {MAX_STATES} states of {} calls",
+                    "undecided after visiting {MAX_STATES} states for {} calls",
                     self.calls.len()
                 )));
             }
@@ -130,7 +130,7 @@ impl<'a> LinearizationSearch<'a> {
             .filter(|(index, _)| self.best_prefix & (1 << index) == 0)
             .map(|(_, call)| call);
         Err(LinearizabilityError(format!(
-            "after {} calls in the best order none of these can be next: {:#?}",
+            "the longest valid order has {} calls, and none of these can follow it: {:#?}",
             self.best_prefix.count_ones(),
             remaining.take(4).collect::<Vec<_>>()
         )))

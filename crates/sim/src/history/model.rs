@@ -54,7 +54,7 @@ impl ReferenceStore {
         let current = self.keys.get(operation.key());
         match operation {
             KvOperation::Put { key, value, expires_in_ms } => {
-                assert!(expires_in_ms.is_none(), "the model knows no time");
+                assert!(expires_in_ms.is_none(), "the model does not support expiry");
                 self.put(key, value.clone());
                 Ok(KvResult::Put)
             }

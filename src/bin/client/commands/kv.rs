@@ -61,13 +61,11 @@ impl ReadArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client set color blue
-  client set color blue --node 3     sends it to node 3, which hands it on
-  client set session/7 alice --expires 30s
-  client set photo - < cat.jpg       a dash reads the value from standard input
-  client set lock me --if-absent     only if the key is not there, else exit 1")]
+#[command(
+    before_help = "Examples:\n  client set color blue\n  client set color blue --node 3     Send to node 3, which forwards the \
+     write\n  client set session/7 alice --expires 30s\n  client set photo - < cat.jpg       Read the value from \
+     stdin\n  client set lock me --if-absent     Exit with code 1 if the key exists"
+)]
 pub struct SetArguments {
     /// Key to set
     pub key: String,
@@ -85,13 +83,10 @@ pub struct SetArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client get color
-  client get photo --raw > cat.jpg
-  client get color --stale -o json
-
-Exit code 3 if there is no such key.")]
+#[command(
+    before_help = "Examples:\n  client get color\n  client get photo --raw > cat.jpg\n  client get color --stale -o json\n\nExits \
+     with code 3 if the key does not exist."
+)]
 pub struct GetArguments {
     /// Key to read
     pub key: String,
@@ -103,11 +98,7 @@ pub struct GetArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client delete color
-
-Exit code 3 if there was no such key.")]
+#[command(before_help = "Examples:\n  client delete color\n\nExits with code 3 if the key does not exist.")]
 pub struct DeleteArguments {
     /// Key to delete
     pub key: String,
@@ -116,12 +107,10 @@ pub struct DeleteArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client list
-  client list session/ -o json
-
-EXPIRES is later if no node leads for a while: the store's clock stands still then. In JSON dates are milliseconds since 1970.")]
+#[command(
+    before_help = "Examples:\n  client list\n  client list session/ -o json\n\nThe store's clock pauses while there is no \
+     coordinator, which delays EXPIRES. JSON timestamps are Unix time in milliseconds."
+)]
 pub struct ListArguments {
     /// Key prefix to filter by
     #[arg(default_value = "")]
@@ -131,12 +120,10 @@ pub struct ListArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client cas color blue red           red, if it is blue now
-  client cas color --revision 7 red   red, if revision 7 was its last change
-
-Exit code 1 if the value is another.")]
+#[command(
+    before_help = "Examples:\n  client cas color blue red           Set to red if the value is blue\n  client cas color --revision \
+     7 red   Set to red if last modified in revision 7\n\nExits with code 1 if the comparison fails."
+)]
 pub struct CasArguments {
     /// Key to update
     pub key: String,
@@ -154,10 +141,10 @@ pub struct CasArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client incr visits                 adds 1; a key that is not there counts as 0
-  client incr views -1 --floor 0     takes 1, but never below 0: exit 1 then")]
+#[command(
+    before_help = "Examples:\n  client incr visits                 Add 1 (a missing key counts as 0)\n  client incr views -1 \
+     --floor 0     Subtract 1, or exit with code 1 if below 0"
+)]
 pub struct IncrArguments {
     /// Key to update
     pub key: String,
@@ -172,13 +159,12 @@ pub struct IncrArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client watch                    every change, as it happens, until Ctrl-C
-  client watch session/ -o json
-  client watch --after 120        everything since revision 120, and what comes
-
-A node keeps its last 7,000 changes; older revisions end with exit code 1. When a node is lost, another one goes on.")]
+#[command(
+    before_help = "Examples:\n  client watch                    Stream all changes until Ctrl-C\n  client watch session/ -o \
+     json\n  client watch --after 120        Replay from revision 120, then keep streaming\n\nEach node retains its \
+     last 7,000 changes. Requesting an older revision exits with code 1. If a node fails, the watch resumes on \
+     another node."
+)]
 pub struct WatchArguments {
     /// Key prefix to filter by
     #[arg(default_value = "")]
@@ -240,7 +226,7 @@ pub async fn get(arguments: GetArguments, target: &TargetArguments) -> Result<()
     let value = cluster.get_key(&key, read.consistency()).await?;
     report_coordinator(read.node, &cluster).await;
     let Some(value) = value else {
-        return Err(CommandError::new(Exit::NotFound, format!("there is no key {key:?}")));
+        return Err(CommandError::new(Exit::NotFound, format!("key {key:?} not found")));
     };
     if raw {
         return print_bytes(&value.bytes);
@@ -270,7 +256,7 @@ pub async fn delete(arguments: DeleteArguments, target: &TargetArguments) -> Res
     let DeleteArguments { key, write } = arguments;
     let response = send(vec![BatchOperation::Delete { key: key.clone() }], &write, target).await?;
     if response.results.first() == Some(&KvResult::Deleted(false)) {
-        return Err(CommandError::new(Exit::NotFound, format!("there was no key {key:?}")));
+        return Err(CommandError::new(Exit::NotFound, format!("key {key:?} not found")));
     }
     print_write_result(&response, &write, "deleted")
 }
@@ -313,7 +299,8 @@ pub async fn cas(arguments: CasArguments, target: &TargetArguments) -> Result<()
         None => (None, Some(expected)),
     };
     if expected.is_some() == revision.is_some() {
-        let message = "cas needs the expected value and the new one, or --revision and the new one";
+        let message = "invalid arguments for cas; hint: pass the expected value and the new value, or --revision and the new \
+             value";
         return Err(CommandError::new(Exit::Usage, message));
     }
     let operations = vec![
@@ -365,10 +352,10 @@ async fn explain_invisible_characters(
         && let Some(message) = &mut error.message
     {
         let description = match value.strip_suffix('\n') {
-            Some(line) if line == trimmed => "ends with a line feed, as `echo` writes it",
-            _ => "has spaces or line ends around it, which nobody sees",
+            Some(line) if line == trimmed => "ends with a newline, e.g. from `echo`",
+            _ => "has leading or trailing whitespace",
         };
-        *message += &format!("; the value {description}: set it anew, with `printf` or as an argument");
+        *message += &format!("; hint: the stored value {description}, so set it again with `printf` or as an argument");
     }
     error
 }
@@ -402,9 +389,9 @@ async fn connect(node: Option<NodeId>, target: &TargetArguments, timeout: Durati
 async fn report_coordinator(node: Option<NodeId>, cluster: &Cluster) {
     let Some(node) = node else { return };
     match cluster.reported_coordinator().await {
-        Some(leader) if leader.node == node => eprintln!("node {node} answered; it leads, in term {}", leader.term),
-        Some(leader) => eprintln!("node {node} answered; node {} leads, in term {}", leader.node, leader.term),
-        None => eprintln!("node {node} answered; it knows of no leader"),
+        Some(leader) if leader.node == node => eprintln!("node {node} responded (coordinator in term {})", leader.term),
+        Some(leader) => eprintln!("node {node} responded (coordinator: node {}, term {})", leader.node, leader.term),
+        None => eprintln!("node {node} responded (no known coordinator)"),
     }
 }
 
@@ -421,10 +408,10 @@ fn read_stdin() -> Result<(Option<String>, Option<String>), CommandError> {
     let mut bytes = Vec::new();
     let limit = MAX_VALUE_BYTES as u64 + 1;
     std::io::stdin().take(limit).read_to_end(&mut bytes).map_err(|error| {
-        CommandError::from_io("cannot read standard input", &error, "give the value as an argument")
+        CommandError::from_io("cannot read standard input", &error, "pass the value as an argument")
     })?;
     if bytes.len() as u64 == limit {
-        let message = format!("the value has more than {MAX_VALUE_BYTES} bytes, which no node takes");
+        let message = format!("the value exceeds the maximum size of {MAX_VALUE_BYTES} bytes");
         return Err(CommandError::new(Exit::Failure, message));
     }
     Ok(text_or_base64(&bytes))

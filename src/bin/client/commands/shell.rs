@@ -3,14 +3,12 @@
 use crate::support::identity::UserArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client shell
-  client shell --nodes 10.0.0.1,10.0.0.2 --user alice     for all its commands
-  printf 'set a 1\\nget a\\n' | client shell
-
-Takes the commands of `client`, with or without that word. Tab completes them, Ctrl-C ends the one that runs, Ctrl-D ends the shell. Of piped \
-input each line is a command; the exit code is that of the last one that failed.")]
+#[command(
+    before_help = "Examples:\n  client shell\n  client shell --nodes 10.0.0.1,10.0.0.2 --user alice     set default \
+     flags\n  printf 'set a 1\\nget a\\n' | client shell\n\nAccepts any `client` command, with or without the leading \
+     `client`. Tab completes, Ctrl-C cancels the running command, and Ctrl-D exits. With piped input, each line is a \
+     command, and the exit code is that of the last failed command."
+)]
 pub struct Arguments {
     #[command(flatten)]
     pub user: UserArguments,

@@ -39,7 +39,7 @@ pub async fn run_interactive(arguments: &Arguments, target: &TargetArguments) ->
     tokio::spawn(watch_leader(target.clone(), sender, poll_now.clone()));
     let mut editor = new_editor().map_err(terminal_error)?;
     let history = load_history(&mut editor, &arguments.user.keys.store);
-    eprintln!("`help` lists the commands, Tab completes them, Ctrl-D ends the shell.");
+    eprintln!("Type `help` to list commands, Tab to complete, Ctrl-D to exit.");
     // If the lookup times out, show the prompt without the leader.
     let _ = timeout(LEADER_LOOKUP_TIMEOUT, prompt.changed()).await;
     loop {
@@ -87,7 +87,7 @@ async fn watch_leader(target: TargetArguments, prompt: watch::Sender<String>, po
         {
             let error = loop {
                 match cluster.coordinator().await {
-                    Ok(leadership) => prompt.send_replace(format!("node {} leads> ", leadership.node)),
+                    Ok(leadership) => prompt.send_replace(format!("node {} (leader)> ", leadership.node)),
                     Err(error) => break error,
                 };
                 pause().await;
@@ -139,7 +139,7 @@ async fn exit_on_sigterm(mut terminate: Signal) {
 async fn exit_on_second_interrupt(mut interrupt: Signal) {
     interrupt.recv().await;
     sleep(crate::support::signals::EXIT_TIMEOUT).await;
-    eprintln!("client: the command ends as soon as it can; Ctrl-C again ends the shell");
+    eprintln!("client: waiting for the command to stop; press Ctrl-C again to exit the shell");
     interrupt.recv().await;
     std::process::exit(Exit::Interrupted as i32);
 }

@@ -22,7 +22,7 @@ pub async fn run_each<'a, T, F>(items: &'a [T], verb: &str, work: impl Fn(&'a T)
 where
     F: Future<Output = Result<String, CommandError>>,
 {
-    run_batch(items, work, |line| eprintln!("{line}")).await.summarize(verb, "pictures")
+    run_batch(items, work, |line| eprintln!("{line}")).await.summarize(verb, "images")
 }
 
 /// The results and failures of a batch.
@@ -91,7 +91,7 @@ impl<R> BatchOutcome<R> {
         let has_common_exit_code = succeeded == 0 && self.failures.iter().all(|error| error.exit == first.exit);
         let exit = if has_common_exit_code { first.exit } else { Exit::Failure };
         let messages: Vec<&str> = self.failures.iter().filter_map(|error| error.message.as_deref()).collect();
-        let text = format!("{verb} {succeeded} of {total} {noun}; not these:\n  {}", messages.join("\n  "));
+        let text = format!("{verb} {succeeded} of {total} {noun}; failed:\n  {}", messages.join("\n  "));
         Err(CommandError::new(exit, text))
     }
 }
@@ -135,7 +135,7 @@ impl<A: Serialize> BatchOutcome<(&Path, A)> {
             };
             print_line(&line)?;
         }
-        self.summarize(verb, "pictures")
+        self.summarize(verb, "images")
     }
 }
 
@@ -156,7 +156,7 @@ pub async fn run_and_print<'a, A: Serialize>(
         _ => eprintln!("{}: {line}", path.display()),
     };
     let outcome = run_per_image(paths, work, on_result).await.map(|(value, _)| value);
-    if format == Format::Json { outcome.print_json(verb) } else { outcome.summarize(verb, "pictures") }
+    if format == Format::Json { outcome.print_json(verb) } else { outcome.summarize(verb, "images") }
 }
 
 /// Calls `work` for each image and prints each result as a table or a line of JSON.
@@ -179,5 +179,5 @@ pub async fn run_and_print_values<'a, A: Serialize>(
         }
         print_values(values, format)?;
     }
-    outcome.summarize(verb, "pictures")
+    outcome.summarize(verb, "images")
 }

@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// states `consequence` and suggests `--yes`.
 pub async fn confirm(consequence: &str, prompt: &str) -> Result<(), CommandError> {
     if !stdin().is_terminal() {
-        return Err(CommandError::new(Exit::Failure, format!("{consequence}; to do it all the same, add --yes")));
+        return Err(CommandError::new(Exit::Failure, format!("{consequence}; hint: pass --yes to confirm")));
     }
     eprint!("{consequence}. {prompt} [y/N] ");
     // Poll before reading: Ctrl-C can interrupt the sleep, but not a blocking read.
@@ -28,6 +28,6 @@ pub async fn confirm(consequence: &str, prompt: &str) -> Result<(), CommandError
     let _ = stdin().read_line(&mut input);
     match input.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(CommandError::new(Exit::Failure, "nothing was done")),
+        _ => Err(CommandError::new(Exit::Failure, "aborted: no changes were made")),
     }
 }

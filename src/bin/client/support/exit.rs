@@ -99,7 +99,7 @@ impl CommandError {
         if let Some(message) = &mut self.message
             && !message.contains(&id.to_string())
         {
-            *message += &format!("; whether it was done is open: repeat it with --request-id {id}");
+            *message += &format!("; hint: the request may have been applied, so repeat it with --request-id {id}");
         }
         self.request_id = Some(id);
         self
@@ -126,7 +126,7 @@ impl CommandError {
 
     /// Wraps a file system error. `context` describes the failed operation, e.g. "cannot read cat.jpg".
     pub fn from_io(context: impl std::fmt::Display, error: &io::Error, hint: &str) -> Self {
-        CommandError::new(exit_for_io(error), format!("{context}: {error}; {hint}"))
+        CommandError::new(exit_for_io(error), format!("{context}: {error}; hint: {hint}"))
     }
 }
 

@@ -35,11 +35,11 @@ pub fn is_pipe(path: &Path) -> bool {
 /// Opens an image file and returns it with its length.
 fn open(path: &Path) -> Result<(File, u64), CommandError> {
     let read_error =
-        |error| CommandError::from_io(format!("cannot read {}", path.display()), &error, "name a picture file");
+        |error| CommandError::from_io(format!("cannot read {}", path.display()), &error, "specify an image file");
     let file = File::open(path).map_err(read_error)?;
     let metadata = file.metadata().map_err(read_error)?;
     if metadata.is_dir() {
-        let message = format!("{} is a directory; name a picture file", path.display());
+        let message = format!("{} is a directory; hint: specify an image file", path.display());
         return Err(CommandError::new(Exit::Usage, message));
     }
     Ok((file, metadata.len()))
@@ -60,7 +60,7 @@ fn read_up_to(path: &Path, limit: u64, setting: &str) -> Result<Bytes, CommandEr
     if bytes.len() as u64 > limit {
         let mebibytes = limit >> 20;
         let message = format!(
-            "{} has more than {mebibytes} MiB; use a smaller file, or raise {setting} in the configuration",
+            "{} is larger than {mebibytes} MiB; hint: use a smaller file, or raise {setting} in the configuration",
             path.display()
         );
         return Err(CommandError::new(Exit::Failure, message));
@@ -82,7 +82,7 @@ pub fn extension_mismatch_note(sink: &Sink) -> String {
         let extension = path.extension()?.to_str()?;
         let format = Format::detect(&read_prefix(path).ok()?)?;
         let is_match = format.extensions().iter().any(|known| known.eq_ignore_ascii_case(extension));
-        (!is_match).then(|| format!("; it is a {format}, though its name ends in .{extension}"))
+        (!is_match).then(|| format!("; note: the format is {format}, but the extension is .{extension}"))
     };
     note().unwrap_or_default()
 }
@@ -106,7 +106,7 @@ fn expand_directories(paths: &[PathBuf], filters: &[FileFilter]) -> Vec<PathBuf>
 /// Expands the input paths. A directory yields its unsealed images or, if it has none, its sealed ones.
 pub fn collect_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
     let files = expand_directories(paths, &[IS_ORIGINAL, has_sealed_prefix]);
-    reject_directories(&files, "picture")?;
+    reject_directories(&files, "images")?;
     Ok(files)
 }
 
@@ -130,17 +130,16 @@ fn list_matching(path: &Path, filter: FileFilter) -> Vec<PathBuf> {
 /// Expands input paths (files, directories or IDs) to sealed images.
 pub fn collect_sealed(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
     let files = expand_directories(paths, &[has_sealed_prefix]);
-    reject_directories(&files, "locked picture")?;
+    reject_directories(&files, "encrypted images")?;
     Ok(files)
 }
 
 /// Fails if [`expand_directories`] left a directory unexpanded because nothing in it matched.
 fn reject_directories(files: &[PathBuf], description: &str) -> Result<(), CommandError> {
     match files.iter().find(|path| path.is_dir()) {
-        Some(directory) => Err(CommandError::new(
-            Exit::Usage,
-            format!("there is no {description} in the directory {}", directory.display()),
-        )),
+        Some(directory) => {
+            Err(CommandError::new(Exit::Usage, format!("no {description} found in directory {}", directory.display())))
+        }
         None => Ok(()),
     }
 }
@@ -159,7 +158,7 @@ pub struct InputImageArgument {
 
 impl InputImageArgument {
     pub fn path(&self) -> &Path {
-        self.picture.as_deref().or(self.input.as_deref()).expect("clap refuses a command line with neither")
+        self.picture.as_deref().or(self.input.as_deref()).expect("clap requires one of the two arguments")
     }
 }
 

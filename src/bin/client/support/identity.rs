@@ -49,7 +49,7 @@ impl KeyArguments {
         if let Some(path) = &self.passphrase_file {
             return read_secret(path).map(Passphrase);
         }
-        let input = rpassword::prompt_password(format!("Passphrase of {name}'s keys: "));
+        let input = rpassword::prompt_password(format!("Passphrase for {name}'s keys: "));
         input.map(Passphrase).map_err(|_| SecretsError::NeedsPassphrase { name: name.to_owned() })
     }
 
@@ -57,12 +57,15 @@ impl KeyArguments {
     pub fn new_passphrase(&self, name: &str) -> Result<Passphrase, CommandError> {
         let passphrase = self.passphrase(name)?;
         if passphrase.0.is_empty() {
-            return Err(CommandError::new(Exit::Usage, "an empty passphrase protects nothing; leave out --passphrase"));
+            return Err(CommandError::new(
+                Exit::Usage,
+                "the passphrase is empty; hint: enter a passphrase, or omit --passphrase",
+            ));
         }
         if self.passphrase_file.is_none() {
-            let confirmation = rpassword::prompt_password("The same once more: ").map(Passphrase);
+            let confirmation = rpassword::prompt_password("Confirm passphrase: ").map(Passphrase);
             if confirmation.ok().as_ref() != Some(&passphrase) {
-                return Err(CommandError::new(Exit::Usage, "the two passphrases differ; nothing was done"));
+                return Err(CommandError::new(Exit::Usage, "the passphrases do not match, so no changes were made"));
             }
         }
         Ok(passphrase)
@@ -85,7 +88,7 @@ impl KeyArguments {
         let session = UserSession::open(cluster, cluster_identity, &store, user, &prompt).await?;
         // Refresh the saved node addresses, which may have changed. A failure is not fatal.
         if let Err(error) = store.remember_cluster(&session.cluster, &session.about) {
-            log::warn!("the addresses of the cluster are not kept: {error}");
+            log::warn!("cannot save the cluster's addresses: {error}");
         }
         Ok(session)
     }
@@ -114,7 +117,7 @@ pub async fn fetch_cluster_identity(cluster: &Cluster) -> Result<ClusterIdentity
     let skew_ms = cluster_identity.now.0.abs_diff(unix_millis());
     if skew_ms > CLOCK_SKEW_WARNING_MS {
         eprintln!(
-            "warning: this clock differs by {} s from the cluster's; signatures are believed within {} s",
+            "warning: the local clock differs from the cluster's by {} s; signed requests are rejected beyond {} s",
             skew_ms / 1000,
             MAX_SIGNATURE_SKEW_MS / 1000
         );

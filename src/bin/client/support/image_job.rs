@@ -43,8 +43,8 @@ pub fn reject_format_as_file_name(output: &Path) -> Result<(), CommandError> {
         None => Ok(()),
         Some(format_name) => {
             let text = format!(
-                "-o names the output file here, and this command has no result in the form \"{format_name}\"; for a file of that name use \
-                 -o ./{format_name}"
+                "this command has no \"{format_name}\" output format: -o specifies the output file; hint: use -o ./{format_name} \
+                 to write a file with that name"
             );
             Err(CommandError::new(Exit::Usage, text))
         }
@@ -53,8 +53,9 @@ pub fn reject_format_as_file_name(output: &Path) -> Result<(), CommandError> {
 
 /// Returns the error for a single `-o` file with multiple input images.
 pub fn single_output_error(file: &Path, image_count: usize, directory: &str) -> CommandError {
-    let (file, image_count) = (file.display(), pluralize(image_count as u64, "picture", "pictures"));
-    let text = format!("-o names one file, {file}, for {image_count}: name a directory, as in -o {directory}");
+    let (file, image_count) = (file.display(), pluralize(image_count as u64, "image", "images"));
+    let text =
+        format!("cannot write {image_count} to the single file {file}; hint: specify a directory, e.g. -o {directory}");
     CommandError::new(Exit::Usage, text)
 }
 
@@ -133,13 +134,13 @@ async fn print_if_slow(cluster: &Cluster) -> Infallible {
     let unreachable_note = if unreachable_nodes.is_empty() {
         String::new()
     } else {
-        format!("; no answer from {}", unreachable_nodes.join(", "))
+        format!("; no response from {}", unreachable_nodes.join(", "))
     };
     let cluster_state = match reports.iter().any(|report| report.result.is_ok()) {
         true => format!(" ({}{unreachable_note})", Overview::from_reports(&reports).heading()),
         false => String::new(),
     };
-    eprintln!("no answer yet, waiting until the --deadline{cluster_state}");
+    eprintln!("no response yet, waiting until --deadline expires{cluster_state}");
     std::future::pending().await
 }
 

@@ -24,6 +24,8 @@ impl StoreArguments {
         let xdg_data_home = || env_path("XDG_DATA_HOME").filter(|path| path.is_absolute());
         let data_home = || xdg_data_home().or_else(|| Some(env_path("HOME")?.join(".local/share")));
         let directory = self.keys.clone().or_else(|| Some(data_home()?.join("image-cloud")));
-        directory.ok_or_else(|| CommandError::new(Exit::Usage, "where are the keys? Name the directory with --keys"))
+        directory.ok_or_else(|| {
+            CommandError::new(Exit::Usage, "cannot determine the key directory; hint: specify it with --keys")
+        })
     }
 }

@@ -32,7 +32,7 @@ pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
 /// Serializes a value as one line of JSON.
 pub fn json_line(value: &impl Serialize) -> Result<String, CommandError> {
     serde_json::to_string(value)
-        .map_err(|error| CommandError::new(Exit::Failure, format!("the result is no JSON: {error}")))
+        .map_err(|error| CommandError::new(Exit::Failure, format!("cannot serialize the result as JSON: {error}")))
 }
 
 /// Table layout, chosen by terminal width.
@@ -93,7 +93,7 @@ pub fn print_values(values: &impl Serialize, format: Format) -> Result<(), Comma
         return print_line(&json_line(values)?);
     }
     let values = serde_json::to_value(values)
-        .map_err(|error| CommandError::new(Exit::Failure, format!("the result is no table: {error}")))?;
+        .map_err(|error| CommandError::new(Exit::Failure, format!("cannot format the result as a table: {error}")))?;
     print_table(|layout| values_table(&values, layout), &[])
 }
 

@@ -80,20 +80,23 @@ pub async fn for_each_image(
     cluster: &Cluster,
     work: impl AsyncFn(&Path, Bytes, &Sink) -> Result<String, CommandError>,
 ) -> Result<(), CommandError> {
-    let process = async |(input, sink): &(PathBuf, Sink)| {
-        let contents = read(input)?;
-        let damage = image_cloud_image::detect_corruption(&contents);
-        let line = work(input, contents, sink).await?;
-        // Warn if the image is corrupt: the user may have a better copy.
-        Ok::<_, CommandError>(
-            damage.map_or_else(|| line.clone(), |damage| format!("{line}\nwarning: {damage}; it was locked as it is")),
-        )
-    };
+    let process =
+        async |(input, sink): &(PathBuf, Sink)| {
+            let contents = read(input)?;
+            let damage = image_cloud_image::detect_corruption(&contents);
+            let line = work(input, contents, sink).await?;
+            // Warn if the image is corrupt: the user may have a better copy.
+            Ok::<_, CommandError>(damage.map_or_else(
+                || line.clone(),
+                |damage| format!("{line}\nwarning: {damage}; the image was encrypted as is"),
+            ))
+        };
     if let [target] = targets {
         eprintln!("{}", with_slow_notice(cluster, process(target)).await?);
         return Ok(());
     }
-    run_each(targets, "locked", async |target| process(target).await.map_err(|error| error.with_path(&target.0))).await
+    run_each(targets, "encrypted", async |target| process(target).await.map_err(|error| error.with_path(&target.0)))
+        .await
 }
 
 /// Where an image is sealed.
@@ -127,7 +130,8 @@ impl OwnerSealer {
         for (name, _) in &options.to {
             if let Some(reset_at) = session.get_user(name).await.ok().and_then(|user| user.reset) {
                 eprintln!(
-                    "{name} has new keys since {}, which an administrator has allowed: if you have not heard of it, ask {name}",
+                    "warning: {name}'s keys were reset on {} with an administrator's approval; if this is \
+                     unexpected, check with {name}",
                     date(reset_at)
                 );
             }
@@ -145,14 +149,14 @@ impl OwnerSealer {
             let output = sink.write(&image)?;
             let (input, output_name, output_size) = (input.display(), output.name(), format_size(image.len()));
             let line = format!(
-                "locked {input} ({input_size}) here: {output_name} ({output_size}){}",
+                "encrypted {input} ({input_size}) locally: {output_name} ({output_size}){}",
                 extension_mismatch_note(&output)
             );
             return Ok(ProcessedImage { image, output, line });
         }
         let job_output =
             sharing::seal_on_node(&session.cluster, signer, (&name, original), options, new_request_id()).await?;
-        write_result("locked", input, &input_size, job_output, now().since(start), sink)
+        write_result("encrypted", input, &input_size, job_output, now().since(start), sink)
     }
 
     /// Adds the sealed image to the local catalog so that commands can find it by ID.

@@ -48,7 +48,7 @@ pub struct ImagesAndUserArgument {
 impl ImagesAndUserArgument {
     /// Returns the image paths (never empty) and the user.
     pub fn parts(&self) -> Result<(Vec<PathBuf>, String), CommandError> {
-        let (user, others) = self.others_and_user.split_last().expect("clap refuses a command line without a user");
+        let (user, others) = self.others_and_user.split_last().expect("clap requires the user argument");
         let images = [slice::from_ref(&self.image), others].concat();
         Ok((files::collect_sealed(&images)?, user.to_string_lossy().into_owned()))
     }
@@ -60,7 +60,8 @@ pub fn find(path_or_id: &Path, keys: &KeyArguments, target: &TargetArguments) ->
     let limits = target.limits();
     let Some(entry) = find_catalog_entry(path_or_id, &keys.store)? else { return read(path_or_id, limits) };
     SealedFile::from_catalog_entry(&entry, limits).ok_or_else(|| {
-        let text = format!("what was kept of {} was altered: name the locked file itself", entry.name);
+        let text =
+            format!("the local record of {} has been modified; hint: specify the encrypted file instead", entry.name);
         CommandError::new(Exit::Corrupt, text)
     })
 }
@@ -90,8 +91,11 @@ pub fn read_sealed_file(entry: CatalogEntry, limits: &Limits) -> Result<SealedFi
     let sealed = entry.file.as_ref().and_then(|path| read(path, limits.clone()).ok());
     sealed.filter(|file| file.image == entry.image).ok_or_else(|| {
         let location = entry.file.map_or_else(|| "a pipe".to_owned(), |path| path.display().to_string());
-        let text =
-            format!("{} was locked into {location}, and is not there any more: name the locked file", entry.name);
+        let text = format!(
+            "the encrypted copy of {} was written to {location} and is no longer there; hint: specify the path of the \
+             encrypted file",
+            entry.name
+        );
         CommandError::new(Exit::NotFound, text)
     })
 }
@@ -111,8 +115,8 @@ fn find_catalog_entry(path_or_id: &Path, store: &StoreArguments) -> Result<Optio
     match entries.len() {
         0 => {
             let text = format!(
-                "there is no file {prefix}, and no picture whose id begins so was locked here: `client images` shows yours, and the \
-                 locked file itself always does"
+                "no file or local image ID matches {prefix}; hint: run `client images` to list your images, or \
+                 specify the encrypted file"
             );
             Err(CommandError::new(Exit::NotFound, text))
         }
@@ -120,7 +124,10 @@ fn find_catalog_entry(path_or_id: &Path, store: &StoreArguments) -> Result<Optio
         _ => {
             let candidates: Vec<String> =
                 entries.iter().map(|entry| format!("{} ({})", entry.image, entry.name)).collect();
-            let text = format!("{prefix} is the beginning of several ids: type more of it; {}", candidates.join(", "));
+            let text = format!(
+                "ID prefix {prefix} is ambiguous, matching {}; hint: use a longer prefix",
+                candidates.join(", ")
+            );
             Err(CommandError::new(Exit::Usage, text))
         }
     }

@@ -41,5 +41,5 @@ fn enable_echo() {
 }
 
 pub fn listen_for_signal(kind: SignalKind) -> Result<Signal, CommandError> {
-    signal(kind).map_err(|error| CommandError::new(Exit::Failure, format!("cannot watch for signals: {error}")))
+    signal(kind).map_err(|error| CommandError::new(Exit::Failure, format!("cannot install signal handler: {error}")))
 }

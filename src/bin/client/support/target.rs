@@ -50,8 +50,8 @@ impl TargetArguments {
         let mut settings = self.settings()?;
         if let Some(node) = settings.nodes.iter().find(|node| settings.credentials.withholds_token(node)) {
             eprintln!(
-                "warning: {} is not encrypted, so the admin token is not sent there: use an https address, or that of loopback on the \
-                 node's machine",
+                "warning: not sending the admin token to {} because the connection is not encrypted; use an https \
+                 address, or the loopback address on the node's machine",
                 node.url
             );
         }
@@ -109,11 +109,12 @@ impl TargetArguments {
             let users = |cluster| self.key_store().ok()??.names(cluster).ok();
             let format_choice = |joined: &JoinedCluster| {
                 let users = users(joined.cluster).unwrap_or_default().join(", ");
-                format!("--nodes {} (with keys of {users})", joined.nodes[0])
+                format!("--nodes {} (users: {users})", joined.nodes[0])
             };
             let choices = candidates.iter().map(format_choice).collect::<Vec<_>>().join(" or ");
             let text = format!(
-                "this machine has joined {} clusters: add {choices}; CLOUD_NODES does so for a whole terminal",
+                "this machine has joined {} clusters; hint: select one with {choices}, or set CLOUD_NODES for the \
+                 whole session",
                 candidates.len()
             );
             CommandError::new(Exit::Usage, text)

@@ -22,20 +22,24 @@ const DNS_SUFFIX: &str = "image-cloud";
 /// The reason a node or CA certificate is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CredentialsError {
-    #[error("it is not PEM of the expected kind; restore it from a copy")]
+    #[error("not the expected PEM content; hint: restore the file from a backup")]
     NotPem,
-    #[error("it is not the authority of an Image Cloud; copy ca.pem from the directory that `cloud-node init` made")]
+    #[error("not an Image Cloud CA certificate; hint: copy ca.pem from the directory created by `cloud-node init`")]
     NoAuthority,
-    #[error("it is a certificate for {found}, not for {wanted}; each node needs the bundle that was made for it")]
+    #[error("certificate was issued for {found}, expected {wanted}; hint: use the bundle generated for this node")]
     NotForThisNode { found: String, wanted: String },
-    #[error("the authority in ca.pem beside it did not sign it ({0}); copy the whole bundle of this node again")]
+    #[error(
+        "certificate is not signed by the CA in the same directory's ca.pem ({0}); hint: copy this node's entire \
+         bundle again"
+    )]
     NotSigned(String),
     #[error(
-        "it expired {} days ago; make a new one with `cloud-node init --renew` where ca.key is, and copy the bundle again",
+        "certificate expired {} days ago; hint: run `cloud-node init --renew` on the machine that has ca.key, then \
+         copy the bundle again",
         .ago_s / SECS_PER_DAY
     )]
     Expired { ago_s: u64 },
-    #[error("it is not valid yet; set the clock of this machine")]
+    #[error("certificate is not yet valid; hint: check the system clock")]
     NotYetValid,
 }
 
@@ -123,7 +127,7 @@ fn verify_certificate(
 ) -> Result<(), CredentialsError> {
     let end_entity = EndEntityCert::try_from(certificate).map_err(|_| CredentialsError::NotPem)?;
     if !end_entity.valid_dns_names().any(|name| name == expected_name) {
-        let found = end_entity.valid_dns_names().next().unwrap_or("nobody").to_owned();
+        let found = end_entity.valid_dns_names().next().unwrap_or("an unknown subject").to_owned();
         return Err(CredentialsError::NotForThisNode { found, wanted: expected_name.to_owned() });
     }
     let anchors = [anchor_from_trusted_cert(ca).map_err(|_| CredentialsError::NoAuthority)?];

@@ -153,7 +153,7 @@ impl IdentityFile {
     }
 
     pub fn text(&self) -> String {
-        toml::to_string(self).expect("texts and numbers below 2^63 are TOML")
+        toml::to_string(self).expect("strings and integers below 2^63 serialize to TOML")
     }
 
     /// Returns whether the secret is encrypted with a passphrase.
@@ -196,7 +196,7 @@ impl IdentityFile {
         let (key, nonce) = encrypted.derive_key(&passphrase.normalized()).ok_or(SecretsError::NoRandomness)?;
         let mut sealed = secret.to_vec();
         key.seal_in_place_append_tag(nonce, Aad::from(self.associated_data()), &mut sealed)
-            .expect("AES-GCM seals anything shorter than 64 GiB");
+            .expect("secret is below the 64 GiB AES-GCM limit");
         Ok(EncryptedSecret { sealed: BASE64_STANDARD.encode(sealed), ..encrypted })
     }
 

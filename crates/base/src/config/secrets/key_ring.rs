@@ -223,7 +223,7 @@ impl TryFrom<String> for HexSecret {
     type Error = &'static str;
 
     fn try_from(digits: String) -> Result<Self, Self::Error> {
-        cluster_key::from_hex(&digits).map(|key| HexSecret(KeyBytes(key))).ok_or("not 64 hexadecimal digits")
+        cluster_key::from_hex(&digits).map(|key| HexSecret(KeyBytes(key))).ok_or("expected 64 hexadecimal digits")
     }
 }
 
@@ -266,7 +266,7 @@ impl KeyRingFile {
     }
 
     fn write(&self, directory: &SecretDirectory) -> Result<(), SecretsError> {
-        let text = toml::to_string(self).expect("a record of numbers and digits can be written");
+        let text = toml::to_string(self).expect("integers and hex strings serialize to TOML");
         directory.write(OLD_KEYS_FILE, &format!("# Written by `cloud-node key`. It holds secrets: mode 0600.\n{text}"))
     }
 }
@@ -308,16 +308,16 @@ mod tests {
         assert!(matches!(retire(&directory, third), Err(SecretsError::IsCurrent { .. })));
         assert!(matches!(retire(&directory, KeyId([1; 8])), Err(SecretsError::NoSuchKey { .. })));
         let RetireOutcome::Done(retired_path) = retire(&directory, first.id()).unwrap() else {
-            panic!("the key was not retired yet")
+            panic!("key should not be retired already")
         };
-        assert_eq!(read_cluster_key(&retired_path).unwrap(), first, "a mistaken retirement can be undone");
+        assert_eq!(read_cluster_key(&retired_path).unwrap(), first, "retired key should remain recoverable");
         assert_eq!(retire(&directory, first.id()).unwrap(), RetireOutcome::Before);
         let loaded = read_keys(&directory);
         assert_eq!((loaded.old.len(), loaded.retired), (1, [first.id()].into()));
         let contents = fs::read_to_string(directory.join(OLD_KEYS_FILE)).unwrap();
         assert!(
             !contents.contains(&files::encode_hex(&first.0)),
-            "nodes get a copy of this file, so it must not have the secret"
+            "file is distributed to nodes and must not contain the retired secret"
         );
 
         let states: Vec<_> = list(&directory).unwrap().into_iter().map(|key| (key.id, key.state)).collect();

@@ -47,7 +47,7 @@ use crate::time::unix_millis;
 pub fn disable_core_dumps() {
     use rustix::process::{Resource, Rlimit, setrlimit};
     if setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }).is_err() {
-        log::warn!("the system does not let core dumps be turned off: a crash could write keys to the disk");
+        log::warn!("cannot disable core dumps; a crash could write keys to disk");
     }
 }
 
@@ -58,72 +58,83 @@ const CA_KEY_FILE: &str = "ca.key";
 /// An error loading or updating secrets. Messages never contain secret material.
 #[derive(Debug, Error)]
 pub enum SecretsError {
-    #[error("cannot use the secrets in {path}: {source}")]
+    #[error("cannot access secrets at {path}: {source}")]
     Unusable { path: PathBuf, source: std::io::Error },
-    #[error("{path} has mode {mode:04o}, which lets others in: run chmod {wanted:o} {path}")]
+    #[error("permissions {mode:04o} on {path} are too open; hint: run `chmod {wanted:o} {path}`")]
     TooOpen { path: PathBuf, mode: u32, wanted: u32 },
-    #[error("{path} cannot be read: {source}, or restore it from a copy")]
+    #[error("cannot read {path}: {source}, or restore it from a backup")]
     NotText { path: PathBuf, source: EncodingError },
     #[error(
-        "{path} is not a cluster key of version 1; restore it from a copy, or name another file with --cluster-key"
+        "{path} is not a valid version 1 cluster key; hint: restore the file from a backup, or pass another file \
+         with --cluster-key"
     )]
     Damaged { path: PathBuf },
     #[error(
-        "{path} is not a record of old cluster keys of version 1: restore it from a copy, with the cluster.key beside it"
+        "{path} is not a valid version 1 key ring file; hint: restore the file from a backup, together with \
+         cluster.key"
     )]
     DamagedRing { path: PathBuf },
     /// `cluster.key` contains a retired key, which means that an outdated backup was restored.
     #[error(
-        "the cluster key in {path} is {id}, which was retired: restore the current one from another node, or make a new one with \
+        "cluster key {id} in {path} has been retired; hint: restore the current key from another node, or run \
          `cloud-node key rotate`"
     )]
     CurrentRetired { path: PathBuf, id: KeyId },
     #[error(
-        "there is no cluster key in {path}: start a node first, or name where the keys are with --data, --secrets or --out"
+        "no cluster key found in {path}; hint: start a node first, or pass the key location with --data, --secrets \
+         or --out"
     )]
     NoKeys { path: PathBuf },
-    #[error("{path} has no cluster key {id}: `cloud-node key list` shows those that there are")]
+    #[error("cluster key {id} not found in {path}; hint: run `cloud-node key list` to see the available keys")]
     NoSuchKey { path: PathBuf, id: KeyId },
-    #[error(
-        "{id} is the current cluster key, under which images are locked now: make another first, with `cloud-node key rotate`"
-    )]
+    #[error("cannot retire {id} because it is the current cluster key; hint: run `cloud-node key rotate` first")]
     IsCurrent { id: KeyId },
     #[error(
-        "the cluster has had {limit} keys, the most that {path} remembers: make a new cluster, or go on with the key that it has"
+        "{path} has reached the limit of {limit} cluster keys; hint: keep using the current key, or create a new \
+         cluster"
     )]
     TooManyKeys { path: PathBuf, limit: usize },
-    #[error("{path} is not an admin token, which is one line of 64 hexadecimal digits; restore it from a copy")]
+    #[error(
+        "{path} is not a valid admin token (expected one line of 64 hexadecimal digits); hint: restore the file from \
+         a backup"
+    )]
     NotAToken { path: PathBuf },
-    #[error("{path} cannot be used: {fault}")]
+    #[error("cannot use {path}: {fault}")]
     Certificate { path: PathBuf, fault: CredentialsError },
     #[error(
-        "there is no {path}: copy the whole directory node-N that `cloud-node init` made for this node, and name it with --secrets"
+        "{path} not found; hint: copy the entire node-N directory that `cloud-node init` created for this node, and \
+         pass it with --secrets"
     )]
     Missing { path: PathBuf },
     #[error(
-        "there are no secrets of a cluster in {path} to join with: start one of its nodes there first, or, where the cluster runs on other \
-         machines, name this node's bundle with --secrets; `cloud-node init --add` makes it"
+        "cannot join: no cluster secrets found in {path}; hint: start one of the cluster's nodes there first, or for \
+         a remote cluster, create this node's bundle with `cloud-node init --add` and pass it with --secrets"
     )]
     NoCluster { path: PathBuf },
     #[error(
-        "{path} exists: `init` would make another cluster over it; add --renew for new certificates of this one, or name another --out"
+        "{path} already exists, and `init` would overwrite its cluster; hint: add --renew to reissue its \
+         certificates, or choose a different --out"
     )]
     Exists { path: PathBuf },
     #[error(
-        "{path} holds no keys of a user as this program writes them; restore it from a copy made with `client keys export`"
+        "{path} is not a valid user key file; hint: restore the file from a backup created with `client keys export`"
     )]
     NoIdentity { path: PathBuf },
-    #[error("the keys of {name} lie under a passphrase: call from a terminal, or name a file with --passphrase-file")]
+    #[error(
+        "the keys for {name} are protected by a passphrase; hint: run this command in a terminal, or pass \
+         --passphrase-file"
+    )]
     NeedsPassphrase { name: String },
-    #[error("that is not the passphrase of {name}'s keys, or their file was altered")]
+    #[error("wrong passphrase for {name}, or the key file has been modified")]
     WrongPassphrase { name: String },
     #[error(
-        "{path} exists, and keys are never overwritten: go on with them if they are yours, or else take another name"
+        "{path} already exists, and keys are never overwritten; hint: keep using these keys if they are yours, or \
+         choose a different name"
     )]
     KeysExist { path: PathBuf },
-    #[error("the system gave no random bytes for a new secret")]
+    #[error("cannot generate a secret: the system random number generator failed")]
     NoRandomness,
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot issue a certificate: {0}")]
     Issuing(String),
 }
 

@@ -45,7 +45,7 @@ fn concurrently_started_nodes_share_secrets() {
     let reloaded = load_or_create(&directory, NodeId(8)).unwrap();
     assert_eq!(
         reloaded.credentials.certificate, secrets[7].credentials.certificate,
-        "a later start uses the same certificate"
+        "restart should reuse the certificate"
     );
 }
 
@@ -199,7 +199,10 @@ fn renewal_preserves_cluster_and_covers_added_nodes() {
     let temp_dir = tempfile::tempdir().unwrap();
     let out_dir = temp_dir.path().join("secrets");
     let nodes = ClusterConfig::default().nodes;
-    assert!(bundles::generate(&out_dir, &nodes, BundleAction::Renew).is_err(), "there is no cluster yet");
+    assert!(
+        bundles::generate(&out_dir, &nodes, BundleAction::Renew).is_err(),
+        "renewal should fail without an existing cluster"
+    );
     // Simulate a new container volume: an existing, empty directory.
     SecretDirectory::create(&bundles::operator_dir(&out_dir)).unwrap();
     let created = bundles::generate(&out_dir, &nodes[..2], BundleAction::Create).unwrap();

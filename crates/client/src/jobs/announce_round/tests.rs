@@ -123,7 +123,7 @@ fn suspect_node_is_used_only_as_last_resort() {
     let mut round = round([placed_on_3(), node_response(3, 0.0)]);
     assert_eq!(round.decide(&view, RoundTimer::Running), PlacementDecision::Wait);
     round.record(1, AnnounceEvent::NoResponse);
-    assert_eq!(chosen_nodes(&round.decide(&view, RoundTimer::Running)), [0], "node 1 is active as well");
+    assert_eq!(chosen_nodes(&round.decide(&view, RoundTimer::Running)), [0], "node 1 is also active");
 
     let not_active = EncryptionResponse { state: NodeState::Recovering, ..placed_on_3() };
     round.record(0, AnnounceEvent::Response { response: not_active, sent_at: MonotonicTime::default() });
@@ -139,5 +139,5 @@ fn unreported_jobs_count_toward_load() {
         let choices = least_loaded(&candidates, |candidate| placed[candidate.index]);
         placed[choices[0]] += 1;
     }
-    assert_eq!(placed, [17, 17, 16], "50 requests in one millisecond spread over the nodes");
+    assert_eq!(placed, [17, 17, 16], "a burst of 50 requests should be spread across the nodes");
 }

@@ -76,7 +76,7 @@ fn overwrite_follows_symlinks() {
     fs::write(path_of("real/a.png"), "old").unwrap();
     for (link, target) in [("here.png", "real/a.png"), ("twice.png", "here.png"), ("new.png", "real/b.png")] {
         std::os::unix::fs::symlink(target, path_of(link)).unwrap();
-        assert!(Sink::check(&path_of(link), OverwritePolicy::Refuse).is_err(), "{link} is there");
+        assert!(Sink::check(&path_of(link), OverwritePolicy::Refuse).is_err(), "{link} already exists");
         overwriting_sink(&path_of(link)).write(link.as_bytes()).unwrap();
         assert!(path_of(link).is_symlink());
         assert_eq!(fs::read_to_string(path_of(link)).unwrap(), link);

@@ -86,17 +86,19 @@ impl Buttons {
     /// Performs the action. Requests confirmation first if it would lose quorum and has not been confirmed.
     pub async fn press(&self, press: ButtonPress, cluster: &Cluster, last_frame: Option<&Frame>) -> ButtonOutcome {
         let Buttons::All(kill) = self else {
-            return ButtonOutcome::Failed("this page only shows: `client dashboard --control` has buttons".to_owned());
+            return ButtonOutcome::Failed(
+                "this page is read-only: run `client dashboard --control` to enable the buttons".to_owned(),
+            );
         };
         if press.what == ButtonAction::Heal {
-            return to_outcome(apply_link_faults(cluster, None, press.what).await, "all links work again");
+            return to_outcome(apply_link_faults(cluster, None, press.what).await, "cleared all link faults");
         }
-        let Some(node) = press.node else { return ButtonOutcome::Failed("for which node?".to_owned()) };
+        let Some(node) = press.node else { return ButtonOutcome::Failed("no node was specified".to_owned()) };
         let loses_quorum =
             press.what != ButtonAction::Slow && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
         if loses_quorum && !press.anyway {
             return ButtonOutcome::Ask(format!(
-                "Without node {node} there is no majority: nothing can be written until it is back."
+                "Without node {node}, the cluster loses its majority and cannot accept writes until the node is back."
             ));
         }
         match (press.what, kill) {
@@ -104,22 +106,23 @@ impl Buttons {
                 kill(node).await.map_or_else(ButtonOutcome::Failed, ButtonOutcome::Done)
             }
             (ButtonAction::Kill, None) => {
-                ButtonOutcome::Failed("no runner here has the processes of these nodes".to_owned())
+                ButtonOutcome::Failed("these nodes are not managed by a local runner".to_owned())
             }
             (ButtonAction::Fail, _) => {
                 let result =
                     cluster.fail(FailTarget::Node(node), FAILURE_DURATION).await.map_err(|error| error.to_string());
                 to_outcome(
                     result.map(|_| ()),
-                    &format!("node {node} ignores everything for {} s", FAILURE_DURATION.as_secs()),
+                    &format!("node {node} is simulating a failure for {} s", FAILURE_DURATION.as_secs()),
                 )
             }
             (ButtonAction::CutOff, _) => to_outcome(
                 apply_link_faults(cluster, Some(node), press.what).await,
-                &format!("node {node} is cut off until you heal"),
+                &format!("node {node} is partitioned until you heal the network"),
             ),
             (ButtonAction::Slow | ButtonAction::Heal, _) => {
-                let message = format!("what node {node} sends and gets is {DELAY_MS} ms late until you heal");
+                let message =
+                    format!("messages to and from node {node} are delayed by {DELAY_MS} ms until you heal the network");
                 to_outcome(apply_link_faults(cluster, Some(node), press.what).await, &message)
             }
         }
@@ -143,7 +146,7 @@ async fn apply_link_faults(cluster: &Cluster, node: Option<NodeId>, action: Butt
     let mut faults = if node.is_some() { LinkFaults::from_reports(&reports) } else { LinkFaults::default() };
     if let Some(node) = node {
         if !nodes.contains(&node) {
-            return Err(format!("node {node} does not take part"));
+            return Err(format!("node {node} is unreachable or on standby"));
         }
         for peer in nodes.iter().copied().filter(|peer| *peer != node) {
             for (from, to) in [(node, peer), (peer, node)] {
@@ -157,7 +160,7 @@ async fn apply_link_faults(cluster: &Cluster, node: Option<NodeId>, action: Butt
         result.err().map(|error| format!("node {node}: {error}"))
     };
     let errors: Vec<String> = join_all(nodes.iter().map(send_faults)).await.into_iter().flatten().collect();
-    if errors.is_empty() { Ok(()) } else { Err(format!("not every node could be told: {}", errors.join("; "))) }
+    if errors.is_empty() { Ok(()) } else { Err(format!("failed to update some nodes: {}", errors.join("; "))) }
 }
 
 #[cfg(test)]

@@ -205,30 +205,35 @@ impl Frame {
         let election = election.filter(|election| Some(election.coordinator) == coordinator);
         let any_reachable = nodes.iter().any(|observed| observed.state.is_some());
 
-        let quorum_text = format!("{largest} of {} part, and it takes {quorum}", format_node_count(total));
+        let quorum_text =
+            format!("{largest} of {} reachable, {quorum} needed for a majority", format_node_count(total));
         let last = coordinator.or(last);
         let headline = match (leader, last) {
-            _ if nodes.is_empty() || !any_reachable && leader.is_none() => "No node answers.".to_owned(),
+            _ if nodes.is_empty() || !any_reachable && leader.is_none() => "No node is reachable.".to_owned(),
             (Some(leader), _) => election.as_ref().map_or_else(
-                || format!("Node {} leads since term {}.", leader.node, leader.term),
+                || format!("Node {} became coordinator in term {}.", leader.node, leader.term),
                 describe_coordinator,
             ),
             (None, None) if nodes.iter().all(|observed| observed.term.is_none_or(|term| term.0 == 0)) => {
-                "The cluster begins: no node leads yet.".to_owned()
+                "The cluster is starting: no coordinator has been elected yet.".to_owned()
             }
-            (None, _) if majority_partition.is_none() => format!("No node leads: {quorum_text}."),
+            (None, _) if majority_partition.is_none() => format!("No coordinator: {quorum_text}."),
             (None, Some(last)) if majority_partition.is_some_and(|partition| !partition.contains(&last.node)) => {
                 let is_live = partitions.iter().any(|partition| partition.contains(&last.node));
-                let condition = if is_live { "is cut off" } else { "is gone" };
-                format!("Node {} led and {condition}: the others choose the next leader.", last.node)
+                let condition = if is_live { "is partitioned" } else { "is unreachable" };
+                format!(
+                    "Node {}, the previous coordinator, {condition}: the other nodes are electing a new one.",
+                    last.node
+                )
             }
-            (None, _) => "No node leads: the nodes choose one.".to_owned(),
+            (None, _) => "No coordinator: an election is in progress.".to_owned(),
         };
         let partition_note = (partitions.len() > 1).then(|| describe_partition(&partitions, majority_partition));
         let election_text = leader.and(election.as_ref()).map(describe_election);
         let last = last.filter(|_| !any_reachable && leader.is_none());
-        let last = last
-            .map(|last| format!("Node {} led last, in term {}. All are asked again and again.", last.node, last.term));
+        let last = last.map(|last| {
+            format!("The last coordinator was node {}, in term {}. Retrying all nodes.", last.node, last.term)
+        });
         let details: Vec<String> = [partition_note, election_text, rejection.filter(|_| !any_reachable), last]
             .into_iter()
             .flatten()
@@ -246,15 +251,19 @@ impl Frame {
             Some(_) => availability(
                 true,
                 "Writes",
-                format!("{} of {} agree", reachable_voters.len(), pluralize(total as u64, "node", "nodes")),
+                format!("{} of {} in the quorum", reachable_voters.len(), pluralize(total as u64, "node", "nodes")),
             ),
             None if majority_partition.is_none() => availability(false, "Writes", quorum_text),
-            None => availability(false, "Writes", "until there is a leader".to_owned()),
+            None => availability(false, "Writes", "waiting for a coordinator".to_owned()),
         };
         let active_count = nodes.iter().filter(|observed| observed.accepts_jobs()).count();
         let jobs = match active_count {
-            0 => availability(false, "Jobs", "no node takes them".to_owned()),
-            _ => availability(true, "Jobs", format!("{active_count} of {} them", format_node_count(nodes.len()))),
+            0 => availability(false, "Jobs", "no node is accepting jobs".to_owned()),
+            _ => availability(
+                true,
+                "Jobs",
+                format!("{active_count} of {} accepting jobs", format_node_count(nodes.len())),
+            ),
         };
         let is_partitioned = |node: Option<NodeId>| {
             let own_partition = partitions.iter().find(|partition| node.is_some_and(|node| partition.contains(&node)));
@@ -291,11 +300,11 @@ impl Frame {
 
 /// Formats a node count: `1 node`, `3 nodes`.
 fn format_node_count(node_count: usize) -> String {
-    pluralize(node_count as u64, "node takes", "nodes take")
+    pluralize(node_count as u64, "node", "nodes")
 }
 
 fn availability(works: bool, subject: &str, why: String) -> Availability {
-    Availability { works, text: format!("{subject} {}", if works { "work" } else { "wait" }), why }
+    Availability { works, text: format!("{subject} {}", if works { "available" } else { "unavailable" }), why }
 }
 
 /// Describes which partition has the majority.
@@ -303,13 +312,13 @@ fn describe_partition(partitions: &[BTreeSet<NodeId>], majority_partition: Optio
     let format_partition =
         |partition: &BTreeSet<NodeId>| describe::format_nodes(&partition.iter().copied().collect::<Vec<_>>());
     let Some(majority_partition) = majority_partition else {
-        return "The nodes are cut off from one another, and no side has a majority: nothing is committed.".to_owned();
+        return "The network is partitioned and no side has a majority, so no writes can be committed.".to_owned();
     };
     let minority: BTreeSet<NodeId> =
         partitions.iter().filter(|partition| *partition != majority_partition).flatten().copied().collect();
-    let (verb, commit_verb) = if minority.len() == 1 { ("is", "commits") } else { ("are", "commit") };
+    let (verb, commit_verb) = if minority.len() == 1 { ("is", "accepts") } else { ("are", "accept") };
     let (majority_partition, minority) = (format_partition(majority_partition), format_partition(&minority));
-    format!("The majority, {majority_partition}, counts; {minority} {verb} cut off and {commit_verb} nothing.")
+    format!("The majority ({majority_partition}) accepts writes; {minority} {verb} partitioned and {commit_verb} none.")
 }
 
 fn appearance(
@@ -318,16 +327,18 @@ fn appearance(
     is_partitioned: bool,
 ) -> (NodeDisplayKind, &'static str, Option<&'static str>) {
     match observed.state {
-        None if is_leader => (NodeDisplayKind::Leader, "leads", Some("heard by the others only")),
-        None => (NodeDisplayKind::Away, "no answer", None),
-        _ if observed.stands_by => (NodeDisplayKind::Away, "stands by", None),
+        None if is_leader => (NodeDisplayKind::Leader, "coordinator", Some("reachable only by its peers")),
+        None => (NodeDisplayKind::Away, "unreachable", None),
+        _ if observed.stands_by => (NodeDisplayKind::Away, "standby", None),
         Some(NodeState::Failed) => (NodeDisplayKind::Away, "failed", None),
-        _ if observed.is_outsider => (NodeDisplayKind::Busy, "keeps out", None),
-        _ if is_partitioned && observed.leads => (NodeDisplayKind::Cut, "cut off", Some("old leader, commits nothing")),
-        _ if is_partitioned => (NodeDisplayKind::Cut, "cut off", Some("commits nothing")),
-        Some(NodeState::Recovering) => (NodeDisplayKind::Busy, "catches up", None),
-        Some(NodeState::Stopping) => (NodeDisplayKind::Busy, "stops", None),
-        Some(NodeState::Active) if is_leader => (NodeDisplayKind::Leader, "leads", None),
+        _ if observed.is_outsider => (NodeDisplayKind::Busy, "not a voter", None),
+        _ if is_partitioned && observed.leads => {
+            (NodeDisplayKind::Cut, "partitioned", Some("stale leader, cannot commit"))
+        }
+        _ if is_partitioned => (NodeDisplayKind::Cut, "partitioned", Some("cannot commit")),
+        Some(NodeState::Recovering) => (NodeDisplayKind::Busy, "catching up", None),
+        Some(NodeState::Stopping) => (NodeDisplayKind::Busy, "stopping", None),
+        Some(NodeState::Active) if is_leader => (NodeDisplayKind::Leader, "coordinator", None),
         Some(NodeState::Active) => (NodeDisplayKind::Active, "active", None),
     }
 }

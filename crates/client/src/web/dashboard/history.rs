@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(numbers(0), (Some(51), Some(450), true));
         assert_eq!(numbers(450), (Some(451), Some(500), false));
         assert_eq!(numbers(500), (None, None, false));
-        assert_eq!(numbers(9999), (Some(51), Some(450), true), "the page has seen frames of another run");
+        assert_eq!(numbers(9999), (Some(51), Some(450), true), "a cursor from another run should be reset");
     }
 
     #[test]

@@ -63,7 +63,7 @@ const ASSETS: PageAssets = PageAssets {
 /// Appends the path of the full report to a finished run's summary.
 pub fn with_report_path(mut summary: Vec<String>, run_directory: &Path) -> Vec<String> {
     let report = run_directory.join("report.html");
-    summary.push(format!("The whole report is {}", std::path::absolute(&report).unwrap_or(report).display()));
+    summary.push(format!("Full report: {}", std::path::absolute(&report).unwrap_or(report).display()));
     summary
 }
 
@@ -248,14 +248,14 @@ async fn get_log(shared: web::Data<AppState>) -> HttpResponse {
     });
     match task.await {
         Ok(table) => HttpResponse::Ok().json(table),
-        Err(_) => HttpResponse::InternalServerError().body("the log was not read"),
+        Err(_) => HttpResponse::InternalServerError().body("failed to read the log"),
     }
 }
 
 async fn press_button(shared: web::Data<AppState>, press_button: web::Json<ButtonPress>) -> HttpResponse {
     let source = shared.source();
     let FrameSource::Running(LiveCluster { runtime, .. }) = &*source else {
-        return HttpResponse::Ok().json(ButtonOutcome::Failed("a recorded run cannot be changed".to_owned()));
+        return HttpResponse::Ok().json(ButtonOutcome::Failed("a recorded run is read-only".to_owned()));
     };
     // Spawn on the main runtime, which owns the node connections. This also lets the action finish if the page is
     // closed.
@@ -264,13 +264,13 @@ async fn press_button(shared: web::Data<AppState>, press_button: web::Json<Butto
         let FrameSource::Running(LiveCluster { watch, cluster, buttons, .. }) = &*source else { return None };
         let outcome = buttons.press(*press_button, cluster, watch.last_frame().as_ref()).await;
         if let ButtonOutcome::Done(message) = &outcome {
-            watch.add_event(format!("You: {message}."));
+            watch.add_event(format!("Your action: {message}."));
         }
         Some(outcome)
     });
     match task.await {
         Ok(Some(outcome)) => HttpResponse::Ok().json(outcome),
-        _ => HttpResponse::InternalServerError().body("it was not done"),
+        _ => HttpResponse::InternalServerError().body("the action failed"),
     }
 }
 

@@ -157,7 +157,7 @@ impl PollState {
         let reachable = overview.nodes.iter().filter(|row| row.answers).filter_map(|row| row.node).collect();
         let previous = std::mem::replace(&mut self.reachable, reachable);
         let lost: Vec<NodeId> = previous.difference(&self.reachable).copied().collect();
-        lost.into_iter().map(|node| format!("Node {node} does not answer any more."))
+        lost.into_iter().map(|node| format!("Node {node} is unreachable."))
     }
 
     fn observe(&mut self, row: &NodeOverview, overview: &Overview, poll_time: MonotonicTime) -> NodeObservation {

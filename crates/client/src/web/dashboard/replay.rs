@@ -30,15 +30,16 @@ const MAX_FRAMES: u64 = 4000;
 #[derive(Debug, thiserror::Error)]
 pub enum RecordingError {
     #[error(
-        "{} has no recorded run: name a directory with {REPORT_FILE}; `demo` writes one into runs/, a tour or a lesson does not",
+        "no recorded run found in {}; hint: specify a directory that contains {REPORT_FILE} (`demo` creates one in runs/, \
+         but tours and lessons do not)",
         .0.display()
     )]
     NotFound(PathBuf),
     #[error("cannot read {}: {source}", .path.display())]
     File { path: PathBuf, source: std::io::Error },
-    #[error("{} is damaged: {why}; `demo` records a new run", .path.display())]
+    #[error("{} is corrupt: {why}; hint: run `demo` to record a new run", .path.display())]
     Damaged { path: PathBuf, why: String },
-    #[error("{} has the format {found}, and this program reads {SCHEMA_VERSION}: use the program that recorded it", .path.display())]
+    #[error("{} has schema version {found}, expected {SCHEMA_VERSION}; hint: open it with the release that recorded it", .path.display())]
     OtherFormat { path: PathBuf, found: String },
 }
 

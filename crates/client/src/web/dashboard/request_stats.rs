@@ -87,9 +87,9 @@ impl ResponseStats {
         };
         let gap_ms = counters.longest_gap.as_millis();
         vec![
-            format!("So far {succeeded} requests were answered, and {failures}."),
-            format!("The longest time without any answer was {gap_ms} ms."),
-            format!("Node {busiest} has done the most work: {max_responses} answers."),
+            format!("Requests so far: {succeeded} succeeded, {failures}."),
+            format!("Longest gap between responses: {gap_ms} ms."),
+            format!("Busiest node: {busiest} ({max_responses} responses)."),
         ]
     }
 

@@ -140,9 +140,9 @@ impl Gallery {
             return Ok(file);
         }
         let scanned = self.sealed_files().await?.into_iter().find(|(_, file)| file.image == image);
-        scanned
-            .map(|(_, file)| file)
-            .ok_or_else(|| ErrorNotFound("this picture was locked elsewhere, and its file is not here"))
+        scanned.map(|(_, file)| file).ok_or_else(|| {
+            ErrorNotFound("this image was encrypted on another machine, and its file was not found here")
+        })
     }
 
     /// Opens one of the user's own images.
@@ -157,7 +157,7 @@ impl Gallery {
         let scanned_path =
             self.sealed_files().await?.into_iter().find(|(_, file)| file.image == image).map(|(path, _)| path);
         let entry = self.session.identity.catalog_entry(image).map_err(api_error)?.and_then(|entry| entry.file);
-        let not_found = || ErrorNotFound("the file of this picture is not here any more: load this page again");
+        let not_found = || ErrorNotFound("the image file no longer exists; reload the page");
         let path = scanned_path.or(entry).ok_or_else(not_found)?;
         let limits = self.limits.clone();
         let read = move || SealedFile::parse(std::fs::read(path).ok()?.into(), limits).ok();

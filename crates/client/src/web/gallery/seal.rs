@@ -48,7 +48,7 @@ pub async fn seal_and_offer(
     // Validate the recipients before sealing.
     let recipients = session.resolve_recipients(&quotas).await.map_err(api_error)?;
     let original = (!has_sealed_prefix(&upload)).then(|| OriginalHash::from_bytes(&upload));
-    let warning = detect_corruption(&upload).map(|damage| format!("{damage}; it was locked as it is"));
+    let warning = detect_corruption(&upload).map(|damage| format!("{damage}; it was encrypted unchanged"));
     let metadata = PreviewMetadata { name: Some(name.clone()), ..PreviewMetadata::default() };
     let metadata = match query.preview.filter(|_| original.is_some()) {
         None => metadata,
@@ -79,7 +79,10 @@ pub async fn seal_and_offer(
     // again. If the blob upload fails, the image is served from this machine.
     let blob = if recipients.is_empty() { Ok(None) } else { session.upload_blob(&file, &metadata).await };
     let upload_warning = blob.as_ref().err().map(|error| {
-        format!("the cluster keeps no copy ({error}): your readers can fetch it only while this page is open")
+        format!(
+            "the image was not stored in the cluster ({error}): recipients can download it only while this page is \
+             open"
+        )
     });
     let blob = blob.ok().flatten();
     let offers = stream::iter(recipients.into_keys()).then(async |recipient| {
@@ -90,7 +93,7 @@ pub async fn seal_and_offer(
     });
     let offer_warnings: Vec<String> = offers
         .filter_map(async |error| error)
-        .map(|error| format!("it was not offered ({error}): drop {display_name} here later"))
+        .map(|error| format!("the offer failed ({error}): drop {display_name} here to try again later"))
         .collect()
         .await;
     let (is_offered, warnings) = (
@@ -113,8 +116,9 @@ async fn seal_or_grant(
     if let Ok(file) = SealedFile::parse(upload.clone(), gallery.limits.clone()) {
         if recipients.is_empty() {
             let directory = gallery.scanner.directory().display();
-            let message =
-                format!("it is locked already. To open it, put it into {directory}; to share it, name its readers");
+            let message = format!(
+                "this image is already encrypted. To open it, move it to {directory}. To share it, enter its recipients"
+            );
             return Err(api_error(message));
         }
         session.set_quotas(&file, recipients).await.map_err(api_error)?;

@@ -72,8 +72,8 @@ pub async fn create_link(
         request.copies.iter().map(|number| staged.get(number).cloned()).collect()
     };
     let renditions = renditions.filter(|renditions| !renditions.is_empty());
-    let renditions =
-        renditions.ok_or_else(|| ErrorBadRequest(format!("a link has at most {MAX_IMAGES_PER_LINK} pictures")))?;
+    let renditions = renditions
+        .ok_or_else(|| ErrorBadRequest(format!("a share link can contain at most {MAX_IMAGES_PER_LINK} images")))?;
     let until = UnixMillis(unix_millis().saturating_add(request.days.saturating_mul(24 * 3_600_000)));
     let options = ShareLinkOptions { name: request.name, views: request.views, until };
     let link = gallery.session.create_share_link(&options, &renditions, &gallery.limits).await.map_err(api_error)?;

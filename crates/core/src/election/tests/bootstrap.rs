@@ -85,7 +85,7 @@ fn e0_late_node_is_queried_immediately() {
         Input::Heartbeat(Heartbeat { coordinator: None, last_log: LogPosition::default(), ..heartbeat })
     };
     assert_eq!(election.step(ms(30), heartbeat(3)), [bootstrap_query(3, 1)]);
-    assert_eq!(election.step(ms(30), heartbeat(2)), [], "it has answered");
+    assert_eq!(election.step(ms(30), heartbeat(2)), [], "node 2 has already responded");
     assert_eq!(election.step(ms(31), load_response(1, empty_standing(3, 0), vec![])), [init_campaign(members())]);
 }
 
@@ -129,7 +129,7 @@ fn e0_wiped_node_is_excluded() {
     assert_eq!(
         election.step(ms(5001), Input::Raft(view(2, Some(2)))),
         [Effect::CoordinatorConfirmed(leadership(2, 2))],
-        "once it is a voter, it takes part"
+        "the node participates once it is a voter"
     );
     let effects =
         election.step(ms(5002), received(3, query(round(3, 1), Some(leadership(2, 2)), ElectionCause::Silence)));

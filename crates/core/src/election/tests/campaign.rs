@@ -32,7 +32,7 @@ fn e3_agreed_death_uses_transfer_path() {
     assert_eq!(
         election.step(ms(14), received(2, agreed_death())),
         [nomination_ack()],
-        "a duplicate is no second campaign"
+        "a duplicate nomination starts no second campaign"
     );
 }
 
@@ -55,7 +55,7 @@ fn e3_nominee_with_alive_verdict_uses_pre_vote() {
     assert_eq!(
         election.step(ms(13), received(2, agreed_death())),
         [nomination_ack(), campaign(CampaignKind::PreVote, 1)],
-        "voters refuse a pre-vote while they hear the coordinator"
+        "voters reject a pre-vote while the coordinator is reachable"
     );
 }
 
@@ -105,14 +105,14 @@ fn e2_rejected_campaign_is_retried_after_backoff() {
     let mut election = nominee_with_verdict(GONE);
     election.step(ms(13), suspected(1));
     election.step(ms(13), received(2, agreed_death()));
-    assert_eq!(election.step(ms(14), campaign_rejected(0)), [], "a late refusal of an older term changes nothing");
+    assert_eq!(election.step(ms(14), campaign_rejected(0)), [], "a late rejection from an older term is ignored");
     assert_eq!(election.phase(), Phase::Campaigning);
     assert_eq!(
         election.step(ms(15), campaign_rejected(1)),
         [Effect::CampaignRefused { term: Term(1), why: "no".into() }]
     );
     assert_eq!(election.phase(), Phase::RaftSaidNo);
-    assert_eq!(election.step(ms(15), campaign_rejected(1)), [], "a repeated refusal is not reported");
+    assert_eq!(election.step(ms(15), campaign_rejected(1)), [], "a duplicate rejection is not reported");
     assert_eq!(election.step(ms(54), Input::Tick), []);
     assert_eq!(election.step(ms(55), Input::Tick), [campaign(CampaignKind::AgreedDeath, 1)]);
 }
@@ -153,13 +153,9 @@ fn e3_nominee_retries_pre_vote() {
     assert_eq!(election.step(ms(52), Input::Tick), []);
     assert_eq!(election.step(ms(53), Input::Tick), [campaign(CampaignKind::PreVote, 1)]);
     assert_eq!(election.step(ms(93), Input::Tick), [campaign(CampaignKind::PreVote, 1)]);
-    assert_eq!(
-        election.step(ms(462), Input::Tick),
-        [campaign(CampaignKind::PreVote, 1)],
-        "1 ms before its time is over"
-    );
+    assert_eq!(election.step(ms(462), Input::Tick), [campaign(CampaignKind::PreVote, 1)], "1 ms before the deadline");
     election.step(ms(463), Input::Tick);
-    assert_eq!(election.phase(), Phase::Calling, "the candidacy is over, but the vacancy is not");
+    assert_eq!(election.phase(), Phase::Calling, "the candidacy expired, but the vacancy remains");
 }
 
 #[test]

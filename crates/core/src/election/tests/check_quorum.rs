@@ -21,7 +21,7 @@ fn e8_coordinator_without_quorum_mutes_itself() {
     let mut election = coordinator();
     assert_eq!(election.step(ms(100), suspected(2)), []);
     assert_eq!(election.step(ms(110), suspected(3)), []);
-    assert_eq!(election.step(ms(259), Input::Tick), [], "node 3 may be heard again");
+    assert_eq!(election.step(ms(259), Input::Tick), [], "node 3 may still recover");
     assert_eq!(election.step(ms(260), Input::Tick), [Effect::FallSilent, Effect::CoordinatorLost]);
     assert_eq!(election.step(ms(1_000), Input::Tick), []);
     let trusted = Input::Trusted { node: node(3) };

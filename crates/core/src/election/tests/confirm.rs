@@ -20,7 +20,7 @@ fn elected_in(term: u64) -> Input {
 #[test]
 fn e2_nominee_announces_once_after_raft_confirmation() {
     let mut election = campaigning_node();
-    assert_eq!(election.step(ms(14), Input::Raft(view(2, None))), [], "a later term is no confirmation");
+    assert_eq!(election.step(ms(14), Input::Raft(view(2, None))), [], "a later term alone is not a confirmation");
     let result = ElectionResult {
         coordinator: leadership(2, 2),
         vacancy: Some(leadership(1, 1)),
@@ -119,6 +119,6 @@ fn e2_stale_raft_view_does_not_lower_term() {
     election.step(ms(6), Input::Raft(view(2, None)));
     let mut peer = Election::new(settings(3), 0);
     let effects = peer.step(ms(0), Input::Raft(view(4, Some(3))));
-    let Some(Effect::Send { message, .. }) = effects.into_iter().nth(1) else { panic!("no announcement") };
+    let Some(Effect::Send { message, .. }) = effects.into_iter().nth(1) else { panic!("expected an announcement") };
     assert_eq!(election.step(ms(7), received(3, message)), []);
 }

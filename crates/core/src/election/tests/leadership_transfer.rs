@@ -10,7 +10,7 @@ fn winner() -> Election {
     let effects = election.step(ms(16), Input::Raft(leader_view(log(1, 9))));
     assert_eq!(effects.len(), 3, "two announcements, one confirmation, no result yet: {effects:?}");
     assert_eq!(election.phase(), Phase::HandingOver);
-    assert_eq!(election.step(ms(16), heartbeat(3, leadership(2, 2))), [], "so that it hears a majority");
+    assert_eq!(election.step(ms(16), heartbeat(3, leadership(2, 2))), [], "this heartbeat gives the winner a quorum");
     election
 }
 
@@ -31,7 +31,7 @@ fn reported_successor(effects: &[Effect]) -> Option<Option<NodeId>> {
 #[test]
 fn e1_transfers_to_least_loaded_node_once_caught_up() {
     let mut election = winner();
-    assert_eq!(election.step(ms(17), Input::Raft(leader_view(log(1, 10)))), [], "not yet");
+    assert_eq!(election.step(ms(17), Input::Raft(leader_view(log(1, 10)))), [], "node 3 has not caught up yet");
     let transfer =
         Effect::HandOver { to: member(3), term: Term(2), cause: ElectionCause::HandOver, with_entries: true };
     assert_eq!(election.step(ms(18), Input::Raft(leader_view(log(2, 11)))), [transfer]);
@@ -47,7 +47,7 @@ fn e7_successor_records_transfer() {
     let effects = election.step(ms(20), Input::Raft(view(2, Some(3))));
     let Some(Effect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };
     assert_eq!((result.cause, result.vacancy), (ElectionCause::HandOver, Some(leadership(1, 1))));
-    assert_eq!(result.caller, Some(node(1)), "the old coordinator counts as the caller");
+    assert_eq!(result.caller, Some(node(1)), "the old coordinator is recorded as the initiator");
 }
 
 /// E1: the winner does not transfer to a node that is suspected or fails to catch up within 2 s. A transfer to a dead
@@ -162,7 +162,7 @@ fn e1_winner_stays_leader_after_rejected_transfer() {
     let effects = election.step(ms(19), rejection());
     assert_eq!(effects[0], Effect::HandOverRefused { to: node(3), term: Term(2), why: "not ready".into() });
     assert_eq!(reported_successor(&effects), Some(None));
-    assert_eq!(election.step(ms(20), rejection()), [], "a repeated refusal is not reported");
-    assert_eq!(election.step(ms(1000), Input::Tick), [], "no round is called");
+    assert_eq!(election.step(ms(20), rejection()), [], "a duplicate rejection is not reported");
+    assert_eq!(election.step(ms(1000), Input::Tick), [], "no round is started");
     assert_eq!(election.coordinator(), Some(leadership(2, 2)));
 }

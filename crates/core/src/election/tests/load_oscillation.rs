@@ -48,7 +48,9 @@ impl Cluster {
     fn step(&mut self, now: u64, loads: [u32; 3]) {
         let heartbeat_from = |from: u16, cluster: &Cluster| {
             let current = leadership(cluster.term, cluster.leader);
-            let Input::Heartbeat(template) = heartbeat(from, current) else { unreachable!("it makes heartbeats") };
+            let Input::Heartbeat(template) = heartbeat(from, current) else {
+                unreachable!("expected a heartbeat input")
+            };
             Input::Heartbeat(Heartbeat { load: Load::from_hundredths(loads[usize::from(from) - 1]), ..template })
         };
         for node_id in 1..=3_u16 {
@@ -156,10 +158,10 @@ fn e4_sustained_imbalance_transfers_at_most_once_per_cooldown() {
 fn e4_leadership_flaps_without_margin_hold_or_cooldown() {
     assert!(
         !simulate(Some(ElectionRule::Margin), 1, slightly_uneven_loads).is_empty(),
-        "no margin, and nobody noticed"
+        "disabling the margin went undetected"
     );
     let transfers = simulate(Some(ElectionRule::Hold), 1, rotating_spikes(5000));
-    assert!(!transfers.is_empty(), "no hold time, and nobody noticed");
+    assert!(!transfers.is_empty(), "disabling the hold time went undetected");
     let transfers = simulate(Some(ElectionRule::CoolDown), 1, alternating_spikes);
-    assert!(shortest_interval(&transfers) < Some(60_000), "no cool-down, and nobody noticed: {transfers:?}");
+    assert!(shortest_interval(&transfers) < Some(60_000), "disabling the cooldown went undetected: {transfers:?}");
 }

@@ -21,7 +21,9 @@ fn coordinator() -> Election {
 }
 
 fn peer_report(from: u16, load: u32, state: NodeState) -> Input {
-    let Input::Heartbeat(heartbeat) = heartbeat(from, leadership(2, 1)) else { unreachable!("it makes heartbeats") };
+    let Input::Heartbeat(heartbeat) = heartbeat(from, leadership(2, 1)) else {
+        unreachable!("expected a heartbeat input")
+    };
     Input::Heartbeat(Heartbeat { load: Load::from_hundredths(load), state, ..heartbeat })
 }
 
@@ -51,11 +53,12 @@ fn transfer_effects(to: u16, cause: ElectionCause) -> Vec<Effect> {
 #[test]
 fn e4_transfers_to_least_loaded_node_after_hold_and_cooldown() {
     let mut election = coordinator();
-    let (transfer_ms, effects) = run_until_effects(&mut election, 0, 100 * SECOND, [300, 50]).expect("a hand-over");
+    let (transfer_ms, effects) =
+        run_until_effects(&mut election, 0, 100 * SECOND, [300, 50]).expect("a transfer should start");
     assert_eq!(
         (transfer_ms, effects),
         (60 * SECOND, transfer_effects(3, ElectionCause::LessLoaded)),
-        "the cool-down ends after the hold time"
+        "the cooldown outlasts the hold time"
     );
     let effects = election.step(ms(transfer_ms + 4), Input::Raft(view(3, Some(3))));
     let (from, took) = (leadership(2, 1), Duration::from_millis(4));
@@ -73,7 +76,7 @@ fn e4_transfers_to_least_loaded_node_after_hold_and_cooldown() {
 fn e7_successor_records_transfer_source_and_cause() {
     let mut election = follower(3, 0);
     let message = ElectionMessage::HandingOver { leadership: leadership(1, 1), cause: ElectionCause::PlannedStop };
-    assert_eq!(election.step(ms(10), received(2, message.clone())), [], "only the coordinator's own word counts");
+    assert_eq!(election.step(ms(10), received(2, message.clone())), [], "a notice from a non-coordinator is ignored");
     assert_eq!(election.step(ms(10), received(1, message)), []);
     let effects = election.step(ms(14), Input::Raft(view(2, Some(3))));
     let Some(Effect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };
@@ -87,7 +90,7 @@ fn e4_closing_load_gap_resets_hold_timer() {
     let mut election = coordinator();
     assert_eq!(run_until_effects(&mut election, 0, 59_900, [450, 450]), None);
     assert_eq!(run_until_effects(&mut election, 60_000, 89_900, [50, 450]), None);
-    assert_eq!(run_until_effects(&mut election, 90_000, 90_000, [450, 450]), None, "the loads are close for a moment");
+    assert_eq!(run_until_effects(&mut election, 90_000, 90_000, [450, 450]), None, "the load gap closes briefly");
     assert_eq!(run_until_effects(&mut election, 90_100, 120_000, [50, 450]), None);
     assert_eq!(
         run_until_effects(&mut election, 120_100, 121_000, [50, 450]).map(|(transfer_ms, _)| transfer_ms),
@@ -113,7 +116,7 @@ fn e4_gap_below_margin_does_not_trigger_transfer() {
     assert_eq!(
         run_until_effects(&mut election, 0, 200 * SECOND, [176, 300]),
         None,
-        "without the cost of leading, the gap is 0.99"
+        "the gap is 0.99 excluding the leadership overhead"
     );
     assert!(run_until_effects(&mut election, 201 * SECOND, 300 * SECOND, [175, 300]).is_some());
     let mut election = coordinator();
@@ -173,7 +176,7 @@ fn e4_leadership_returns_to_preferred_node_after_hold_time() {
     assert_eq!(
         run_until_effects(&mut election, 0, 200 * SECOND, [0, 0]),
         None,
-        "the preferred node keeps the lead under any load"
+        "the preferred node stays leader under any load"
     );
 
     let mut election = coordinator_with(prefer(&[2, 1]));
@@ -239,10 +242,10 @@ fn e5_stopping_node_is_not_a_candidate() {
     let mut election = follower(2, 0);
     election.step(ms(1), stopping());
     assert_eq!(election.step(ms(10), suspected(1)), [Effect::CoordinatorLost]);
-    assert_eq!(election.step(ms(1000), Input::Tick), [], "it calls no round");
+    assert_eq!(election.step(ms(1000), Input::Tick), [], "a stopping node starts no round");
     let id = round(3, 7);
     let effects = election.step(ms(1001), received(3, query(id, Some(leadership(1, 1)), ElectionCause::Silence)));
-    assert_eq!(effects, [Effect::AskFinding { round: id, node: node(1) }], "it answers");
+    assert_eq!(effects, [Effect::AskFinding { round: id, node: node(1) }], "a stopping node still handles queries");
     election.step(ms(1002), probe_result(id, GONE));
     let stopping_standing = CandidateStatus { state: NodeState::Stopping, ..standing(2, 500, GONE) };
     let message = nomination(id, vec![stopping_standing.clone(), standing(3, 900, GONE)], CampaignKind::AgreedDeath);
@@ -253,7 +256,7 @@ fn e5_stopping_node_is_not_a_candidate() {
     assert_eq!(
         initiator.step(ms(13), received(2, load_response)),
         [campaign(CampaignKind::AgreedDeath, 1)],
-        "it nominates itself"
+        "the initiator nominates itself"
     );
 }
 
@@ -267,11 +270,13 @@ fn e4_disk_stall_triggers_transfer() {
     assert_eq!(election.step(ms(1000), disk(499)), []);
     assert_eq!(election.step(ms(1001), disk(500)), transfer_effects(2, ElectionCause::DiskStall));
     let mut on_shared_disk = coordinator();
-    let Input::Heartbeat(heartbeat) = peer_report(2, 0, NodeState::Active) else { unreachable!("it makes heartbeats") };
+    let Input::Heartbeat(heartbeat) = peer_report(2, 0, NodeState::Active) else {
+        unreachable!("expected a heartbeat input")
+    };
     on_shared_disk.step(ms(5), Input::Heartbeat(Heartbeat { disk_waits_ms: 250, ..heartbeat }));
-    assert_eq!(on_shared_disk.step(ms(1001), disk(9000)), [], "the disk of node 2 is slow, too");
+    assert_eq!(on_shared_disk.step(ms(1001), disk(9000)), [], "node 2's disk is also slow");
     let mut follower = follower(2, 0);
-    assert_eq!(follower.step(ms(1000), disk(5000)), [], "only the coordinator has a lead to give up");
+    assert_eq!(follower.step(ms(1000), disk(5000)), [], "a follower has no leadership to transfer");
 }
 
 /// E4: a coordinator transfers leadership after 2 s without a quorum acknowledgment. Its network link may deliver
@@ -283,7 +288,7 @@ fn e4_replication_stall_triggers_transfer() {
     let entries = |milliseconds| Input::Entries { unconfirmed: Duration::from_millis(milliseconds) };
     assert_eq!(election.step(ms(1000), entries(1999)), []);
     let [notice, Effect::HandOver { with_entries: false, to, .. }] = &election.step(ms(1001), entries(2000))[..] else {
-        panic!("it does not hand over")
+        panic!("expected a leadership transfer")
     };
     assert_eq!((notice, *to), (&transfer_effects(2, ElectionCause::HandOver)[0], member(2)));
 }
@@ -297,7 +302,11 @@ fn e4_pending_removal_triggers_transfer() {
     assert_eq!(effects, transfer_effects(2, ElectionCause::MembershipChange));
     let mut expired_request = coordinator();
     run_until_effects(&mut expired_request, 0, 0, [50, 50]);
-    assert_eq!(expired_request.step(ms(5010), Input::GiveUpLead { until: ms(5010) }), [], "that time is over already");
+    assert_eq!(
+        expired_request.step(ms(5010), Input::GiveUpLead { until: ms(5010) }),
+        [],
+        "the step-down request has expired"
+    );
 }
 
 /// During a member replacement, the node has two incarnations. Only heartbeats from the voter are accepted.
@@ -306,7 +315,7 @@ fn heartbeats_from_non_voter_incarnation_are_ignored() {
     let mut election = coordinator();
     let new_member = MemberId { node: node(2), incarnation: Incarnation(9) };
     let Input::Heartbeat(old_heartbeat) = peer_report(2, 10, NodeState::Active) else {
-        unreachable!("it makes heartbeats")
+        unreachable!("expected a heartbeat input")
     };
     election.step(ms(0), Input::Heartbeat(Heartbeat { member: new_member, ..old_heartbeat }));
     assert!(!election.peer_reports.contains_key(&node(2)), "the new incarnation is a learner");
@@ -316,5 +325,5 @@ fn heartbeats_from_non_voter_incarnation_are_ignored() {
     election.step(ms(1), Input::Raft(RaftView { voters, ..view(2, Some(1)) }));
     assert!(!election.peer_reports.contains_key(&node(2)), "the old incarnation's report is dropped");
     election.step(ms(2), Input::Heartbeat(old_heartbeat));
-    assert!(!election.peer_reports.contains_key(&node(2)), "the old incarnation does not count any longer");
+    assert!(!election.peer_reports.contains_key(&node(2)), "the old incarnation is now ignored");
 }

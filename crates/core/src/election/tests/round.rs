@@ -6,7 +6,7 @@ use super::*;
 #[test]
 fn e1_lowest_frozen_load_is_nominated() {
     let mut election = initiator_in_round(2, 50);
-    assert_eq!(election.step(ms(12), local_load(0)), [], "the load of the round is frozen");
+    assert_eq!(election.step(ms(12), local_load(0)), [], "the load is frozen for this round");
     let standings = vec![standing(3, 20, GONE), standing(2, 50, GONE)];
     assert_eq!(
         election.step(ms(13), received(3, response(round(2, 1), standing(3, 20, GONE), Some(leadership(1, 1))))),
@@ -70,9 +70,9 @@ fn e3_node_probes_coordinator_before_responding() {
     assert_eq!(
         election.step(ms(12), probe_result(id, ALIVE)),
         [send(2, response(id, standing(3, 70, ALIVE), Some(leadership(1, 1))))],
-        "the load is that of the moment when it was asked"
+        "the load is frozen at the time of the query"
     );
-    assert_eq!(election.step(ms(13), probe_result(id, GONE)), [], "one answer per round");
+    assert_eq!(election.step(ms(13), probe_result(id, GONE)), [], "only one response per round");
 }
 
 /// E3: a node that knows a later term reports `Unknown` without probing the old coordinator, so no agreed death is
@@ -119,7 +119,7 @@ fn e3_restarted_coordinator_reports_itself_gone() {
     assert_eq!(
         peer.step(ms(10), received(1, load_query)),
         [send(1, load_response)],
-        "node 3 takes its word, without a probe"
+        "node 3 trusts the report without probing"
     );
 }
 
@@ -135,7 +135,7 @@ fn e3_single_node_cannot_depose_coordinator() {
                 .step(ms(now), received(3, response(round(2, number), standing(3, 50, ALIVE), Some(leadership(1, 1))))),
             []
         );
-        assert_eq!(election.step(ms(now + 2), Input::Tick), [], "the next round is called after 3 ms");
+        assert_eq!(election.step(ms(now + 2), Input::Tick), [], "the next round starts after 3 ms");
         assert_eq!(election.step(ms(now + 3), Input::Tick), round_effects(2, number + 1));
         assert_eq!(election.step(ms(now + 4), probe_result(round(2, number + 1), GONE)), []);
         now += 5;
@@ -149,7 +149,7 @@ fn e3_single_node_cannot_depose_coordinator() {
     assert_eq!(
         election.step(ms(now + 41), Input::Trusted { node: node(1) }),
         [Effect::CoordinatorConfirmed(leadership(1, 1))],
-        "the coordinator is heard again, so the round is over"
+        "the round is canceled once the coordinator is reachable"
     );
     assert_eq!(election.phase(), Phase::Idle);
 }
@@ -202,16 +202,16 @@ fn e3_nominee_without_gone_verdict_uses_pre_vote() {
 fn e1_no_nomination_without_quorum() {
     let mut election = initiator_in_round(2, 0);
     assert_eq!(election.step(ms(69), Input::Tick), []);
-    assert_eq!(election.step(ms(70), Input::Tick), [], "the round ends");
+    assert_eq!(election.step(ms(70), Input::Tick), [], "the round times out");
     assert_eq!(election.step(ms(109), Input::Tick), []);
-    assert_eq!(election.step(ms(110), Input::Tick), round_effects(2, 2), "the back-off is over");
+    assert_eq!(election.step(ms(110), Input::Tick), round_effects(2, 2), "the backoff has elapsed");
 }
 
 #[test]
 fn e1_round_does_not_wait_for_suspected_node() {
     let mut election = initiator_in_round(2, 0);
     election.step(ms(12), suspected(3));
-    assert_eq!(election.phase(), Phase::Idle, "the round has ended at once, without a majority");
+    assert_eq!(election.phase(), Phase::Idle, "the round ends immediately, without a quorum");
 }
 
 /// E1: a later leadership in a response is recorded and cancels the round.
@@ -249,7 +249,11 @@ fn e3_nominee_timeout_falls_back_to_next_candidate() {
         election.step(ms(264), campaign_rejected(1)),
         [Effect::CampaignRefused { term: Term(1), why: "no".into() }]
     );
-    assert_eq!(election.step(ms(304), Input::Tick), [campaign(CampaignKind::AgreedDeath, 1)], "after the back-off");
+    assert_eq!(
+        election.step(ms(304), Input::Tick),
+        [campaign(CampaignKind::AgreedDeath, 1)],
+        "retry after the backoff"
+    );
     let alarm = Effect::Alarm(
         "no node could be elected: 2 of 3 voters answered [NodeId(3), NodeId(2)], and none of them could win".into(),
     );
@@ -334,7 +338,7 @@ fn e1_later_leaderless_term_changes_round_cause() {
 #[test]
 fn e1_new_vacancy_resets_backoff() {
     let mut election = initiator_in_round(2, 0);
-    assert_eq!(election.step(ms(70), Input::Tick), [], "the back-off lasts until 110 ms");
+    assert_eq!(election.step(ms(70), Input::Tick), [], "the backoff lasts until 110 ms");
     election.step(ms(71), Input::Raft(view(2, Some(3))));
     let effects = election.step(ms(72), suspected(3));
     assert_eq!(effects.first(), Some(&Effect::CoordinatorLost));
@@ -382,7 +386,7 @@ fn e1_duplicate_query_or_response_keeps_frozen_load() {
     assert_eq!(
         initiator.step(ms(70), Input::Tick),
         [campaign(CampaignKind::AgreedDeath, 1)],
-        "the first answer counts: 0.60"
+        "the first response (load 0.60) is used"
     );
 }
 
@@ -423,6 +427,6 @@ fn e1_frozen_load_expires_after_round_timeout() {
     let vacancy = Some(leadership(1, 1));
     assert_eq!(load_at(10, 1, vacancy), frozen);
     assert_eq!(load_at(60, 2, vacancy), frozen);
-    assert_eq!(load_at(65, 3, None), current, "another vacancy");
-    assert_eq!(load_at(70, 4, vacancy), current, "60 ms after the first question");
+    assert_eq!(load_at(65, 3, None), current, "a different vacancy");
+    assert_eq!(load_at(70, 4, vacancy), current, "60 ms after the first query");
 }

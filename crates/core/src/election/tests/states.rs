@@ -58,14 +58,15 @@ fn e6_dead_man_switch_enables_native_elections() {
                 _ => None,
             })
         };
-        let (now, id) = (start_ms..start_ms + 200).find_map(round_started_at).expect("a round is called every 100 ms");
+        let (now, id) =
+            (start_ms..start_ms + 200).find_map(round_started_at).expect("a round should start every 100 ms");
         election.step(ms(now + 1), probe_result(id, GONE));
         let effects = election.step(ms(now + 2), received(3, response(id, standing(3, 50, GONE), None)));
         election.step(ms(now + 3), Input::Trusted { node: node(1) });
         election.step(ms(now + 4), suspected(1));
         effects
     };
-    assert_eq!(run_round(5011), [campaign(CampaignKind::AgreedDeath, 1)], "Raft's own elections stay on");
+    assert_eq!(run_round(5011), [campaign(CampaignKind::AgreedDeath, 1)], "native elections stay enabled");
     let effects = run_round(5300);
     assert_eq!(effects, [disable, campaign(CampaignKind::AgreedDeath, 1)]);
 }

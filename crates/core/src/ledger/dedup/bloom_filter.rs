@@ -115,7 +115,7 @@ mod tests {
                 (ID_COUNT..2 * ID_COUNT).filter(|number| filter.may_contain(IdHash::new(&make_id(*number)))).count();
             assert!(
                 false_positives < ID_COUNT as usize / 250,
-                "family {family}: {false_positives} of {ID_COUNT} others"
+                "family {family}: {false_positives} false positives in {ID_COUNT} lookups"
             );
         }
     }

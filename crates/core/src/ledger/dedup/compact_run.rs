@@ -23,7 +23,7 @@ type Row = ([u8; size_of::<Fingerprint>()], u64, u64, CachedOutcome);
 impl SortedRun {
     /// Encodes `entries`, which must be sorted by ID.
     pub fn from_sorted(entries: &[(DedupId, CachedResult)]) -> SortedRun {
-        debug_assert!(entries.is_sorted_by(|previous, next| previous.0 < next.0), "a run is out of order");
+        debug_assert!(entries.is_sorted_by(|previous, next| previous.0 < next.0), "run entries must be sorted by ID");
         let min_of =
             |field: fn(&CachedResult) -> u64| entries.iter().map(|(_, cached)| field(cached)).min().unwrap_or(0);
         let (base_commit, base_revision) = (min_of(|cached| cached.commit), min_of(|cached| cached.revision));
@@ -31,9 +31,8 @@ impl SortedRun {
         for (_, cached) in entries {
             let fingerprint = cached.content.to_be_bytes();
             let row = (fingerprint, cached.commit - base_commit, cached.revision - base_revision, &cached.outcome);
-            codec::encode_into(&row, &mut data)
-                .expect("an answer has the results of one command, much less than a frame");
-            ends.push(u32::try_from(data.len()).expect("a run is a small part of 4 GiB"));
+            codec::encode_into(&row, &mut data).expect("a single command's result is far smaller than a frame");
+            ends.push(u32::try_from(data.len()).expect("a run is far smaller than 4 GiB"));
         }
         data.shrink_to_fit();
         SortedRun { ids: entries.iter().map(|(id, _)| *id).collect(), ends, data, base_commit, base_revision }
@@ -51,7 +50,7 @@ impl SortedRun {
     pub fn result_at(&self, index: usize) -> CachedResult {
         let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         let row = &self.data[start as usize..self.ends[index] as usize];
-        let (fingerprint, commit, revision, outcome): Row = codec::decode(row).expect("it was encoded here");
+        let (fingerprint, commit, revision, outcome): Row = codec::decode(row).expect("rows are encoded by this type");
         CachedResult {
             content: Fingerprint::from_be_bytes(fingerprint),
             commit: self.base_commit + commit,

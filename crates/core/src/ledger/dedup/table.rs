@@ -56,7 +56,7 @@ impl ResultTable {
 
     /// Inserts a result. `id` must not already be in the table.
     pub fn insert(&mut self, id: DedupId, result: CachedResult) {
-        debug_assert!(self.get(&id, IdHash::new(&id)).is_none(), "an id has two answers");
+        debug_assert!(self.get(&id, IdHash::new(&id)).is_none(), "duplicate ID in result table");
         self.size_bytes += result.size_bytes();
         self.memtable.insert(id, result);
         if self.memtable.len() >= RUN_LENGTH {
@@ -163,7 +163,7 @@ impl<'de> Deserialize<'de> for ResultTable {
             type Value = ResultTable;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str("answers in the order of their ids")
+                formatter.write_str("a map of cached results sorted by ID")
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<ResultTable, A::Error> {
@@ -171,7 +171,7 @@ impl<'de> Deserialize<'de> for ResultTable {
                 let (mut last_id, mut size_bytes) = (None, 0);
                 while let Some((id, result)) = access.next_entry::<DedupId, CachedResult>()? {
                     if last_id.replace(id).is_some_and(|last_id| last_id >= id) {
-                        return Err(A::Error::custom("ids of answers are out of order"));
+                        return Err(A::Error::custom("cached results are not sorted by ID"));
                     }
                     size_bytes += result.size_bytes();
                     run.push((id, result));

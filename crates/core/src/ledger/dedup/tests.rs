@@ -65,7 +65,7 @@ proptest! {
                     let previous = model.get(&(caller_index, number)).copied();
                     match dedup.lookup(sender, id, fingerprint) {
                         DedupLookup::Miss => {
-                            prop_assert!(previous.is_none_or(|(inserted_at, ..)| now > inserted_at + DEDUP_TTL_MS), "forgotten too early");
+                            prop_assert!(previous.is_none_or(|(inserted_at, ..)| now > inserted_at + DEDUP_TTL_MS), "result expired too early");
                             for replica in [&mut dedup, &mut reference] {
                                 replica.insert(LedgerTime(now), sender, id, fingerprint, &result_for(commit));
                             }

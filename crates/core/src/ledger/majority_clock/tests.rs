@@ -99,7 +99,7 @@ fn single_node_uses_its_own_clock() {
 fn no_cluster_time_without_initial_quorum() {
     let mut clock = MajorityClock::default();
     assert_eq!(cluster_time(&mut clock, 0, 3, &[30 * DAY], clock_reading(0, -HOUR)), None);
-    assert_eq!(clock.cluster_time(at(0), &BTreeSet::new(), UnixMillis(0)), None, "a node that is not a member yet");
+    assert_eq!(clock.cluster_time(at(0), &BTreeSet::new(), UnixMillis(0)), None, "the node is not a member yet");
     assert_eq!(cluster_time(&mut clock, 5, 3, &[30 * DAY, 0], clock_reading(0, -HOUR)), Some(clock_reading(5, 0)));
 }
 
@@ -112,7 +112,7 @@ fn cluster_time_advances_while_quorum_is_unreachable() {
     assert_eq!(
         cluster_time(&mut clock, day + 1, 3, &[30 * DAY, -200], UnixMillis(0)),
         Some(clock_reading(day, 0)),
-        "the date waits until the clocks have reached it"
+        "cluster time pauses until the clocks catch up"
     );
     assert_eq!(cluster_time(&mut clock, day + 301, 3, &[30 * DAY, -200], UnixMillis(0)), Some(clock_reading(day, 101)));
 }
@@ -139,7 +139,7 @@ fn cluster_time_far_ahead_of_quorum_moves_back() {
     assert_eq!(
         cluster_time(&mut clock, 5_020, 3, &[0, 0, 0], clock_reading(0, DAY)),
         Some(clock_reading(5_020, 0)),
-        "also the next time"
+        "the correction persists"
     );
     assert_eq!(cluster_time(&mut clock, 5_040, 3, &[0, 0, DAY], clock_reading(0, DAY)), Some(clock_reading(5_040, 0)));
 }
@@ -162,13 +162,13 @@ fn skew_is_reported_with_hysteresis() {
         clock.skewed_clocks(at(now), time).iter().map(ToString::to_string).collect::<Vec<_>>()
     };
     assert_eq!(reports(0, 59 * SECOND), [""; 0]);
-    assert_eq!(reports(1_000, 61 * SECOND), [""; 0], "one heartbeat may have been held up");
+    assert_eq!(reports(1_000, 61 * SECOND), [""; 0], "a single heartbeat may have been delayed");
     assert_eq!(reports(1_900, 61 * SECOND), [""; 0]);
     assert_eq!(reports(2_000, 61 * SECOND), ["the clock of node 2 is 61 seconds ahead"]);
     assert_eq!(
         reports(3_000, 59 * SECOND),
         ["the clock of node 2 is 59 seconds ahead"],
-        "it counts as wrong until it is off by half as much"
+        "the skew clears only at half the threshold"
     );
     assert_eq!(reports(4_000, 29 * SECOND), [""; 0]);
     assert_eq!(reports(5_000, 59 * SECOND), [""; 0]);
@@ -238,7 +238,7 @@ proptest! {
                         clock.observe(member(sender as u16 + 1), clock_reading(now - MAX_DELAY_MS, skew[sender]), at(now));
                     }
                     let time = clock.cluster_time(at(now), &voters(nodes as u16), last_applied);
-                    prop_assert!(!has_all_heartbeats || time.is_some_and(|time| time >= clock_reading(now - MAX_DELAY_MS, 0)), "late: {time:?}");
+                    prop_assert!(!has_all_heartbeats || time.is_some_and(|time| time >= clock_reading(now - MAX_DELAY_MS, 0)), "cluster time is lagging: {time:?}");
                     if let Some(time) = time {
                         prop_assert!(time <= clock_reading(now, 500), "{time:?} is ahead of {:?}", clock_reading(now, 500));
                         prop_assert!(time >= last_applied, "{time:?} is behind {last_applied:?}");

@@ -75,7 +75,7 @@ async fn authenticate_link(node: &Node, request: &HttpRequest) -> Result<UserId,
     let credentials =
         request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix(AUTH_SCHEME));
     let token = credentials.and_then(|token| BASE64_STANDARD.decode(token).ok()?.try_into().ok());
-    let token = token.ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "the token of a link is expected"))?;
+    let token = token.ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "missing or invalid share link token"))?;
     Ok(link_id(&token))
 }
 

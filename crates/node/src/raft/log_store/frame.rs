@@ -92,7 +92,7 @@ impl FrameKey {
         header.extend((checkpoint.len() as u32).to_be_bytes());
         header.extend(checkpoint);
         if header.len() > SEGMENT_HEADER_BYTES {
-            return Err(invalid_data("the checkpoint of a segment does not fit its head"));
+            return Err(invalid_data("checkpoint does not fit in the segment header"));
         }
         header.resize(SEGMENT_HEADER_BYTES, 0);
         let (hash, hashed) = header[MAGIC.len()..].split_at_mut(HASH_BYTES);
@@ -218,7 +218,7 @@ pub fn decode_records(body: &[u8]) -> io::Result<Vec<Record>> {
             KIND_PURGE => Record::Purge(codec::decode(content).map_err(invalid_data)?),
             // Ranges are relative to the frame, so add the header size.
             KIND_ENTRY => Record::Entry(split_entry(content)?.0, start + FRAME_HEADER_BYTES..end + FRAME_HEADER_BYTES),
-            other => return Err(invalid_data(format!("a record of kind {other}"))),
+            other => return Err(invalid_data(format!("unknown record kind {other}"))),
         });
         start = end;
     }
@@ -233,9 +233,9 @@ pub fn read_entry(bytes: &[u8], id: &LogId) -> io::Result<Payload> {
     match split_record(bytes)? {
         (KIND_ENTRY, content) => match split_entry(content)? {
             (actual, payload) if actual == *id => codec::decode(payload).map_err(invalid_data),
-            (actual, _) => Err(invalid_data(format!("entry {actual} stands where entry {id} should"))),
+            (actual, _) => Err(invalid_data(format!("expected entry {id}, found entry {actual}"))),
         },
-        _ => Err(invalid_data(format!("no entry stands where entry {id} should"))),
+        _ => Err(invalid_data(format!("expected entry {id}, found a non-entry record"))),
     }
 }
 
@@ -247,13 +247,13 @@ fn split_record(bytes: &[u8]) -> io::Result<(u8, &[u8])> {
         let content = rest.get(..length as usize)?;
         (crc32fast::hash(content) == checksum).then_some((*kind, content))
     };
-    parse().ok_or_else(|| invalid_data("a record is damaged"))
+    parse().ok_or_else(|| invalid_data("corrupt record"))
 }
 
 /// Splits the content of an entry record into the ID and the encoded payload.
 fn split_entry(content: &[u8]) -> io::Result<(LogId, &[u8])> {
     let split = content.split_first().and_then(|(length, rest)| rest.split_at_checked(usize::from(*length)));
-    let (id, payload) = split.ok_or_else(|| invalid_data("an entry without an id"))?;
+    let (id, payload) = split.ok_or_else(|| invalid_data("entry record has no ID"))?;
     Ok((codec::decode(id).map_err(invalid_data)?, payload))
 }
 

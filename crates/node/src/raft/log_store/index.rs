@@ -76,7 +76,7 @@ impl LogIndex {
             Record::Entry(id, range) => {
                 if let Some(previous) = self.entries.back().filter(|previous| previous.id.index() + 1 != id.index()) {
                     return Err(invalid_data(format!(
-                        "entry {id} stands behind entry {}: there is a hole in the log",
+                        "entry {id} follows entry {}, leaving a hole in the log",
                         previous.id
                     )));
                 }
@@ -96,7 +96,7 @@ impl LogIndex {
         let expected_index = self.checkpoint.purged.map_or(0, |purged| purged.index() + 1);
         match self.entries.front().filter(|first| first.id.index() != expected_index) {
             Some(first) => Err(invalid_data(format!(
-                "the log begins with entry {}, those from {expected_index} on are missing",
+                "log starts at entry {}, but entries from index {expected_index} are missing",
                 first.id
             ))),
             None => Ok(()),

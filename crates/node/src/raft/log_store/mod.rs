@@ -80,7 +80,7 @@ impl Drop for OpenLog {
         if let Some(writer) = self.writer.take()
             && writer.join().is_err()
         {
-            log::error!("the log's writer ended with a panic");
+            log::error!("log writer thread panicked");
         }
     }
 }
@@ -121,7 +121,7 @@ impl LogStore {
         let segments::RecoveredLog { mut segments, contents } = segments::recover(directory, has_voted)?;
         if has_voted && contents.checkpoint.vote.is_none() {
             return Err(invalid_data(format!(
-                "it is empty, but {} says that this node has voted",
+                "log is empty, but {} records that this node has voted",
                 marker_path.display()
             )));
         }
@@ -157,7 +157,7 @@ impl LogStore {
             state.put(op)?;
             self.0.shared.sync(state, SyncWaiter::Caller(sender));
         }
-        synced.await.unwrap_or_else(|_| Err(io::Error::other("the log's writer has ended")))
+        synced.await.unwrap_or_else(|_| Err(io::Error::other("log writer has stopped")))
     }
 }
 
@@ -236,7 +236,7 @@ impl LogStore {
                 let segment = state.segments.iter().rev().find(|segment| segment.number == segment_number);
                 segment
                     .map(|segment| segment.file.clone())
-                    .ok_or_else(|| invalid_data(format!("there is no segment {segment_number}")))
+                    .ok_or_else(|| invalid_data(format!("segment {segment_number} not found")))
             };
             let to_source = |lookup| match lookup {
                 PayloadLookup::InMemory(payload) => Ok(PayloadSource::Memory(payload)),

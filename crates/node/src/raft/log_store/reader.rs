@@ -29,7 +29,7 @@ pub fn read_files(directory: &Path) -> io::Result<LogDump> {
             PayloadLookup::InMemory(payload) => payload,
             PayloadLookup::OnDisk(segment_number, range) => {
                 let segment = segments.iter().find(|segment| segment.number == segment_number);
-                let segment = segment.ok_or_else(|| invalid_data(format!("there is no segment {segment_number}")))?;
+                let segment = segment.ok_or_else(|| invalid_data(format!("segment {segment_number} not found")))?;
                 let mut record = vec![0; range.len()];
                 segment.file.read_exact_at(&mut record, range.start as u64)?;
                 read_entry(&record, &log_id)?

@@ -64,12 +64,12 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
     }
     recovered.contents.check_first_index()?;
     if let Some((_, path)) = &unfinished {
-        log::warn!("{}: deleting a segment that a crash has left half made", path.display());
+        log::warn!("{}: deleting incomplete segment left by a crash", path.display());
         fs::remove_file(path)?;
     }
     if let (Some((_, path)), Some(last)) = (files.last(), recovered.segments.last()) {
         if let Some(bytes) = torn_bytes {
-            log::warn!("{}: cutting off {bytes} bytes that a crash has left half written", path.display());
+            log::warn!("{}: truncating a torn write of {bytes} bytes left by a crash", path.display());
             let length = last.file.metadata()?.len();
             last.file.set_len(last.end as u64)?;
             last.file.set_len(length)?;
@@ -96,20 +96,21 @@ impl RecoveredLog {
     ) -> io::Result<Option<usize>> {
         let corrupt = |reason: String| invalid_data(format!("{}: {reason}", path.display()));
         let bytes = fs::read(path)?;
-        let (key, _, checkpoint) = FrameKey::decode_header(&bytes)
-            .filter(|(_, actual, _)| *actual == segment_number)
-            .ok_or_else(|| corrupt("its head is damaged, or another file's".to_owned()))?;
+        let (key, _, checkpoint) =
+            FrameKey::decode_header(&bytes)
+                .filter(|(_, actual, _)| *actual == segment_number)
+                .ok_or_else(|| corrupt("segment header is corrupt or belongs to another file".to_owned()))?;
         match self.segments.last_mut() {
             Some(previous) if previous.number + 1 != segment_number => {
-                return Err(corrupt(format!("the segment before it, number {}, is missing", segment_number - 1)));
+                return Err(corrupt(format!("previous segment {} is missing", segment_number - 1)));
             }
             Some(previous) => previous.last_index = self.contents.last_log_id().map(|id| id.index()),
             None => self.contents = LogIndex::from_checkpoint(checkpoint),
         }
         let mut end = SEGMENT_HEADER_BYTES;
         while let Some(body) = key.read_frame(&bytes, end) {
-            let records =
-                frame::decode_records(body).map_err(|error| corrupt(format!("the frame at byte {end}: {error}")))?;
+            let records = frame::decode_records(body)
+                .map_err(|error| corrupt(format!("invalid frame at byte {end}: {error}")))?;
             for record in records {
                 self.contents.replay(record, segment_number, end).map_err(|error| corrupt(error.to_string()))?;
             }
@@ -118,10 +119,12 @@ impl RecoveredLog {
         let torn_bytes = length_without_trailing_zeros(&bytes[end..]);
         if torn_bytes.is_some() {
             if let Some(next) = key.find_next_frame(&bytes, end + 1) {
-                return Err(corrupt(format!("the frame at byte {end} is damaged; another one begins at byte {next}")));
+                return Err(corrupt(format!(
+                    "corrupt frame at byte {end} is followed by another frame at byte {next}"
+                )));
             }
             if !is_last {
-                return Err(corrupt(format!("the frame at byte {end} is damaged, and there is a later segment")));
+                return Err(corrupt(format!("frame at byte {end} is corrupt and there is a later segment")));
             }
         }
         let file = Arc::new(open(path)?);
@@ -166,7 +169,7 @@ pub fn create(
     checkpoint: &Checkpoint,
 ) -> io::Result<Segment> {
     let mut key = [0; 32];
-    aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("the system gives no random bytes"))?;
+    aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("cannot generate random bytes"))?;
     let frame_key = FrameKey::new(key);
     let head = frame_key.encode_header(segment_number, checkpoint)?;
     let file =

@@ -117,8 +117,8 @@ async fn torn_entry_containing_valid_frames_is_truncated() {
 
     for length in frames.len()..intact.len() {
         let crashed = directory_with(&intact[..length]);
-        let mut log = open(crashed.path()).unwrap_or_else(|error| panic!("cut at {length}: {error}"));
-        assert_eq!(log_ids(&mut log).await, [log_id(1, 0), log_id(1, 1)], "cut at {length}");
+        let mut log = open(crashed.path()).unwrap_or_else(|error| panic!("truncated at {length}: {error}"));
+        assert_eq!(log_ids(&mut log).await, [log_id(1, 0), log_id(1, 1)], "truncated at {length}");
     }
 }
 
@@ -136,7 +136,8 @@ async fn corruption_before_tail_is_rejected_without_modifying_files() {
         let mut bytes = intact.clone();
         bytes[offset] ^= 0x55;
         let corrupt = directory_with(&bytes);
-        let error = open(corrupt.path()).err().unwrap_or_else(|| panic!("byte {offset} is damaged, and nobody saw it"));
+        let error =
+            open(corrupt.path()).err().unwrap_or_else(|| panic!("corruption at byte {offset} was not detected"));
         assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
         assert_eq!(fs::read(&segment_paths(corrupt.path())[0]).unwrap(), bytes, "byte {offset}");
     }
@@ -160,7 +161,9 @@ async fn bad_segments_are_rejected_and_incomplete_segment_is_recreated() {
         (segment_paths(copy.path()), copy)
     };
     let assert_rejected = |directory: &Path, expected: &str| {
-        let error = open_with(directory, SMALL_SEGMENT_BYTES).err().unwrap_or_else(|| panic!("not seen: {expected}"));
+        let error = open_with(directory, SMALL_SEGMENT_BYTES)
+            .err()
+            .unwrap_or_else(|| panic!("expected an error containing: {expected}"));
         assert!(error.kind() == io::ErrorKind::InvalidData && error.to_string().contains(expected), "{error}");
     };
 
@@ -223,7 +226,10 @@ async fn entries_round_trip_until_purged() {
     // The purge shares a sync with the vote, after which the segments are deleted.
     log.save_vote(&vote(3)).await.unwrap();
     drop(log);
-    assert!(segment_paths(directory.path()).len() + 4 < file_count_before, "{file_count_before} files before");
+    assert!(
+        segment_paths(directory.path()).len() + 4 < file_count_before,
+        "{file_count_before} files before the purge"
+    );
 
     let mut log = open_with(directory.path(), 1 << 20).unwrap();
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), expected[purge_index as usize + 1..]);
@@ -256,14 +262,14 @@ async fn missing_log_is_rejected_after_vote() {
     fs::create_dir(&directory).unwrap();
     let open = || LogStore::open(&directory, &marker_path, SEGMENT_BYTES);
     let mut log = open().unwrap();
-    assert!(!marker_path.exists(), "a node that has not voted is free to begin");
+    assert!(!marker_path.exists(), "marker should not exist before the first vote");
     log.save_vote(&vote(1)).await.unwrap();
     drop(log);
     assert_eq!(open().unwrap().read_vote().await.unwrap(), Some(vote(1)));
 
     fs::remove_dir_all(&directory).unwrap();
     fs::create_dir(&directory).unwrap();
-    let error = open().err().expect("the log is lost");
+    let error = open().err().expect("opening a lost log should fail");
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
 }
 
@@ -284,7 +290,7 @@ fn frame_is_bound_to_its_offset_and_key() {
         [Record::Entry(log_id(1, 7), range.clone()), Record::Committed(log_id(1, 6)), Record::TruncateAfter(None)];
     assert_eq!(frame::decode_records(body).unwrap(), records);
     assert_eq!(frame::read_entry(&frame[range.clone()], &log_id(1, 7)).unwrap(), Payload::Blank);
-    assert!(frame::read_entry(&frame[range], &log_id(1, 8)).is_err(), "it is another entry's");
+    assert!(frame::read_entry(&frame[range], &log_id(1, 8)).is_err(), "record of a different entry should be rejected");
     assert_eq!(key.find_next_frame(&segment, 0), Some(100));
     assert_eq!(FrameKey::new([2; 32]).read_frame(&segment, 100), None);
     let shifted = [&[0; 99][..], &frame].concat();
@@ -327,8 +333,9 @@ async fn gap_in_entries_is_rejected() {
     let first = segment_paths(directory.path())[0].clone();
     let intact = fs::read(&first).unwrap();
     let assert_rejected = |expected: &str| {
-        let error =
-            open_with(directory.path(), SMALL_SEGMENT_BYTES).err().unwrap_or_else(|| panic!("not seen: {expected}"));
+        let error = open_with(directory.path(), SMALL_SEGMENT_BYTES)
+            .err()
+            .unwrap_or_else(|| panic!("expected an error containing: {expected}"));
         assert!(error.kind() == io::ErrorKind::InvalidData && error.to_string().contains(expected), "{error}");
     };
     // Zero the last frame of a non-final segment.
@@ -358,7 +365,7 @@ async fn corrupt_sole_segment_is_rejected_after_vote() {
     let file = segment_paths(directory.path())[0].clone();
     let corrupt = vec![0; SEGMENT_HEADER_BYTES];
     fs::write(&file, &corrupt).unwrap();
-    let error = open(directory.path()).err().expect("its vote is lost");
+    let error = open(directory.path()).err().expect("opening a log that lost its vote should fail");
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
     assert_eq!(fs::read(&file).unwrap(), corrupt);
 }

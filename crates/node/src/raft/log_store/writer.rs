@@ -108,7 +108,7 @@ impl WriterState {
         bytes.resize(FRAME_HEADER_BYTES, 0);
         let pending = PendingFrame { number: self.pending.number + 1, bytes, waiters: Vec::new() };
         let frame = mem::replace(&mut self.pending, pending);
-        let segment = self.segments.last_mut().expect("a log has a segment from its opening on");
+        let segment = self.segments.last_mut().expect("an open log always has a segment");
         let fills_segment = segment.end + frame.bytes.len() >= segment_bytes;
         if let (true, Some(last)) = (fills_segment, self.contents.last_log_id()) {
             segment.last_index = Some(last.index());
@@ -258,7 +258,7 @@ impl LogWriter {
         let Err(error) = result else { return };
         let mut state = self.state();
         if state.fault.is_none() {
-            log::error!("{}: the log cannot be written: {error}", self.directory.display());
+            log::error!("{}: cannot write to the log: {error}", self.directory.display());
             state.fault = Some((error.kind(), error.to_string()));
         }
     }
@@ -276,7 +276,7 @@ struct ExitGuard<'a>(&'a LogWriter);
 
 impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
-        let result = Err(io::Error::other("the log's writer has ended"));
+        let result = Err(io::Error::other("log writer has stopped"));
         self.0.record_fault_if_open(&result);
         let waiters = mem::take(&mut self.0.state().pending.waiters);
         waiters.into_iter().for_each(|waiter| waiter.notify(&result));

@@ -72,7 +72,7 @@ impl BlobStore {
     ///
     /// # Errors
     /// Fails if the directory cannot be read.
-    #[deprecated = "nodes collect garbage themselves"]
+    #[deprecated = "nodes collect garbage automatically"]
     pub fn tidy(&self, referenced: &BTreeSet<BlobRef>) -> io::Result<BTreeSet<BlobRef>> {
         self.apply_all(self.plan(&mut Collector::default(), referenced, &Withdrawals::default(), Duration::ZERO)?);
         self.delete_abandoned_transfers()?;

@@ -137,7 +137,8 @@ impl BlobService {
         if self.is_enabled() {
             return Ok(());
         }
-        let detail = "this cluster keeps no pictures: finish its upgrade with `client upgrade finish`, or set limits.kept_user_mib";
+        let detail = "image storage is disabled on this cluster; hint: run `client upgrade finish` to finalize the upgrade, \
+             or set limits.kept_user_mib";
         Err(Problem::new(ProblemCode::Conflict, detail))
     }
 
@@ -145,7 +146,7 @@ impl BlobService {
         match timeout(PERMIT_TIMEOUT, semaphore.clone().acquire_owned()).await {
             Ok(Ok(permit)) => Ok(permit),
             _ => {
-                let detail = "too many pictures are on their way to and from this node: try again, or at another node";
+                let detail = "too many concurrent image transfers on this node; hint: retry later or use another node";
                 Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(1000))
             }
         }
@@ -159,7 +160,8 @@ impl BlobService {
         self.check_enabled()?;
         let limit = self.most_bytes;
         if file.bytes > limit {
-            let detail = format!("the file has {}, at most {} are kept", format_size(file.bytes), format_size(limit));
+            let detail =
+                format!("the file size of {} exceeds the limit of {}", format_size(file.bytes), format_size(limit));
             return Err(Problem::new(ProblemCode::TooLarge, detail));
         }
         let permit = Permit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
@@ -188,14 +190,14 @@ impl BlobService {
                 Some((member, Ok(BlobResponse::Full))) => _ = full_nodes.insert(member.node),
                 Some(_) => {}
                 None if full_nodes.is_empty() => {
-                    let detail =
-                        "no majority of the nodes has taken the picture: `client status` shows which are there";
+                    let detail = "cannot store the image on a majority of the nodes; hint: run `client status` to see which \
+                         nodes are reachable";
                     return Err(Problem::new(ProblemCode::NoQuorum, detail));
                 }
                 None => {
                     let full_nodes: Vec<String> = full_nodes.iter().map(ToString::to_string).collect();
                     let detail = format!(
-                        "too little room is left on the disk of node {}: make room there",
+                        "not enough disk space on node {}; hint: free up disk space there",
                         full_nodes.join(" and ")
                     );
                     return Err(Problem::new(ProblemCode::StorageFull, detail));
@@ -223,7 +225,7 @@ impl BlobService {
                 return Ok(());
             }
         }
-        let detail = "no node has the file that this offer names: share the picture again";
+        let detail = "no node has the file that this offer refers to; hint: share the image again";
         Err(Problem::new(ProblemCode::NotFound, detail))
     }
 
@@ -239,7 +241,7 @@ impl BlobService {
             self.ledger.read_barrier().await?;
         }
         let file = self.ledger.raft.read(|ledger| ledger.find_blob(user, offer)).1;
-        let file = file.ok_or_else(|| not_found(format!("the cluster keeps no picture for offer {offer}")))?;
+        let file = file.ok_or_else(|| not_found(format!("no image is stored for offer {offer}")))?;
         let permit = Permit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
         self.open_file(permit, file).await
     }
@@ -275,7 +277,7 @@ impl BlobService {
             self.fetch_from_any(file).await?;
             opened = open().await;
         }
-        let not_found = || Problem::new(ProblemCode::NotFound, "no node has this picture any more");
+        let not_found = || Problem::new(ProblemCode::NotFound, "this image is no longer available on any node");
         Ok((opened.ok_or_else(not_found)?, file, permit))
     }
 
@@ -437,11 +439,15 @@ impl BlobService {
                 let (keys, node) = (self.keys.clone(), self.ledger.shared.node());
                 match spawn_blocking(move || keys.adopt(&current, &old)).await {
                     Ok(Ok(key_id)) => {
-                        let text =
-                            format!("node {node} had an older cluster key, and took {key_id} from node {}", peer.node);
+                        let text = format!(
+                            "node {node} had an outdated cluster key and fetched key {key_id} from node {}",
+                            peer.node
+                        );
                         self.ledger.shared.record(log::Level::Warn, EventKind::Alarm { text });
                     }
-                    Ok(Err(error)) => log::error!("node {node}: node {} has newer cluster keys: {error}", peer.node),
+                    Ok(Err(error)) => {
+                        log::error!("node {node}: cannot adopt the newer cluster keys of node {}: {error}", peer.node)
+                    }
                     Err(_) => {}
                 }
                 break;

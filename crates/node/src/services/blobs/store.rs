@@ -14,9 +14,10 @@ use tokio::io::AsyncWriteExt;
 /// Failure to store a blob.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    #[error("the disk of this node has only {} left, and {} of it are for the log: make room there, for example by emptying kept/quarantine", format_size(*.free), format_size(*.reserved))]
+    #[error("this node has only {} of free disk space, of which {} is reserved for the log; hint: free up disk space, \
+         e.g. by emptying kept/quarantine", format_size(*.free), format_size(*.reserved))]
     Full { free: u64, reserved: u64 },
-    #[error("the file is not the one that was announced")]
+    #[error("the file does not match its declared size and hash")]
     OtherFile,
     #[error("cannot write to {path}: {source}")]
     Disk { path: PathBuf, source: io::Error },
@@ -54,7 +55,7 @@ impl BlobStore {
         let mut hasher = blake3::Hasher::new();
         hasher.update_reader(&mut handle).ok()?;
         if hasher.finalize() != file.hash.0 {
-            log::warn!("{} is damaged, and is deleted", path.display());
+            log::warn!("deleting corrupt blob {}", path.display());
             let _ = fs::remove_file(&path);
             return None;
         }
@@ -195,10 +196,10 @@ mod tests {
         for wrong in [&b"picturE"[..], b"pictur", b"pictures"] {
             assert!(matches!(put(&store, expected, wrong).await, Err(StoreError::OtherFile)));
         }
-        assert!(!store.has(expected) && file_count(&store) == 0, "nothing half done stays");
+        assert!(!store.has(expected) && file_count(&store) == 0, "no partial file may remain");
         put(&store, expected, b"picture").await.unwrap();
         assert_eq!(store.read_chunk(expected, 0).as_deref(), Some(&b"picture"[..]));
-        assert_eq!(store.read_chunk(expected, 7).as_deref(), Some(&b""[..]), "the end");
+        assert_eq!(store.read_chunk(expected, 7).as_deref(), Some(&b""[..]), "the chunk at EOF must be empty");
         let full_store = BlobStore { reserved: u64::MAX, ..store };
         assert!(matches!(put(&full_store, blob_ref(b"other"), b"other").await, Err(StoreError::Full { .. })));
     }

@@ -114,7 +114,7 @@ async fn request_over_cut_link_times_out_or_fails_on_heal() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, all_connected).await.expect("five connections are greeted");
+    tokio::time::timeout(TEST_TIMEOUT, all_connected).await.expect("five connections should complete the handshake");
     for cut in cuts() {
         faults.replace(&[cut]).unwrap();
         let response = call(SHORT_TIMEOUT).await;
@@ -126,7 +126,7 @@ async fn request_over_cut_link_times_out_or_fails_on_heal() {
         let (response, ()) = tokio::join!(call(TEST_TIMEOUT), heal);
         assert!(matches!(response, Err(RpcError::Unreachable(_))), "{cut}: {response:?}");
         let retry = async { while call(TEST_TIMEOUT).await.is_err() {} };
-        tokio::time::timeout(TEST_TIMEOUT, retry).await.unwrap_or_else(|_| panic!("no answer after {cut}"));
+        tokio::time::timeout(TEST_TIMEOUT, retry).await.unwrap_or_else(|_| panic!("no response after {cut}"));
     }
 }
 
@@ -158,7 +158,11 @@ async fn probe_over_cut_link_times_out() {
             assert_eq!(pool.probe(PEER, Duration::from_millis(10)).await, ProbeOutcome::NoAnswer, "{cut}");
         }
         faults.replace(&[LinkFault { delay_ms: 50, ..LinkFault::none(PEER) }]).unwrap();
-        assert_eq!(pool.probe(PEER, Duration::from_millis(10)).await, ProbeOutcome::NoAnswer, "slower than its limit");
+        assert_eq!(
+            pool.probe(PEER, Duration::from_millis(10)).await,
+            ProbeOutcome::NoAnswer,
+            "delay exceeds the probe timeout"
+        );
         assert_eq!(pool.probe(PEER, TEST_TIMEOUT).await, expected);
     }
 }
@@ -219,7 +223,7 @@ async fn delayed_frames_stay_ordered_and_are_dropped_on_cut() {
         assert_eq!(injector.submit(vec![i]), None);
     }
     faults.replace(&[]).unwrap();
-    assert_eq!(injector.submit(vec![50]), None, "it must not overtake the others");
+    assert_eq!(injector.submit(vec![50]), None, "frame must not overtake the delayed frames");
     for i in 1..=50 {
         assert_eq!(injector.next_delayed().await, [i]);
     }
@@ -245,5 +249,5 @@ async fn delayed_frames_are_bounded() {
     for _ in 0..4 * MAX_DELAYED_BYTES / MAX_MESSAGE_BYTES {
         injector.submit(vec![0; MAX_MESSAGE_BYTES]);
     }
-    assert_eq!(injector.delayed_bytes, MAX_DELAYED_BYTES, "the largest frames pass, two at a time");
+    assert_eq!(injector.delayed_bytes, MAX_DELAYED_BYTES, "the queue should hold two maximum-size frames");
 }

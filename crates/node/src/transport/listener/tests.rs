@@ -120,7 +120,7 @@ async fn start_server_with_timeout(handshake_timeout: Duration, max_connections:
 
 impl TestServer {
     async fn next_event(&mut self) -> String {
-        tokio::time::timeout(TEST_TIMEOUT, self.events.recv()).await.expect("something arrives").unwrap()
+        tokio::time::timeout(TEST_TIMEOUT, self.events.recv()).await.expect("an event should arrive").unwrap()
     }
 
     async fn expect_no_event(&mut self) {
@@ -185,8 +185,9 @@ async fn poll_briefly<T>(mut next: impl AsyncFnMut() -> T) -> Option<T> {
 /// Reads until the listener closes the connection.
 async fn read_until_closed(mut stream: impl AsyncRead + Unpin) -> Vec<u8> {
     let mut response = Vec::new();
-    let result =
-        tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.expect("the node closes it");
+    let result = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response))
+        .await
+        .expect("listener should close the connection");
     // A reset also counts as closed.
     let _ = result;
     response
@@ -267,7 +268,7 @@ async fn idle_or_slow_handshake_times_out() {
     tokio::select! {
         () = trickle => {}
         () = closed => {}
-        () = tokio::time::sleep(TEST_TIMEOUT) => panic!("it is still open"),
+        () = tokio::time::sleep(TEST_TIMEOUT) => panic!("connection was not closed"),
     }
 }
 
@@ -339,7 +340,10 @@ async fn only_members_are_admitted_once_membership_exists() {
     let removed = [member(3)].into();
     server.membership.send_replace(Membership { places: addresses, removed, log_length: 5, ..Membership::default() });
     let Connection { mut reader, .. } = existing;
-    assert!(!matches!(reader.message::<NodeFrame>(MAX_MESSAGE_BYTES).await, Ok(Some(_))), "it is closed");
+    assert!(
+        !matches!(reader.message::<NodeFrame>(MAX_MESSAGE_BYTES).await, Ok(Some(_))),
+        "connection should be closed"
+    );
 
     for purpose in [
         ConnectionKind::Control,
@@ -444,7 +448,7 @@ async fn accept_fault(tls: &NodeTls, client_cert: Option<(String, String)>) -> T
         }
     });
     let (stream, _) = socket.accept().await.unwrap();
-    let rejected = tls.accept(stream).await.err().expect("it is refused");
+    let rejected = tls.accept(stream).await.err().expect("handshake should be rejected");
     let HandshakeError::Fault(fault) = rejected.why else { panic!("{}", rejected.why) };
     client.abort();
     fault
@@ -621,9 +625,9 @@ async fn connection_limit_blocks_until_permit_is_released() {
     let third = server.connect_with_handshake(ConnectionKind::Raft(RaftLane::Vote));
     tokio::pin!(third);
     let result = tokio::time::timeout(Duration::from_millis(100), &mut third).await;
-    assert!(result.is_err(), "the third waits");
+    assert!(result.is_err(), "third connection should wait for a permit");
     drop(first);
-    tokio::time::timeout(TEST_TIMEOUT, third).await.expect("its turn comes");
+    tokio::time::timeout(TEST_TIMEOUT, third).await.expect("third connection should be accepted");
 }
 
 /// A peer that opens many idle connections must not exhaust the connection limit.
@@ -641,7 +645,10 @@ async fn new_connection_evicts_old_one_from_same_peer() {
     let mut other = server.connect_with_handshake(ConnectionKind::Raft(RaftLane::Append)).await;
     send(&mut other, &NodeFrame::Raft { id: 1, request: OpaqueBytes(vec![1]) }).await;
     let mut byte = [0];
-    tokio::time::timeout(TEST_TIMEOUT, other.read_exact(&mut byte)).await.expect("it is served").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, other.read_exact(&mut byte))
+        .await
+        .expect("request should get a response")
+        .unwrap();
     drop(latest);
 }
 
@@ -706,7 +713,7 @@ async fn cut_link_blocks_responses() {
         assert!(result.is_none(), "{result:?}");
         server.faults.replace(&[]).unwrap();
         let result = tokio::time::timeout(TEST_TIMEOUT, reader.message::<NodeFrame>(MAX_MESSAGE_BYTES)).await.unwrap();
-        assert!(!matches!(result, Ok(Some(_))), "so that nobody waits for a lost answer: {result:?}");
+        assert!(!matches!(result, Ok(Some(_))), "connection should close so that the peer stops waiting: {result:?}");
     }
 }
 
@@ -754,6 +761,6 @@ async fn session_resumption_fails_after_certificate_expires() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    let error = error.await.expect("it is refused when its time is over");
+    let error = error.await.expect("dial should fail once the certificate expires");
     assert!(was_accepted && now_secs() >= until_s, "{error}");
 }

@@ -14,15 +14,13 @@ use crate::support::output::{Format, json_line, print_line};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client backup cluster.icb
-  client backup cluster.icb --force -o json      replaces the last one
-  client backup - | ssh nas 'cat > cluster.icb'
-
-The users, their rights and view counts, and the keys and values, as they are when it begins; the cluster goes on meanwhile. \
-`cloud-node restore` reads it. The cluster's secrets are not in it: keep a copy of data/cluster, or of what `cloud-node init` made, as \
-well. Needs the admin token.")]
+#[command(
+    before_help = "Examples:\n  client backup cluster.icb\n  client backup cluster.icb --force -o json      Overwrite the previous \
+     backup\n  client backup - | ssh nas 'cat > cluster.icb'\n\nThe backup is a point-in-time snapshot of users, \
+     permissions, view counts and the key-value store, taken while the cluster keeps running. Restore it with \
+     `cloud-node restore`. It does not include the cluster secrets, so also keep a copy of data/cluster or of the \
+     files created by `cloud-node init`. Requires the admin token."
+)]
 pub struct Arguments {
     /// Output file, or - for stdout
     #[arg(value_name = "FILE")]
@@ -46,7 +44,7 @@ struct BackupSummary {
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let sink = Sink::check_binary(&arguments.file, arguments.force.into())?;
     if sink == Sink::Stdout && arguments.output == Format::Json {
-        let message = "the backup itself goes to stdout: name a file, or leave -o json out";
+        let message = "cannot use -o json when the backup is written to stdout; hint: specify a file, or omit -o json";
         return Err(CommandError::new(Exit::Usage, message));
     }
     let mut download = target.open(None)?.backup().await?;

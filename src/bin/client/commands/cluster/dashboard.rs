@@ -15,14 +15,12 @@ use crate::support::output::print_line;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client dashboard                 prints an address; open it in a browser
-  client dashboard --control       with buttons that kill, fail, cut off, slow
-  client dashboard runs/latest     plays the last run of the demo
-
-The page is served on this machine alone, to whoever has the printed address, until Ctrl-C. While none is open, the nodes are left alone. \
-Exit code 6 if the recorded run is damaged.")]
+#[command(
+    before_help = "Examples:\n  client dashboard                 Print a URL to open in a browser\n  client dashboard \
+     --control       Add buttons that inject faults\n  client dashboard runs/latest     Replay the last demo run\n\n\
+     The dashboard runs until Ctrl-C and is accessible only from this machine, through the printed URL. Nodes are \
+     polled only while the page is open. Exits with code 6 if the recorded run is corrupt."
+)]
 pub struct Arguments {
     /// Directory of a recorded run to replay instead of showing a running cluster
     #[arg(value_name = "RUN")]
@@ -45,10 +43,12 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     };
     let page = page.map_err(|error| match error {
         LivePageError::Client(error) => error.into(),
-        LivePageError::Page(_) => CommandError::new(Exit::Failure, format!("{error}; choose another port with --port")),
+        LivePageError::Page(_) => {
+            CommandError::new(Exit::Failure, format!("{error}; hint: choose another port with --port"))
+        }
     })?;
     print_line(&page.address)?;
-    eprintln!("open this address in a browser on this machine; Ctrl-C ends the page");
+    eprintln!("open this URL in a browser on this machine; press Ctrl-C to stop");
     std::future::pending().await
 }
 
@@ -81,7 +81,7 @@ async fn kill(directory: PathBuf, node: NodeId) -> Result<String, String> {
     match result {
         Ok(Some(true)) => Ok(lines.join("; ")),
         Ok(Some(false)) => Err(lines.join("; ")),
-        Ok(None) => Err("the runner of these nodes has ended".to_owned()),
-        Err(error) => Err(format!("the runner does not answer: {error}")),
+        Ok(None) => Err("the runner for these nodes has exited".to_owned()),
+        Err(error) => Err(format!("cannot reach the runner: {error}")),
     }
 }

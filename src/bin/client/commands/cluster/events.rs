@@ -15,11 +15,10 @@ use crate::support::target::TargetArguments;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client events                   the last events of all nodes, in order of time
-  client events --follow          and what happens next, until Ctrl-C
-  client events -o json | jq 'select(.kind == \"elected\")'")]
+#[command(
+    before_help = "Examples:\n  client events                   Show recent events from all nodes\n  client events \
+     --follow          Stream new events until Ctrl-C\n  client events -o json | jq 'select(.kind == \"elected\")'"
+)]
 pub struct EventsArguments {
     /// Stream new events until Ctrl-C
     #[arg(short, long)]
@@ -33,13 +32,11 @@ pub struct EventsArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client explain-election         the last one: who called it, loads and votes
-  client explain-election 7       how the coordinator of term 7 was found
-  client explain-election -o json
-
-The cluster remembers its last 64 elections. Exit code 3 if it does not remember that term.")]
+#[command(
+    before_help = "Examples:\n  client explain-election         Explain the latest election\n  client explain-election \
+     7       Explain the election of term 7\n  client explain-election -o json\n\nThe cluster retains its last 64 \
+     elections. Exits with code 3 if the term is not among them."
+)]
 pub struct ExplainArguments {
     /// Election term [default: latest]
     pub term: Option<u64>,
@@ -62,7 +59,7 @@ pub async fn show_events(arguments: &EventsArguments, target: &TargetArguments) 
             return Err(cluster.unavailable_error().into());
         }
         if let Some(node) = arguments.node.filter(|node| !reports.iter().any(|report| report.node == Some(*node))) {
-            return Err(CommandError::new(Exit::NotFound, format!("there is no node {node}")));
+            return Err(CommandError::new(Exit::NotFound, format!("node {node} not found")));
         }
         for event in &events {
             print_line(&match arguments.output {
@@ -92,11 +89,11 @@ pub async fn explain_election(arguments: &ExplainArguments, target: &TargetArgum
     };
     let Some(result) = election else {
         if elections.is_empty() {
-            return Err(CommandError::new(Exit::NotFound, "no election is remembered: the cluster has not begun yet"));
+            return Err(CommandError::new(Exit::NotFound, "no elections recorded: the cluster has not started yet"));
         }
         let terms: Vec<String> = elections.iter().map(|result| result.coordinator.term.to_string()).collect();
-        let term = arguments.term.map_or(String::new(), |term| format!(" of term {term}"));
-        let message = format!("no election{term} is remembered; there are those of terms {}", terms.join(", "));
+        let term = arguments.term.map_or(String::new(), |term| format!(" for term {term}"));
+        let message = format!("no election recorded{term} (available terms: {})", terms.join(", "));
         return Err(CommandError::new(Exit::NotFound, message));
     };
     if arguments.output == Format::Json {
@@ -107,7 +104,7 @@ pub async fn explain_election(arguments: &ExplainArguments, target: &TargetArgum
     let events = Observer::new(cluster).poll().await.events;
     let is_this_election = |event: &&Event| matches!(&event.what, EventKind::Elected(elected) if elected.coordinator == result.coordinator);
     let date_line =
-        events.iter().find(is_this_election).map(|event| format!("  On {}", format_local(event.at_unix_ms)));
+        events.iter().find(is_this_election).map(|event| format!("  Time: {}", format_local(event.at_unix_ms)));
     date_line.map_or(Ok(()), |date_line| print_line(&date_line))
 }
 

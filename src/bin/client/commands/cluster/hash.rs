@@ -14,14 +14,12 @@ use crate::support::output::{Format, TableLayout, json_line, new_table, print_li
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client hash
-  client hash -o json | jq .equal
-
-Asks every node for a hash of everything that it has applied, until all that answer have applied the same entries. One that is cut off \
-from the majority gets none, and has a second to come back. Exit code 0 if the hashes are equal, 6 if they are not, 4 if they cannot be \
-compared: fewer than two nodes answer, or one stays behind.")]
+#[command(
+    before_help = "Examples:\n  client hash\n  client hash -o json | jq .equal\n\nPolls each node for a hash of its applied state \
+     until all reachable nodes have applied the same entries. A node that is partitioned from the majority receives \
+     no new entries and is given one second to rejoin. Exits with code 0 if the hashes are equal, 6 if they differ, \
+     and 4 if they cannot be compared because fewer than two nodes respond or a node is lagging."
+)]
 pub struct HashArguments {
     /// Maximum time to wait for all nodes to apply the same entries
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
@@ -123,17 +121,20 @@ pub async fn hash(arguments: &HashArguments, target: &TargetArguments) -> Result
             if let Some(result) = outcome.label() {
                 let (responding, total) =
                     (hash_report.nodes.iter().filter(|row| row.hash.is_some()).count(), hash_report.nodes.len());
-                let coverage =
-                    if responding < total { format!(", {responding} of {total} nodes answer") } else { String::new() };
+                let coverage = if responding < total {
+                    format!(", {responding} of {total} nodes responded")
+                } else {
+                    String::new()
+                };
                 print_line(&format!("{result}{coverage}"))?;
             }
         }
     }
     match outcome {
         HashComparison::Equal => Ok(()),
-        HashComparison::Different => Err(CommandError::new(Exit::Corrupt, "the replicas are not equal")),
+        HashComparison::Different => Err(CommandError::new(Exit::Corrupt, "replica hashes differ")),
         HashComparison::Lagging => Err(CommandError::new(Exit::Unavailable, describe_lag(&hash_report.nodes))),
-        HashComparison::TooFewNodes => Err(CommandError::new(Exit::Unavailable, "fewer than two nodes answer")),
+        HashComparison::TooFewNodes => Err(CommandError::new(Exit::Unavailable, "fewer than two nodes responded")),
     }
 }
 
@@ -144,7 +145,7 @@ fn describe_lag(rows: &[ReplicaHash]) -> String {
         let reason = row.problem.as_ref().map_or_else(String::new, |problem| format!(" ({problem})"));
         Some(format!("{} has applied {commit} of {max_commit} entries{reason}", row.address))
     });
-    format!("{}: `client status` shows more", lagging.collect::<Vec<_>>().join(", "))
+    format!("{}; hint: run `client status` for details", lagging.collect::<Vec<_>>().join(", "))
 }
 
 /// The result of comparing replica hashes.
@@ -187,7 +188,7 @@ impl HashComparison {
         match self {
             HashComparison::Equal => Some("equal"),
             HashComparison::Different => Some("not equal"),
-            HashComparison::Lagging => Some("not comparable: one is behind"),
+            HashComparison::Lagging => Some("not comparable: a node is lagging"),
             HashComparison::TooFewNodes => None,
         }
     }

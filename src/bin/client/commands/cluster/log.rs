@@ -11,16 +11,13 @@ use crate::support::output::{Format, json_line, print_line};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client log                    the last 20 entries, and which nodes have them
-  client log --last 100
-  client log --node 2           as node 2 has them
-  client log -o json | jq '.entries[].does'
-
-Every node has the same log: what is written there is done by all, in this order. An entry counts when a majority has it. One that a node \
-had alone when it was cut off is gone once the links are healed. Who opened or shares which picture is not shown. \
-`cloud-node log data/node-1` reads the files of a node that does not run.")]
+#[command(
+    before_help = "Examples:\n  client log                    the last 20 entries and which nodes have them\n  client log --last \
+     100\n  client log --node 2           only node 2's log\n  client log -o json | jq '.entries[].does'\n\nAll nodes \
+     apply the same log entries in the same order. An entry is committed once a majority has stored it. An entry \
+     stored only by a partitioned node is discarded when the partition heals. The output does not show who viewed or \
+     shared which image. To read the log of a stopped node, run `cloud-node log data/node-1`."
+)]
 pub struct Arguments {
     /// Number of entries to show
     #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = integer_parser(1..=MAX_ENTRIES))]
@@ -55,7 +52,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         if let Some(rejection) = cluster.non_retryable_error() {
             return Err(rejection.into());
         }
-        return Err(CommandError::new(Exit::Unavailable, format!("no node answers: {}", errors.join("; "))));
+        return Err(CommandError::new(Exit::Unavailable, format!("no node is reachable: {}", errors.join("; "))));
     }
     let table = LogTable::from_tails(&tails, *last);
     match output {
@@ -63,7 +60,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         Format::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
     }
     for line in errors.iter().filter(|_| node.is_none()) {
-        eprintln!("no log from {line}");
+        eprintln!("warning: cannot get the log from {line}");
     }
     Ok(())
 }

@@ -21,18 +21,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    before_help = "\
-Examples:
-  client members                                  who belongs to the cluster
-  cloud-node 4 --listen 127.0.0.1:8004 --join     a new node waits
-  client members add 4 127.0.0.1:8004             takes it in
-  cloud-node 2 --listen 127.0.0.1:8012 --data DIR --join
-  client members replace 2 127.0.0.1:8012         puts it in place of the old
-  client members remove 2
-
-A new member gets the log as a learner and becomes a voter when it has caught up; the cluster answers all the while. The node that is \
-replaced or removed is told so, and stops with exit code 5. Changes need the admin token. Exit code 1 if the change may not be made \
-now, with the reason; 3 if there is no such node; 4 without a quorum."
+    before_help = "Examples:\n  client members                                  list the members\n  cloud-node 4 --listen \
+         127.0.0.1:8004 --join     start a new node\n  client members add 4 127.0.0.1:8004             add it to the \
+         cluster\n  cloud-node 2 --listen 127.0.0.1:8012 --data DIR --join\n  client members replace 2 \
+         127.0.0.1:8012         replace the old node 2\n  client members remove 2\n\nA new member joins as a learner \
+         and is promoted to voter once it has caught up with the log. The cluster stays available throughout. A \
+         replaced or removed node is notified and exits with code 5. Membership changes require the admin token.\n\n\
+         Exit codes: 1 if the change is not allowed right now (the reason is printed), 3 if the node does not exist, \
+         4 if there is no quorum."
 )]
 pub struct Arguments {
     #[command(subcommand)]
@@ -77,7 +73,7 @@ pub struct NewMemberArguments {
 fn parse_wait(text: &str) -> Result<Duration, String> {
     let time = parse_duration(text)?;
     let max_wait = Duration::from_millis(MAX_CATCH_UP_TIMEOUT_MS);
-    if time <= max_wait { Ok(time) } else { Err(format!("a change waits for at most 1h, not {text}")) }
+    if time <= max_wait { Ok(time) } else { Err(format!("the maximum wait is 1h, got {text}")) }
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
@@ -128,7 +124,7 @@ async fn print_progress(cluster: &Cluster, node: NodeId) -> std::convert::Infall
         let Ok(members) = cluster.members().await else { continue };
         let learner = members.members.iter().find(|member| member.node == node && member.role == MemberRole::Learner);
         if let Some(entries) = learner.and_then(|learner| learner.entries) {
-            eprintln!("node {node} is a learner and has {entries} of {} entries", members.entries);
+            eprintln!("learner node {node} is catching up: {entries} of {} entries", members.entries);
         }
     }
 }
@@ -138,12 +134,12 @@ fn print_members(members: &MemberList, format: Format) -> Result<(), CommandErro
         return print_line(&json_line(members)?);
     }
     if members.members.is_empty() {
-        let text = "the cluster has not begun yet: it waits until all configured nodes answer one another";
+        let text = "the cluster has not formed yet: waiting for all configured nodes to connect to each other";
         return Err(CommandError::new(Exit::Unavailable, text));
     }
     let table = |_| {
         let mut table = new_table();
-        table.set_header(["NODE", "INCARNATION", "ROLE", "ADDRESS", "NODE ADDRESS", "SINCE", "LAST SEEN", "ENTRIES"]);
+        table.set_header(["NODE", "INCARNATION", "ROLE", "ADDRESS", "PEER ADDRESS", "SINCE", "LAST SEEN", "ENTRIES"]);
         for member in &members.members {
             table.add_row(member_row(member, members));
         }
@@ -152,10 +148,10 @@ fn print_members(members: &MemberList, format: Format) -> Result<(), CommandErro
     let [incarnation, node_address, since] = [1, 4, 5];
     print_table(table, &[incarnation, node_address, since])?;
     if members.is_changing {
-        print_line("a change of the voters is under way")?;
+        print_line("a membership change is in progress")?;
     }
     if !members.leads {
-        let text = format!("as node {} knows it, which does not lead", members.node);
+        let text = format!("reported by node {}, which is not the leader", members.node);
         eprintln!("{text}");
     }
     Ok(())
@@ -185,7 +181,7 @@ fn member_row(member: &MemberStatus, members: &MemberList) -> Vec<String> {
         member.role.to_string(),
         member.address.clone(),
         member.peer_address.clone(),
-        member.since_unix_ms.map_or_else(|| "the beginning".to_owned(), |since| format_age(time::unix_millis(), since)),
+        member.since_unix_ms.map_or_else(|| "bootstrap".to_owned(), |since| format_age(time::unix_millis(), since)),
         last_seen,
         member.entries.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
     ]
@@ -199,6 +195,6 @@ mod tests {
     fn age_uses_largest_fitting_unit() {
         let ages = [5_000, 150_000, 7_200_000, 200_000_000].map(|now| format_age(now, 0));
         assert_eq!(ages, ["5 s ago", "2 min ago", "2 h ago", "2 days ago"]);
-        assert_eq!(format_age(0, 5_000), "0 s ago", "clocks differ");
+        assert_eq!(format_age(0, 5_000), "0 s ago", "clock skew must not underflow");
     }
 }

@@ -12,14 +12,12 @@ use crate::support::output::{Format, json_line, print_line};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client shutdown 2
-  client shutdown coordinator        another node takes over
-  client restart 2                   lets it take part again
-
-The node hands over if it coordinates, finishes its jobs, and stands by: its process lives, and it takes part in nothing. To end the \
-process, use `cloud-node down 2`.")]
+#[command(
+    before_help = "Examples:\n  client shutdown 2\n  client shutdown coordinator        another node takes over\n  client restart \
+     2                   bring node 2 back\n\nThe node transfers leadership if it is the coordinator, finishes its \
+     jobs and goes on standby: its process keeps running but does not participate in the cluster. To stop the \
+     process, run `cloud-node down 2`."
+)]
 pub struct ShutdownArguments {
     /// Node ID, or `coordinator`
     #[arg(value_name = "NODE")]
@@ -33,11 +31,10 @@ pub struct ShutdownArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client restart 2                   after `client shutdown 2`
-
-It catches up with the others, and is Active then. `cloud-node restart 2` ends the process and starts another one.")]
+#[command(
+    before_help = "Examples:\n  client restart 2                   after `client shutdown 2`\n\nThe node catches up with the \
+     cluster and then becomes Active. To restart the process itself, run `cloud-node restart 2`."
+)]
 pub struct RestartArguments {
     /// Node ID
     #[arg(value_name = "NODE")]
@@ -58,8 +55,8 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &TargetArguments) -
     if !arguments.yes && remaining_voters.has_quorum() && cluster.has_lost_quorum_since(&remaining_voters).await {
         cluster.restart(node).await?;
         let text = format!(
-            "another node was shut down at the same moment, and without both there is no majority: node {node} takes part again; to shut it down \
-             all the same, add --yes"
+            "node {node} was brought back: another node was shut down concurrently, and losing both would break \
+             quorum; hint: pass --yes to shut it down anyway"
         );
         return Err(CommandError::new(Exit::Failure, text));
     }
@@ -70,10 +67,10 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &TargetArguments) -
         return print_line(&json_line(&json!({ "node": node, "stands_by": true, "coordinator": coordinator }))?);
     }
     let coordinator_status = coordinator.map_or_else(
-        || "nobody coordinates, so nothing can be written".to_owned(),
-        |coordinator| format!("node {} coordinates in term {}", coordinator.node, coordinator.term),
+        || "there is no coordinator, so writes are unavailable".to_owned(),
+        |coordinator| format!("node {} is the coordinator in term {}", coordinator.node, coordinator.term),
     );
-    eprintln!("node {node} stands by, {coordinator_status}; `client restart {node}` lets it take part again");
+    eprintln!("node {node} is on standby; {coordinator_status}. Run `client restart {node}` to bring it back.");
     Ok(())
 }
 
@@ -86,9 +83,9 @@ pub async fn restart(arguments: &RestartArguments, target: &TargetArguments) -> 
         return print_line(&json_line(&json!({ "node": node, "stood_by": stood_by }))?);
     }
     let status = match (stood_by, has_caught_up) {
-        (false, _) => "is Active: it was not shut down, and nothing was done",
-        (true, true) => "has caught up, and is Active",
-        (true, false) => "takes part again; it catches up when there is a majority",
+        (false, _) => "is already Active; nothing to do",
+        (true, true) => "has caught up and is Active",
+        (true, false) => "has rejoined and will catch up once there is a quorum",
     };
     eprintln!("node {node} {status}");
     Ok(())
@@ -97,7 +94,8 @@ pub async fn restart(arguments: &RestartArguments, target: &TargetArguments) -> 
 fn explain_connection_error(error: ClientError, node: NodeId) -> CommandError {
     match &error {
         ClientError::Exchange { source: AttemptError::Connection(_), .. } => {
-            let text = format!("node {node} does not run: `cloud-node up` starts it, or `cloud-node {node}`");
+            let text =
+                format!("node {node} is not running; hint: start it with `cloud-node up` or `cloud-node {node}`");
             CommandError::new(Exit::Unavailable, text)
         }
         _ => error.into(),
@@ -108,8 +106,8 @@ fn explain_connection_error(error: ClientError, node: NodeId) -> CommandError {
 async fn confirm_loss_of_majority(node: NodeId, remaining_voters: &RemainingVoters) -> Result<(), CommandError> {
     let nodes = pluralize(remaining_voters.taking_part.len() as u64, "node", "nodes");
     let consequence = format!(
-        "without node {node}, {nodes} would take part, and it takes {} to elect and to write anything",
+        "shutting down node {node} leaves {nodes} active, but elections and writes require {}",
         remaining_voters.majority
     );
-    confirm::confirm(&consequence, "Shut it down all the same?").await
+    confirm::confirm(&consequence, "Shut it down anyway?").await
 }

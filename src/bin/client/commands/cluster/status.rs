@@ -18,14 +18,12 @@ use crate::support::target::TargetArguments;
 const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client status
-  client status --watch
-  client status -o json | jq '.nodes[] | select(.answers)'
-
-LAG is how many committed entries a node has not applied yet. For a node that does not answer, state, load and LAST SEEN are what the \
-others last heard of it. Links that are cut, slow or lossy stand below the table. Exit code 4 if no node answers.")]
+#[command(
+    before_help = "Examples:\n  client status\n  client status --watch\n  client status -o json | jq '.nodes[] | \
+     select(.answers)'\n\nLAG is the number of committed entries that a node has not applied yet. For an unreachable \
+     node, STATE, LOAD and LAST SEEN are the last values observed by its peers. Cut, slow and lossy links are listed \
+     below the table. Exits with code 4 if no node responds."
+)]
 pub struct Arguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -113,12 +111,12 @@ fn node_row(row: &NodeOverview, coordinator: Option<Leadership>, layout: TableLa
     let state = row.state.map_or_else(dash, |state| state.to_string());
     let is_standby = row.status.as_ref().is_some_and(|status| status.stands_by);
     let (state, color) = match (row.answers, row.state) {
-        _ if is_standby => ("stands by".to_owned(), Color::Yellow),
+        _ if is_standby => ("standby".to_owned(), Color::Yellow),
         (true, Some(NodeState::Active)) => (state, Color::Green),
         (true, Some(NodeState::Recovering | NodeState::Stopping)) => (state, Color::Yellow),
         (true, _) => (state, Color::Red),
-        (false, Some(_)) if layout == TableLayout::Full => (format!("no answer (was {state})"), Color::Red),
-        (false, _) => ("no answer".to_owned(), Color::Red),
+        (false, Some(_)) if layout == TableLayout::Full => (format!("unreachable (was {state})"), Color::Red),
+        (false, _) => ("unreachable".to_owned(), Color::Red),
     };
     let is_coordinator = row.node.is_some() && coordinator.map(|leadership| leadership.node) == row.node;
     let role = status_field(|status| status.role.to_string());
@@ -126,8 +124,8 @@ fn node_row(row: &NodeOverview, coordinator: Option<Leadership>, layout: TableLa
     let no_quorum_ms =
         row.status.as_ref().and_then(|status| status.without_quorum_ms).filter(|_| coordinator.is_some());
     let role = match (row.is_stale_leader(coordinator), is_coordinator && row.answers, no_quorum_ms, layout) {
-        (true, _, _, TableLayout::Full) => "cut off, commits nothing".to_owned(),
-        (true, _, _, TableLayout::Compact) | (false, false, Some(_), TableLayout::Compact) => "cut off".to_owned(),
+        (true, _, _, TableLayout::Full) => "partitioned, cannot commit".to_owned(),
+        (true, _, _, TableLayout::Compact) | (false, false, Some(_), TableLayout::Compact) => "partitioned".to_owned(),
         (false, true, _, TableLayout::Full) => format!("{role} [COORDINATOR]"),
         (false, true, _, TableLayout::Compact) => "coordinator".to_owned(),
         (false, false, Some(no_quorum_ms), TableLayout::Full) => {

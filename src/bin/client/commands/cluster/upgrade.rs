@@ -12,15 +12,11 @@ use crate::support::target::TargetArguments;
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    before_help = "\
-Examples:
-  client upgrade                     how far it is, and what comes next
-  client backup before.icb
-  client upgrade finish
-
-Install the new release on one machine after the other: restart the node, and wait for `cloud-node ready`. Until you finish the upgrade, \
-the cluster works like the old release, and each node can get its old program back. What is new works after that. Finishing needs the \
-admin token."
+    before_help = "Examples:\n  client upgrade                     show progress and the next step\n  client backup \
+         before.icb\n  client upgrade finish\n\nInstall the new release one machine at a time: restart the node, then \
+         wait for `cloud-node ready`. Until you finish the upgrade, the cluster keeps the old cluster version and any \
+         node can be rolled back to the old binary. New features become available once you finish. Finishing requires \
+         the admin token."
 )]
 pub struct Arguments {
     #[command(subcommand)]
@@ -58,24 +54,27 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let UpgradeStatus { level, newest, .. } = upgrade;
     if !yes && level < newest {
         let consequence = format!(
-            "after this step no program older than {newest} can take part or read the data, and the only way back is a backup, as `client backup \
-             before-{newest}.icb` makes one"
+            "after this step, binaries older than {newest} cannot join the cluster or read its data, and rolling \
+             back requires a backup (create one with `client backup before-{newest}.icb`)"
         );
-        confirm::confirm(&consequence, "Go on?").await?;
+        confirm::confirm(&consequence, "Continue?").await?;
     }
     let version = cluster.finish_upgrade().await?.level;
     if arguments.output == Format::Json {
         return print_line(&json_line(&json!({ "level": version, "is_finished": true }))?);
     }
-    eprintln!("the cluster works like {version} from now on");
+    eprintln!("cluster version set to {version}");
     Ok(())
 }
 
 /// Returns a message if the upgrade has not started, i.e. all nodes run an older release than this client.
 fn not_started_message(upgrade: &UpgradeStatus) -> Option<String> {
     let (client_version, releases) = (ClusterVersion::NEWEST, upgrade.releases());
-    (upgrade.newest < client_version)
-        .then(|| format!("{releases}, and this client is of {client_version}: install {client_version} on one machine after the other"))
+    (upgrade.newest < client_version).then(|| {
+        format!(
+            "{releases}, but this client is version {client_version}; install {client_version} on one machine at a time"
+        )
+    })
 }
 
 fn print_upgrade(upgrade: &UpgradeStatus, format: Format) -> Result<(), CommandError> {
@@ -86,6 +85,6 @@ fn print_upgrade(upgrade: &UpgradeStatus, format: Format) -> Result<(), CommandE
         (value["is_finished"], value["next"]) = (json!(is_finished), json!(next));
         return print_line(&json_line(&value)?);
     }
-    let suffix = if is_finished { ", and no upgrade is under way" } else { "" };
+    let suffix = if is_finished { "; no upgrade is in progress" } else { "" };
     print_line(&next.unwrap_or_else(|| upgrade.releases() + suffix))
 }

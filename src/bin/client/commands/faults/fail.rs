@@ -13,12 +13,10 @@ use crate::support::output::{Format, json_line, print_line};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client fail coordinator --for 5s
-  client fail 2 --for 500ms
-
-A failed node ignores all communication, keeps its connections open, and recovers by itself.")]
+#[command(
+    before_help = "Examples:\n  client fail coordinator --for 5s\n  client fail 2 --for 500ms\n\nA failed node ignores all \
+     messages but keeps its connections open. It recovers automatically."
+)]
 pub struct Arguments {
     /// Node ID, or `coordinator`
     #[arg(value_name = "NODE")]
@@ -35,7 +33,11 @@ pub struct Arguments {
 fn parse_failure_duration(text: &str) -> Result<Duration, String> {
     let parsed = parse_duration(text)?;
     let valid_range = Duration::from_millis(1)..=FailCommand::MAX_DURATION;
-    if valid_range.contains(&parsed) { Ok(parsed) } else { Err(format!("a failure lasts from 1ms to 10m, not {text}")) }
+    if valid_range.contains(&parsed) {
+        Ok(parsed)
+    } else {
+        Err(format!("duration must be between 1ms and 10m, got {text}"))
+    }
 }
 
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
@@ -44,6 +46,6 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     if arguments.output == Format::Json {
         return print_line(&json_line(&json!({ "node": node, "duration_ms": duration_ms }))?);
     }
-    eprintln!("node {node} fails for {}", format::format_duration(arguments.duration));
+    eprintln!("node {node} is simulating a failure for {}", format::format_duration(arguments.duration));
     Ok(())
 }

@@ -6,11 +6,10 @@ use crate::support::output::Format;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client heal
-
-Takes every cut, delay and loss away, at every node that answers. Exit code 4 if one did not.")]
+#[command(
+    before_help = "Examples:\n  client heal\n\nClears all partitions, delays and packet loss on every reachable node. Exits with \
+     code 4 if a node could not be updated."
+)]
 pub struct Arguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -22,6 +21,9 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let mut state = LinkFaultEditor::load(&cluster).await?;
     state.faults = Faults::default();
     let nodes = state.nodes();
-    state.apply(&cluster, &nodes, "the healing").await?;
-    state.print_result(&format!("healed: all links of nodes {}", format_node_ids(&nodes)), arguments.output)
+    state.apply(&cluster, &nodes, "the heal").await?;
+    state.print_result(
+        &format!("healed: cleared all link faults on nodes {}", format_node_ids(&nodes)),
+        arguments.output,
+    )
 }

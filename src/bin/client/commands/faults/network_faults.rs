@@ -25,19 +25,21 @@ impl FromStr for NodeGroups {
         let mut groups = Vec::new();
         for part in text.split('/') {
             if part.is_empty() {
-                return Err(format!("\"{text}\" has an empty group: write it as in 1,2/3"));
+                return Err(format!("\"{text}\" has an empty group (expected e.g. 1,2/3)"));
             }
             let group: BTreeSet<NodeId> = part.split(',').map(str::parse).collect::<Result<_, _>>()?;
             for node in part.split(',').map(str::parse) {
                 let node: NodeId = node?;
                 if !seen.insert(node) {
-                    return Err(format!("node {node} is named twice: each node is in one group"));
+                    return Err(format!("node {node} is listed twice; groups must not overlap"));
                 }
             }
             groups.push(group);
         }
         if groups.len() < 2 {
-            return Err(format!("\"{text}\" is one group: name at least two, with a slash between, as in 1,2/3"));
+            return Err(format!(
+                "\"{text}\" has only one group; expected at least two, separated by slashes, e.g. 1,2/3"
+            ));
         }
         Ok(NodeGroups(groups))
     }
@@ -115,7 +117,7 @@ impl LinkFaultEditor {
                     editor.nodes.insert(status.node, None);
                     editor.standby_nodes.extend(status.stands_by.then_some(status.node));
                     for peer in &status.peers {
-                        let reason = "it is at none of the addresses that answered; name it with --nodes".to_owned();
+                        let reason = "not found at any reachable address; add it with --nodes".to_owned();
                         editor.nodes.entry(peer.node).or_insert(Some(reason));
                     }
                 }
@@ -165,7 +167,8 @@ impl LinkFaultEditor {
             return Ok(());
         }
         let text = format!(
-            "{change} is partial, since not every node could be told ({}): repeat it when they answer",
+            "{change} was only partially applied: some nodes could not be updated ({}); hint: run the command again \
+             when they are reachable",
             failed.join("; ")
         );
         Err(CommandError::new(Exit::Unavailable, text))

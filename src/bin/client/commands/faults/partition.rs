@@ -6,18 +6,16 @@ use crate::support::output::Format;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client partition 1,2/3          nodes 1 and 2 on one side, node 3 on the other
-  client partition 1/2/3          nobody hears anybody
-  client partition --only 1/2     1 and 2 do not hear one another; 3 hears both
-  client partition --one-way 1/2  what 1 sends to 2 is lost, not the reverse
-  client heal                     all links are whole again
-
-Over a cut link nothing arrives and nobody is told: connections stay open and silent, new ones are not answered. Clients still reach \
-every node. Every node must be in one group; with --only and --one-way, nodes that are not named keep all their links. A partition \
-replaces the one before it; delays and losses of `client slow` stay. A node that is restarted has forgotten its cuts. Exit code 4 if a \
-node could not be told: the partition is partial then.")]
+#[command(
+    before_help = "Examples:\n  client partition 1,2/3          separate nodes 1 and 2 from node 3\n  client partition \
+     1/2/3          isolate every node\n  client partition --only 1/2     cut the link 1-2; both still reach node \
+     3\n  client partition --one-way 1/2  drop messages from 1 to 2, but not 2 to 1\n  client \
+     heal                     restore all links\n\nA cut link drops traffic silently: existing connections stay open \
+     and new connections get no response. Clients can still reach every node. Every node must be in exactly one \
+     group, except with --only and --one-way, where unlisted nodes keep all their links.\n\nA partition replaces the \
+     previous one; delay and loss set by `client slow` remain. Restarting a node clears its cuts. Exits with code 4 \
+     if a node could not be updated, leaving the partition partially applied."
+)]
 pub struct Arguments {
     /// Node groups: commas separate nodes, slashes separate groups
     #[arg(value_name = "GROUPS")]
@@ -36,8 +34,7 @@ pub struct Arguments {
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let groups = &arguments.groups;
     if arguments.one_way && groups.count() != 2 {
-        let text =
-            format!("--one-way is from one group to another, as in 1/2, and \"{groups}\" has {}", groups.count());
+        let text = format!("--one-way requires exactly two groups, e.g. 1/2, but \"{groups}\" has {}", groups.count());
         return Err(CommandError::new(Exit::Usage, text));
     }
     let cluster = target.open(None)?;
@@ -47,8 +44,10 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let mut ungrouped = nodes.clone();
     ungrouped.retain(|node| !groups.nodes().contains(node));
     if !arguments.only && !arguments.one_way && !ungrouped.is_empty() {
-        let text =
-            format!("node {} is in no group: put every node into one, or use --only", format_node_ids(&ungrouped));
+        let text = format!(
+            "node {} is not in any group; hint: put every node in a group, or use --only",
+            format_node_ids(&ungrouped)
+        );
         return Err(CommandError::new(Exit::Usage, text));
     }
     editor.faults.join();
@@ -59,6 +58,6 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         }
     }
     editor.apply(&cluster, &nodes, "the partition").await?;
-    let action = if arguments.one_way { "cut one way" } else { "cut" };
-    editor.print_result(&format!("{action}: {groups}; `client heal` ends it"), arguments.output)
+    let action = if arguments.one_way { "one-way partition applied" } else { "partition applied" };
+    editor.print_result(&format!("{action}: {groups}; run `client heal` to undo it"), arguments.output)
 }

@@ -15,16 +15,13 @@ use crate::support::target::TargetArguments;
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     group = clap::ArgGroup::new("fault").required(true).multiple(true).args(["delay", "loss"]),
-    before_help = "\
-Examples:
-  client slow 1/2 --delay 50ms                     between 1 and 2, each way
-  client slow 1/2/3 --delay 50ms --jitter 10ms     between all three
-  client slow 1/2,3 --loss 5%                      between 1 and the two others
-  client heal                                      all links are whole again
-
-Each message between nodes of different groups is late by the delay, more or less by the jitter, or lost with that probability, both \
-ways; links within a group and cuts stay as they are. The last `slow` of a link counts. Exit code 4 if a node could not be told: some \
-links are as before then."
+    before_help = "Examples:\n  client slow 1/2 --delay 50ms                     between 1 and 2, both ways\n  client slow \
+         1/2/3 --delay 50ms --jitter 10ms     between all three nodes\n  client slow 1/2,3 --loss \
+         5%                      between 1 and the other two\n  client \
+         heal                                      restore all links\n\nMessages between nodes in different groups \
+         are delayed (plus or minus the jitter) or dropped with the given probability, in both directions. Links \
+         within a group and existing cuts are unchanged. A new `slow` replaces a link's previous settings. Exits with \
+         code 4 if a node could not be updated, leaving some links unchanged."
 )]
 pub struct Arguments {
     /// Node groups: commas separate nodes, slashes separate groups
@@ -49,7 +46,7 @@ fn parse_percentage(text: &str) -> Result<f64, String> {
     let number = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
     match number.filter(|number| (0.0..=100.0).contains(number)) {
         Some(number) => Ok(number / 100.0),
-        None => Err(format!("\"{text}\" is not a share of the messages: use 0% to 100%, as in 5%")),
+        None => Err(format!("\"{text}\" is not a valid percentage: expected 0% to 100%, e.g. 5%")),
     }
 }
 
@@ -61,15 +58,11 @@ impl Arguments {
         if delay_ms > LinkFault::MAX_DELAY_MS {
             return Err(CommandError::new(
                 Exit::Usage,
-                format!("--delay is {}, at most 10s are allowed", format_ms(delay_ms)),
+                format!("--delay must be at most 10s, got {}", format_ms(delay_ms)),
             ));
         }
         if jitter_ms > delay_ms {
-            let text = format!(
-                "--jitter is {}, more than --delay, which is {}: nothing arrives early",
-                format_ms(jitter_ms),
-                format_ms(delay_ms)
-            );
+            let text = format!("--jitter ({}) must not exceed --delay ({})", format_ms(jitter_ms), format_ms(delay_ms));
             return Err(CommandError::new(Exit::Usage, text));
         }
         Ok(LinkFault { delay_ms, jitter_ms, loss: self.loss.unwrap_or_default(), ..LinkFault::none(NodeId(0)) })
@@ -85,8 +78,8 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         editor.faults.slow(from, to, fault);
         editor.faults.slow(to, from, fault);
     }
-    editor.apply(&cluster, &groups.nodes(), "the slow-down").await?;
-    editor.print_result(&format!("slow: {groups}; `client heal` ends it"), arguments.output)
+    editor.apply(&cluster, &groups.nodes(), "the slowdown").await?;
+    editor.print_result(&format!("link faults applied: {groups}; run `client heal` to undo them"), arguments.output)
 }
 
 #[cfg(test)]

@@ -9,11 +9,7 @@ use crate::support::output::Format;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client capacity cat.jpg
-
-The picture is a PNG, JPEG or WebP.")]
+#[command(before_help = "Examples:\n  client capacity cat.jpg\n\nSupported formats: PNG, JPEG and WebP.")]
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,

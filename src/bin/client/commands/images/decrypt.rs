@@ -16,15 +16,13 @@ use crate::support::sealed_files;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client decrypt encrypted_lsb_image.png --cluster-key data/cluster/cluster.key
-  client decrypt locked.png --cluster-key data/cluster/cluster.key -o cat.jpg
-  client decrypt 3f9a1c --cluster-key data/cluster/cluster.key
-                                  a picture that was locked here, by its id
-
-Without -o the result is decrypted_NAME in this directory, with the name that the original had; if there is such a file, it gets the \
-next number.")]
+#[command(
+    before_help = "Examples:\n  client decrypt encrypted_lsb_image.png --cluster-key data/cluster/cluster.key\n  client decrypt \
+     locked.png --cluster-key data/cluster/cluster.key -o cat.jpg\n  client decrypt 3f9a1c --cluster-key \
+     data/cluster/cluster.key\n                                  Select an image encrypted here by its ID\n\nWithout \
+     -o, the output is decrypted_NAME in the current directory, where NAME is the original file name. A number is \
+     appended if that file exists."
+)]
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
@@ -47,15 +45,15 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     if let (Some(output_path), [_, _, ..]) = (&arguments.output.output, &inputs[..])
         && !ensure_output_directory(output_path)?
     {
-        return Err(single_output_error(output_path, inputs.len(), "opened/"));
+        return Err(single_output_error(output_path, inputs.len(), "decrypted/"));
     }
     let decrypt = async |path: &Path| {
         let file = sealed_files::read_bytes(path, &arguments.store, target)?;
         let unsealed = image_cloud_image::unseal_with_key_ring(&file, &keys, &limits)?;
         let destination = arguments.output.sink(&default_name(&unsealed))?.write(&unsealed.original)?;
-        Ok(format!("opened {}: {} ({})", path.display(), destination.name(), format_size(unsealed.original.len())))
+        Ok(format!("decrypted {}: {} ({})", path.display(), destination.name(), format_size(unsealed.original.len())))
     };
-    run_per_image(&inputs, decrypt, |(_, line)| eprintln!("{line}")).await.summarize("opened", "pictures")
+    run_per_image(&inputs, decrypt, |(_, line)| eprintln!("{line}")).await.summarize("decrypted", "images")
 }
 
 /// Returns the default output name. The embedded name is untrusted, so it is sanitized.

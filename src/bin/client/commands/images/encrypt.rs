@@ -23,20 +23,15 @@ use crate::support::target::TargetArguments;
 const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client encrypt --input cat.jpg --owner alice --to bob=3,carol=1
-                                  bob 3 times, carol once, alice always
-  client encrypt --input cat.jpg --owner alice --to bob=3 --expires 7d --local
-                                  the picture does not leave this machine
-  client encrypt --input cat.jpg  for whoever has the cluster's key
-  client encrypt *.jpg --owner alice --to bob=3 -o locked/
-                                  each as locked_NAME.png in that directory
-  client encrypt --input - -o - < cat.jpg > locked.png
-
-A picture is a PNG, JPEG, WebP, HEIC, AVIF, GIF, TIFF, BMP or JPEG XL, or the raw file of most cameras. Without -o the result is \
-encrypted_lsb_image.png, and that of several pictures locked_NAME.png; if there is such a file, it gets the next number. `client encrypt \
-cat.jpg` is the same as with --input.")]
+#[command(before_help = "Examples:\n  client encrypt --input cat.jpg --owner alice --to \
+     bob=3,carol=1\n                                  3 views for bob, 1 for carol, any for alice\n  client encrypt \
+     --input cat.jpg --owner alice --to bob=3 --expires 7d --local\n                                  Encrypt without \
+     uploading the image\n  client encrypt --input cat.jpg  Encrypt with the cluster key only\n  client encrypt *.jpg \
+     --owner alice --to bob=3 -o locked/\n                                  Write each image to \
+     locked/locked_NAME.png\n  client encrypt --input - -o - < cat.jpg > locked.png\n\nSupported formats: PNG, JPEG, \
+     WebP, HEIC, AVIF, GIF, TIFF, BMP, JPEG XL and most camera raw formats. Without -o, the output is \
+     encrypted_lsb_image.png for one image and locked_NAME.png for several. A number is appended if the file exists. \
+     --input is optional: `client encrypt cat.jpg` also works.")]
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
@@ -78,7 +73,8 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     let read = |input: &Path| {
         let original = files::read_original(input, &limits)?;
         if image_cloud_image::has_sealed_prefix(&original) {
-            let message = format!("{} is locked already: `client share` offers it to others", input.display());
+            let message =
+                format!("{} is already encrypted; hint: use `client share` to offer it to others", input.display());
             return Err(CommandError::new(Exit::Failure, message));
         }
         Ok(original)
@@ -87,7 +83,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
         let cluster = target.open(deadline)?;
         cluster.ping_any().await?;
         let encrypt = async |input: &Path, original: Bytes, sink: &Sink| {
-            Ok(run_job(input, original, JobSpec::Seal(form.into()), sink, &cluster, "locked").await?.line)
+            Ok(run_job(input, original, JobSpec::Seal(form.into()), sink, &cluster, "encrypted").await?.line)
         };
         return for_each_image(&destinations, read, &cluster, encrypt).await;
     };
@@ -105,7 +101,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
         // The image is already sealed, so failing to save its catalog entry is only a warning.
         if let Err(error) = owner.add_to_catalog(input, &original, &sealed) {
             eprintln!(
-                "warning: the id of {} is not kept here, so changing its rights needs the file: {}",
+                "warning: cannot record the ID of {}, so you will need the file to change its permissions: {}",
                 input.display(),
                 error.message.unwrap_or_default()
             );

@@ -15,10 +15,10 @@ use crate::support::sealed_files;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client inspect locked.png
-  client inspect 3f9a1c -o json    a picture that was locked here, by its id")]
+#[command(
+    before_help = "Examples:\n  client inspect locked.png\n  client inspect 3f9a1c -o json    Select an image encrypted here by \
+     its ID"
+)]
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,

@@ -17,12 +17,10 @@ use crate::support::target::TargetArguments;
 const DEFAULT_OUTPUT: &str = "labelled_image.png";
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client label cat.jpg --to alice,bob --quota 5   writes labelled_image.png
-  client read-label labelled_image.png
-
-The picture is a PNG, JPEG or WebP.")]
+#[command(
+    before_help = "Examples:\n  client label cat.jpg --to alice,bob --quota 5   writes labelled_image.png\n  client read-label \
+     labelled_image.png\n\nSupported formats: PNG, JPEG and WebP."
+)]
 pub struct Arguments {
     #[command(flatten)]
     pub picture: InputImageArgument,
@@ -49,7 +47,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     let image = files::read_original(input, &target.limits())?;
     let submit = async |cluster: &Cluster, work| {
         let processed =
-            with_slow_notice(cluster, run_job(input, image.clone(), work, &sink, cluster, "labelled")).await?;
+            with_slow_notice(cluster, run_job(input, image.clone(), work, &sink, cluster, "labeled")).await?;
         eprintln!("{}", processed.line);
         Ok(())
     };

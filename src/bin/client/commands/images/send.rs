@@ -17,12 +17,10 @@ use crate::support::output::{format_size, print_line};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client 1 5               client 1 sends 5; results in results/client-1/
-  client send 2 100 --out /tmp/sealed --form stored
-
-Results of an earlier run of the same client are replaced.")]
+#[command(
+    before_help = "Examples:\n  client 1 5               send 5 requests as client 1, into results/client-1/\n  client send 2 100 \
+     --out /tmp/sealed --form stored\n\nResults from an earlier run with the same client number are overwritten."
+)]
 pub struct Arguments {
     /// Client number
     #[arg(value_name = "CLIENT", value_parser = clap::value_parser!(u32).range(1..))]
@@ -47,7 +45,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     let directory = arguments.out.unwrap_or_else(|| PathBuf::from(format!("results/client-{client}")));
     std::fs::create_dir_all(&directory).map_err(|error| {
         CommandError::from_io(
-            format!("cannot make {}", directory.display()),
+            format!("cannot create {}", directory.display()),
             &error,
             "choose another directory with --out",
         )
@@ -71,7 +69,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     let succeeded: u32 = jobs_by_node.values().sum();
     let per_node: Vec<String> = jobs_by_node.iter().map(|(node, jobs)| format!("node {node}: {jobs}")).collect();
     print_line(&format!(
-        "client {client}: {succeeded} of {requests} answered in {:.2} s ({}); results in {}",
+        "client {client}: {succeeded} of {requests} requests succeeded in {:.2} s ({}); results in {}",
         now().since(start).as_secs_f64(),
         if per_node.is_empty() { "no node".into() } else { per_node.join(", ") },
         directory.display()
@@ -94,7 +92,7 @@ async fn send_one(
     directory: &Path,
 ) -> Result<Result<(String, NodeId), JobError>, CommandError> {
     let image = test_images::generate(client, number)
-        .map_err(|error| CommandError::new(Exit::Failure, format!("cannot make a picture: {error}")))?;
+        .map_err(|error| CommandError::new(Exit::Failure, format!("cannot generate a test image: {error}")))?;
     let description = format!("{} ({})", image.name, format_size(image.file.len()));
     let work = JobSpec::Seal(form.into());
     let job = Job { id: new_request_id(), image: image.file.into(), name: image.name, work };

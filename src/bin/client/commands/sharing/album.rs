@@ -35,16 +35,14 @@ use crate::support::sealed_files::read_sealed_file;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client album Holiday *.jpg --to bob=3    bob gets three views of each picture
-  client album Holiday more.jpg            he gets three of this one, too
-  client album Holiday --link Grandma      one link to all, also to later ones
-  client album Holiday --remove bob        bob loses all views that he has left
-  client album Holiday --remove rain.jpg   this picture is not in it any more
-  client album                             your albums
-
-Readers see the album's name, and no node does. Albums are known on the computer where you made them.")]
+#[command(
+    before_help = "Examples:\n  client album Holiday *.jpg --to bob=3    Give bob three views of each image\n  client album \
+     Holiday more.jpg            Add an image for all recipients\n  client album Holiday --link Grandma      Link to \
+     all current and future images\n  client album Holiday --remove bob        Revoke bob's remaining views\n  client \
+     album Holiday --remove rain.jpg   Remove an image\n  client album                             List your \
+     albums\n\nRecipients can see the album name, but nodes cannot. Albums are stored only on the computer where you \
+     create them."
+)]
 pub struct Arguments {
     /// Album name (omit to list all albums)
     #[arg(value_name = "ALBUM", value_parser = parse_display_name)]
@@ -80,12 +78,15 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let Arguments { name, pictures, to, link, expires, remove, delete, preview, user, output } = arguments;
     if let Some(missing) = pictures.iter().find(|path| !path.exists()) {
-        let message = format!("there is no file {}; if it is part of the album's name, use quotes", missing.display());
+        let message = format!(
+            "file not found: {}; hint: if this is part of the album name, put the name in quotes",
+            missing.display()
+        );
         return Err(CommandError::new(Exit::NotFound, message));
     }
     let (added, to) = (collect_images(&pictures)?, merge_recipients(&to)?);
     if added.iter().any(|path| is_pipe(path)) {
-        return Err(CommandError::new(Exit::Usage, "a pipe cannot be in an album: name files"));
+        return Err(CommandError::new(Exit::Usage, "cannot add a pipe to an album; hint: specify regular files"));
     }
     let session = user.open(target, None).await?;
     let Some(name) = name else { return print_albums(session.identity.albums()?, &session, output) };
@@ -93,7 +94,8 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     let albums = session.identity.albums()?;
     let existing = albums.iter().find(|album| album.name.to_lowercase() == name.to_lowercase()).cloned();
     let not_found = || {
-        let message = format!("there is no album {name}: `client album {name} PICTURE --to USER=VIEWS` makes it");
+        let message =
+            format!("album {name} not found; hint: run `client album {name} IMAGE --to USER=VIEWS` to create it");
         CommandError::new(Exit::NotFound, message)
     };
     let has_changes = !(added.is_empty() && to.is_empty() && link.is_empty() && remove.is_empty() && !delete);
@@ -221,7 +223,7 @@ impl AlbumEditor {
             self.apply_to_link(share_link.id, ImageAction::SetQuota { user: share_link.id, left }).await?;
             self.album.links.entry(share_link.number).or_default().views = link.views;
             self.save()?;
-            eprintln!("{} has a link to {} already, with new views:", link.name, self.album.name);
+            eprintln!("{} already has a share link to {}; its views were reset:", link.name, self.album.name);
             return print_line(&share_link.url.unwrap_or_default());
         }
         let (renditions, until) =
@@ -278,8 +280,8 @@ impl AlbumEditor {
             let album_link = self.album.links.entry(link.number).or_default();
             album_link.pictures.extend(missing.iter().map(|entry| entry.image));
             self.save()?;
-            let added = pluralize(missing.len() as u64, "more picture", "more pictures");
-            eprintln!("the link for {} has {added}", link.name.as_deref().unwrap_or("?"));
+            let added = pluralize(missing.len() as u64, "image", "images");
+            eprintln!("updated the share link for {}: added {added}", link.name.as_deref().unwrap_or("?"));
         }
         self.save()
     }
@@ -300,7 +302,7 @@ impl AlbumEditor {
             removed = true;
         }
         if removed {
-            eprintln!("{name} cannot open the pictures of {} any more", self.album.name);
+            eprintln!("revoked {name}'s access to album {}", self.album.name);
             return self.save();
         }
         let mut entries = self.catalog_entries()?;
@@ -308,7 +310,7 @@ impl AlbumEditor {
             matches_name(&entry.name) || entry.file.as_ref().is_some_and(|file| is_same_file(file, Path::new(name)))
         });
         if entries.is_empty() {
-            let message = format!("{name} is neither among those who may see {}, nor a picture in it", self.album.name);
+            let message = format!("{name} is not a recipient or an image of album {}", self.album.name);
             return Err(CommandError::new(Exit::NotFound, message));
         }
         for recipient in self.album.readers.keys().cloned().collect::<Vec<_>>() {
@@ -320,7 +322,7 @@ impl AlbumEditor {
         // Save first, so that the next edit finishes the removal if this one is interrupted.
         self.save()?;
         self.prune_links().await?;
-        eprintln!("{name} is not in {} any more", self.album.name);
+        eprintln!("removed {name} from album {}", self.album.name);
         Ok(())
     }
 
@@ -386,7 +388,7 @@ impl AlbumEditor {
             self.revoke_images(&recipient, &entries).await?;
         }
         self.session.identity.delete_album(&self.album.name)?;
-        eprintln!("{} is deleted; its pictures are where they were", self.album.name);
+        eprintln!("deleted album {}; its image files were not removed", self.album.name);
         Ok(())
     }
 
@@ -441,7 +443,7 @@ fn print_albums(albums: Vec<Album>, session: &UserSession, output: Format) -> Re
         return print_line(&json_line(&albums)?);
     }
     if albums.is_empty() {
-        eprintln!("there is none: `client album NAME PICTURE --to USER=VIEWS` makes one");
+        eprintln!("No albums. Run `client album NAME IMAGE --to USER=VIEWS` to create one.");
         return Ok(());
     }
     let names: BTreeMap<ImageId, String> =
@@ -449,7 +451,7 @@ fn print_albums(albums: Vec<Album>, session: &UserSession, output: Format) -> Re
     let is_single = albums.len() == 1;
     let table = |_| {
         let mut table = new_table();
-        table.set_header(["ALBUM", "PICTURES", "WHO MAY SEE THEM", "LINKS"]);
+        table.set_header(["ALBUM", "IMAGES", "RECIPIENTS", "LINKS"]);
         for album in &albums {
             let recipients = album
                 .readers

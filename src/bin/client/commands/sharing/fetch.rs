@@ -17,12 +17,11 @@ use crate::support::output::format_size;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client fetch 8 --user bob             its number is in `client inbox`
-  client fetch all --user bob -o photos/
-
-What a broken connection leaves is kept, and the same command goes on with it. Then `client view` opens the picture.")]
+#[command(
+    before_help = "Examples:\n  client fetch 8 --user bob             Download offer 8 from `client inbox`\n  client fetch all \
+     --user bob -o photos/\n\nRun the same command again to resume an interrupted download. Open the downloaded image \
+     with `client view`."
+)]
 pub struct Arguments {
     /// Offer numbers from `client inbox`, or `all`
     #[arg(value_name = "NUMBER", required = true)]
@@ -47,7 +46,7 @@ impl FromStr for OfferSelector {
     fn from_str(text: &str) -> Result<OfferSelector, String> {
         match text {
             "all" => Ok(OfferSelector::All),
-            _ => text.parse().map(OfferSelector::One).map_err(|_| "a number is expected, or \"all\"".to_owned()),
+            _ => text.parse().map(OfferSelector::One).map_err(|_| "expected a number or \"all\"".to_owned()),
         }
     }
 }
@@ -55,7 +54,7 @@ impl FromStr for OfferSelector {
 pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
     let directory = arguments.output.clone().unwrap_or_default();
     if arguments.output.is_some() && !ensure_output_directory(&directory)? {
-        let message = format!("{0} is no directory: -o {0}/ makes one", directory.display());
+        let message = format!("{0} is not a directory; hint: use -o {0}/ to create it", directory.display());
         return Err(CommandError::new(Exit::Usage, message));
     }
     let session = arguments.user.open(target, None).await?;
@@ -116,7 +115,7 @@ async fn find_offers(
     });
     let offers: Vec<_> = pending.map(|decrypted| Ok(IncomingOffer::from_inbox_item(decrypted, user_id)?)).collect();
     if offers.is_empty() {
-        return Err(CommandError::new(Exit::NotFound, "nobody offers you a picture that you have not fetched"));
+        return Err(CommandError::new(Exit::NotFound, "no pending offers to fetch"));
     }
     Ok(offers)
 }

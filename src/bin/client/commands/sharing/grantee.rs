@@ -103,7 +103,7 @@ async fn resolve_user_images(
             if granted.is_empty() {
                 let files = entries.iter().filter_map(|entry| Some(entry.file.as_ref()?.display().to_string()));
                 let files = files.collect::<Vec<_>>().join(", ");
-                let text = format!("{} was locked several times: name one of {files}", path.display());
+                let text = format!("{} was encrypted more than once; hint: specify one of {files}", path.display());
                 return Err(CommandError::new(Exit::Usage, text));
             }
             entries = granted;
@@ -143,13 +143,19 @@ async fn resolve_link_images(
             Ok((resolved.into_iter().map(|(path, _)| path).collect(), link.id))
         }
         [] => {
-            let text = format!("the link for {grantee} does not have this picture: `client links` shows what each has");
+            let text = format!(
+                "the share link for {grantee} does not include this image; hint: run `client links` to see the images \
+                 in each link"
+            );
             Err(CommandError::new(Exit::NotFound, text))
         }
         ref candidates => {
             let numbers: Vec<String> = candidates.iter().map(|link| link.number.to_string()).collect();
             let numbers = numbers.join(" or ");
-            let text = format!("{grantee} has several links with this picture: say {numbers} instead of the name");
+            let text = format!(
+                "{grantee} has multiple share links with this image; hint: use the link number ({numbers}) instead of \
+                 the name"
+            );
             Err(CommandError::new(Exit::Usage, text))
         }
     }
@@ -158,7 +164,8 @@ async fn resolve_link_images(
 /// Returns the error for a last argument that is not a user. If it is a file, the user was probably omitted.
 fn unknown_user_error(error: SharingError, grantee: &str) -> CommandError {
     if Path::new(grantee).is_file() && !matches!(error, SharingError::Call(_)) {
-        let text = format!("{grantee} is a picture: name the user as the last word, behind all pictures");
+        let text =
+            format!("{grantee} is an image, not a user; hint: specify the user as the last argument, after all images");
         return CommandError::new(Exit::Usage, text);
     }
     error.into()

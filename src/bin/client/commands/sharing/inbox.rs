@@ -29,12 +29,11 @@ pub struct CommonArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client request beach.png --views 5 --user carol
-  client request received/ --user carol         one view of each picture there
-
-Whoever has a locked file may ask its owner, who need not be there: the request waits for 30 days. Asked again, it is the same request.")]
+#[command(
+    before_help = "Examples:\n  client request beach.png --views 5 --user carol\n  client request received/ --user \
+     carol         Request one view of each image\n\nAnyone who has an encrypted file can request views. The owner \
+     does not need to be online: requests stay open for 30 days. Repeating a request does not create a duplicate."
+)]
 pub struct RequestArguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
@@ -46,10 +45,10 @@ pub struct RequestArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client inbox --user alice             who asks for views, and what is offered
-  client inbox --all --user alice       also what has its answer")]
+#[command(
+    before_help = "Examples:\n  client inbox --user alice             List pending requests and offers\n  client inbox --all \
+     --user alice       Include closed requests and offers"
+)]
 pub struct InboxArguments {
     /// Include closed requests and offers (retained for 30 days)
     #[arg(short, long)]
@@ -59,11 +58,10 @@ pub struct InboxArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client approve 7 --user alice             as many views as were asked for
-  client approve 7 --views 3 --user alice
-  client approve 7 9 12-20 --user alice     shows what is within 12-20, and asks")]
+#[command(
+    before_help = "Examples:\n  client approve 7 --user alice             Grant the requested views\n  client approve 7 --views 3 \
+     --user alice\n  client approve 7 9 12-20 --user alice     List the range, then confirm"
+)]
 pub struct ApproveArguments {
     #[command(flatten)]
     pub numbers: ItemNumbersArgument,
@@ -105,14 +103,15 @@ pub async fn request(arguments: &RequestArguments, target: &TargetArguments) -> 
         }
         let number = response.number.unwrap_or_default();
         let replaced_note = match previous.map(|previous| previous.letter.number) {
-            Some(previous_number) if previous_number != number => format!(", in place of request {previous_number}"),
+            Some(previous_number) if previous_number != number => format!(" (replaces request {previous_number})"),
             _ => String::new(),
         };
-        let message =
-            format!("request {number} waits for the owner's answer{replaced_note}: `client inbox` will show it");
+        let message = format!(
+            "request {number} is waiting for the owner's response{replaced_note}; check it with `client inbox`"
+        );
         Ok((response, message))
     };
-    run_and_print(&inputs, "asked for views of", common.output, request).await
+    run_and_print(&inputs, "requested views of", common.output, request).await
 }
 
 pub async fn approve(arguments: &ApproveArguments, target: &TargetArguments) -> Result<(), CommandError> {
@@ -128,16 +127,17 @@ pub async fn approve(arguments: &ApproveArguments, target: &TargetArguments) -> 
     let approve = async |number: u64| {
         let decrypted = session.inbox_item(number).await?;
         if decrypted.letter.from.id == user_id {
-            let message =
-                format!("{number} is your own: whoever it is for answers it; `client withdraw {number}` takes it back");
+            let message = format!(
+                "cannot approve {number} because you sent it; hint: run `client withdraw {number}` to withdraw it"
+            );
             return Err(CommandError::new(Exit::Denied, message));
         }
         let response = session.send_inbox_request(&InboxRequest::Approve { number, views: *views }).await?;
         let granted = match response.state {
             Some(InboxItemState::Approved { views }) => pluralize(views, "view", "views"),
-            _ => "no view".to_owned(),
+            _ => "no views".to_owned(),
         };
-        Ok((response, format!("gave {} {granted} of {}", decrypted.letter.from.name, image_name(&decrypted))))
+        Ok((response, format!("granted {} {granted} of {}", decrypted.letter.from.name, image_name(&decrypted))))
     };
     respond_to_each(&numbers, "approved", "requests", common.output, approve).await
 }
@@ -173,24 +173,31 @@ async fn close(
             // Share links use the same number space as inbox items.
             Err(SharingError::NoSuchLetter { .. }) if links.iter().any(|link| link.number == number) => {
                 let response = session.cluster.revoke_share_link(session.signer(), number).await?;
-                return Ok((response, format!("link {number} is over: it opens nothing any more")));
+                return Ok((response, format!("share link {number} is withdrawn and no longer works")));
             }
             item => item?.letter,
         };
         // Check the direction, so that a mistyped number does not permanently close the wrong item.
         if is_withdrawal != (from.id == user_id) {
             let message = match is_withdrawal {
-                true => format!("{number} is from {}: `client refuse {number}` says no to it", from.name),
-                false => format!("{number} is your own: `client withdraw {number}` takes it back"),
+                true => format!(
+                    "cannot withdraw {number} because it is from {}; hint: run `client refuse {number}` to decline it",
+                    from.name
+                ),
+                false => format!(
+                    "cannot refuse {number} because you sent it; hint: run `client withdraw {number}` to withdraw it"
+                ),
             };
             return Err(CommandError::new(Exit::Denied, message));
         }
         let response = session.send_inbox_request(&InboxRequest::Close { number }).await?;
         let note = match kind {
-            InboxItemKind::Offer { .. } if is_withdrawal => "; the views stay: `client revoke` takes them back",
+            InboxItemKind::Offer { .. } if is_withdrawal => {
+                "; the recipient keeps the views unless you run `client revoke`"
+            }
             _ => "",
         };
-        Ok((response, format!("{number} is {new_state}{note}")))
+        Ok((response, format!("{number} was {new_state}{note}")))
     };
     respond_to_each(
         &numbers,
@@ -258,13 +265,17 @@ pub async fn inbox(
         })
     };
     if items.is_empty() {
-        eprintln!("nothing waits{}", if *all { "" } else { "; --all shows what was answered" });
+        eprintln!("No pending requests or offers.{}", if *all { "" } else { " Use --all to include closed ones." });
     }
     if has_pending(|kind| matches!(kind, InboxItemKind::Request { .. })) {
-        eprintln!("answer a request with `client approve NUMBER{user_flag}`, or `client refuse NUMBER{user_flag}`");
+        eprintln!(
+            "To respond to a request, run `client approve NUMBER{user_flag}` or `client refuse NUMBER{user_flag}`."
+        );
     }
     if has_pending(|kind| matches!(kind, InboxItemKind::Offer { .. })) {
-        eprintln!("get what is offered with `client fetch NUMBER{user_flag}`, or `client decline NUMBER{user_flag}`");
+        eprintln!(
+            "To respond to an offer, run `client fetch NUMBER{user_flag}` or `client decline NUMBER{user_flag}`."
+        );
     }
     Ok(())
 }

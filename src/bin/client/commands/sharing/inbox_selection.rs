@@ -42,7 +42,7 @@ impl FromStr for ItemSelector {
             "all" => Some(ItemSelector::Range(0..=u64::MAX)),
             _ => parse_single().or_else(|| text.split_once('-').and_then(parse_range)),
         };
-        selector.ok_or_else(|| "a number is expected, a range as in 8-47, or \"all\"".to_owned())
+        selector.ok_or_else(|| "expected a number, a range such as 8-47, or \"all\"".to_owned())
     }
 }
 
@@ -74,16 +74,19 @@ impl ItemNumbersArgument {
         items.retain(|item| is_in_range(item.letter.number) && is_applicable(&item.letter));
         let links: Vec<&DecryptedShareLink> = links.iter().filter(|link| is_in_range(link.number)).collect();
         if items.is_empty() && links.is_empty() && selected.is_empty() {
-            return Err(CommandError::new(Exit::NotFound, "nothing there can be answered so: see `client inbox`"));
+            return Err(CommandError::new(
+                Exit::NotFound,
+                "no matching inbox items for this command; hint: run `client inbox` to list your items",
+            ));
         }
         let has_matches = !items.is_empty() || !links.is_empty();
         if !self.yes && has_matches {
             let user_id = session.identity.user();
             items.iter().for_each(|item| eprintln!("{:<5} {}", item.letter.number, describe_item(item, user_id)));
             for DecryptedShareLink { number, name, pictures, .. } in &links {
-                eprintln!("{number:<5} a link for {} to {pictures}", name.as_deref().unwrap_or("?"));
+                eprintln!("{number:<5} share link for {} to {pictures}", name.as_deref().unwrap_or("?"));
             }
-            confirm(&format!("this {verb} all that is shown here"), "Go on?").await?;
+            confirm(&format!("this {verb} all items listed above"), "Continue?").await?;
         }
         selected.extend(items.iter().map(|item| item.letter.number).chain(links.iter().map(|link| link.number)));
         Ok(selected.into_iter().collect())
@@ -101,21 +104,21 @@ pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
             format!("you asked {recipient} for {} of {image}", pluralize(*views, "view", "views"))
         }
         InboxItemKind::Request { views } => {
-            format!("{} asks for {} of {image}", from.name, pluralize(*views, "view", "views"))
+            format!("{} requests {} of {image}", from.name, pluralize(*views, "view", "views"))
         }
-        InboxItemKind::Offer { .. } if is_outgoing => format!("you offer {image} to {recipient}"),
+        InboxItemKind::Offer { .. } if is_outgoing => format!("you offered {image} to {recipient}"),
         InboxItemKind::Offer { .. } => {
             let views = pluralize(left.unwrap_or_default(), "view", "views");
             let availability = match (kept, presence) {
-                (Some(_), _) => "the cluster has it".to_owned(),
-                (None, Some(_)) => format!("{} is here", from.name),
-                (None, None) => format!("{} is away", from.name),
+                (Some(_), _) => "stored in the cluster".to_owned(),
+                (None, Some(_)) => format!("{} is online", from.name),
+                (None, None) => format!("{} is offline", from.name),
             };
             format!("{} offers {image}, {views}; {availability}", from.name)
         }
     };
     match state {
-        InboxItemState::Open if is_outgoing => format!("{summary}: no answer yet, kept until {}", date(*until)),
+        InboxItemState::Open if is_outgoing => format!("{summary}: pending, expires {}", date(*until)),
         InboxItemState::Open => summary,
         InboxItemState::Approved { views } if is_outgoing => {
             format!("{summary}: approved, {}; open it with `client view`", pluralize(*views, "view", "views"))
@@ -129,5 +132,5 @@ pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
 
 /// Returns the image's name, or a prefix of its ID.
 pub fn image_name(item: &DecryptedInboxItem) -> String {
-    item.picture.clone().unwrap_or_else(|| format!("picture {}", TableLayout::Compact.id(item.letter.image)))
+    item.picture.clone().unwrap_or_else(|| format!("image {}", TableLayout::Compact.id(item.letter.image)))
 }

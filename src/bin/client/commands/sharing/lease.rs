@@ -21,15 +21,13 @@ use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-#[command(before_help = "\
-Examples:
-  client lease locked.png --views 2 --for 24h --user bob
-  client lease received/ --views 1 --for 7d --user bob    one of each picture
-  client view --input locked.png --user bob --offline     spends one of them
-  client lease return locked.png --views 1 --user bob     if the owner allows it
-
-For the cluster leased views are spent at once, and stay spent when the lease is over. They are counted on this machine, which stops \
-accidents and thieves, but not the reader himself, who has the key.")]
+#[command(
+    before_help = "Examples:\n  client lease locked.png --views 2 --for 24h --user bob\n  client lease received/ --views 1 --for \
+     7d --user bob    one view per image\n  client view --input locked.png --user bob --offline     use a leased \
+     view\n  client lease return locked.png --views 1 --user bob     if the owner allows it\n\nThe cluster counts \
+     leased views as spent immediately and does not refund them when the lease expires. Offline views are counted on \
+     this machine, which protects against accidents and theft, but not against the recipient, who has the key."
+)]
 pub struct Arguments {
     #[command(subcommand)]
     pub command: Option<Command>,
@@ -69,14 +67,17 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         return return_views(images, *views, user, target, *output).await;
     }
     let (Some(views), Some(time)) = (*views, *time) else {
-        return Err(CommandError::new(Exit::Usage, "use client lease locked.png --views 2 --for 24h"));
+        return Err(CommandError::new(
+            Exit::Usage,
+            "--views and --for are required; hint: run `client lease locked.png --views 2 --for 24h`",
+        ));
     };
     let session = user.open(target, None).await?;
     let seen_images = RefCell::new(BTreeSet::new());
     let lease_one = async |image: &Path| {
         let file = sealed_files::find(image, &user.keys, target)?;
         if !seen_images.borrow_mut().insert(file.image) {
-            return Err(CommandError::new(Exit::Usage, "the same picture is among the others"));
+            return Err(CommandError::new(Exit::Usage, "image specified more than once"));
         }
         let LeaseOutcome { until, answer: response } = session.lease(&file, views, time).await?;
         let remaining = format_views_left(response.right);
@@ -88,7 +89,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
             format!("leased {} until {}: {remaining}", format::pluralize(views, "view", "views"), date(until)),
         ))
     };
-    run_and_print(&images.paths()?, "leased views of", *output, lease_one).await
+    run_and_print(&images.paths()?, "leased views for", *output, lease_one).await
 }
 
 async fn return_views(
@@ -103,11 +104,11 @@ async fn return_views(
         let file = sealed_files::find(image, &user.keys, target)?;
         let (returned_views, response) = session.return_views(&file, views).await?;
         let line = format!(
-            "gave back {}: {}",
+            "returned {}: {}",
             format::pluralize(returned_views, "view", "views"),
             format_views_left(response.right)
         );
         Ok((response, line))
     };
-    run_and_print(&images.paths()?, "gave back views of", format, return_one).await
+    run_and_print(&images.paths()?, "returned views for", format, return_one).await
 }

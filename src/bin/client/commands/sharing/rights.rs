@@ -39,24 +39,21 @@ pub struct ActionArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client rights locked.png --user bob       what bob has left
-  client rights locked.png --user alice     the owner: what everybody has left
-  client rights received/ --user bob        of all pictures in a directory
-
-Looking spends nothing.")]
+#[command(
+    before_help = "Examples:\n  client rights locked.png --user bob       bob's remaining views\n  client rights locked.png --user \
+     alice     as the owner: all recipients' views\n  client rights received/ --user bob        all images in a \
+     directory\n\nThis command does not use up a view."
+)]
 pub struct RightsArguments {
     #[command(flatten)]
     pub about: ImageQueryArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client grant locked.png bob --views 2 --user alice
-  client grant *.png bob --views 2 --user alice     the last word is the user
-  client grant photo.jpg Grandma --views 2          whoever has this link")]
+#[command(
+    before_help = "Examples:\n  client grant locked.png bob --views 2 --user alice\n  client grant *.png bob --views 2 --user \
+     alice     the user comes last\n  client grant photo.jpg Grandma --views 2          add views to a share link"
+)]
 #[command(override_usage = "client grant [OPTIONS] --views <N> <IMAGE>... <USER>")]
 pub struct GrantArguments {
     #[command(flatten)]
@@ -69,10 +66,10 @@ pub struct GrantArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client quota locked.png bob --views 1 --user alice      bob has one view left
-  client quota *.png bob --views 1 --user alice           of each of them")]
+#[command(
+    before_help = "Examples:\n  client quota locked.png bob --views 1 --user alice      leave bob one view\n  client quota *.png \
+     bob --views 1 --user alice           one view per image"
+)]
 #[command(override_usage = "client quota [OPTIONS] --views <N> <IMAGE>... <USER>")]
 pub struct QuotaArguments {
     #[command(flatten)]
@@ -85,12 +82,11 @@ pub struct QuotaArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client revoke locked.png carol --user alice
-  client revoke *.png carol --user alice     the last word is the user
-
-It holds for every view after it. What carol has opened before she may have kept.")]
+#[command(
+    before_help = "Examples:\n  client revoke locked.png carol --user alice\n  client revoke *.png carol --user alice     the user \
+     comes last\n\nRevocation applies to all future views. The recipient may have saved images that they already \
+     opened."
+)]
 #[command(override_usage = "client revoke [OPTIONS] <IMAGE>... <USER>")]
 pub struct RevokeArguments {
     #[command(flatten)]
@@ -100,11 +96,10 @@ pub struct RevokeArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client expire locked.png --in 7d --user alice
-  client expire locked.png --in 0s --user alice     only the owner opens it now
-  client expire locked.png --never --user alice")]
+#[command(
+    before_help = "Examples:\n  client expire locked.png --in 7d --user alice\n  client expire locked.png --in 0s --user \
+     alice     only the owner can open it\n  client expire locked.png --never --user alice"
+)]
 #[command(group(clap::ArgGroup::new("when").required(true).args(["within", "never"])))]
 pub struct ExpireArguments {
     #[command(flatten)]
@@ -120,12 +115,11 @@ pub struct ExpireArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client returns locked.png --allow --user alice
-  client returns locked.png --forbid --user alice
-
-Whether leased views may be given back. That they were not used is the word of the reader's client.")]
+#[command(
+    before_help = "Examples:\n  client returns locked.png --allow --user alice\n  client returns locked.png --forbid --user \
+     alice\n\nControls whether recipients can return leased views. The cluster trusts the recipient's client to \
+     report that they are unused."
+)]
 #[command(group(clap::ArgGroup::new("whether").required(true).args(["allow", "forbid"])))]
 pub struct ReturnsArguments {
     #[command(flatten)]
@@ -141,9 +135,7 @@ pub struct ReturnsArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client burn locked.png --user bob     bob gives up the views that he has left")]
+#[command(before_help = "Examples:\n  client burn locked.png --user bob     give up bob's remaining views")]
 pub struct BurnArguments {
     #[command(flatten)]
     pub images: ImagesArgument,
@@ -166,7 +158,7 @@ pub async fn quota(arguments: &QuotaArguments, target: &TargetArguments) -> Resu
     let QuotaArguments { images, views, action } = arguments;
     let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
     let (images, user) = resolve_grantee(images, &grantee, true, &session, &action.user.keys, target).await?;
-    let message = format!("set how many views {grantee} has left");
+    let message = format!("updated {grantee}'s quota");
     apply_action(&session, &images, ImageAction::SetQuota { user, left: *views }, action, target, &message).await
 }
 
@@ -174,7 +166,7 @@ pub async fn revoke(arguments: &RevokeArguments, target: &TargetArguments) -> Re
     let RevokeArguments { images, action } = arguments;
     let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
     let (images, user) = resolve_grantee(images, &grantee, false, &session, &action.user.keys, target).await?;
-    let message = format!("revoked {grantee}'s right");
+    let message = format!("revoked {grantee}'s access");
     apply_action(&session, &images, ImageAction::Revoke { user }, action, target, &message).await
 }
 
@@ -184,8 +176,8 @@ pub async fn expire(arguments: &ExpireArguments, target: &TargetArguments) -> Re
     let images = expand_originals(images.paths()?, &session, target)?;
     let expires_at = within.map(timestamp_after);
     let message = expires_at.map_or_else(
-        || "the rights do not end".to_owned(),
-        |expires_at| format!("the rights end at {}", date(expires_at)),
+        || "permissions never expire".to_owned(),
+        |expires_at| format!("permissions expire at {}", date(expires_at)),
     );
     apply_action(&session, &images, ImageAction::Expire { at: expires_at }, action, target, &message).await
 }
@@ -194,7 +186,7 @@ pub async fn returns(arguments: &ReturnsArguments, target: &TargetArguments) -> 
     let ReturnsArguments { images, allow, action, .. } = arguments;
     let session = action.user.open(target, None).await?;
     let images = expand_originals(images.paths()?, &session, target)?;
-    let message = format!("leased views may {}be given back", if *allow { "" } else { "not " });
+    let message = format!("leased views may {}be returned", if *allow { "" } else { "not " });
     apply_action(&session, &images, ImageAction::AllowReturns { allowed: *allow }, action, target, &message).await
 }
 
@@ -202,10 +194,10 @@ pub async fn burn(arguments: &BurnArguments, target: &TargetArguments) -> Result
     let BurnArguments { images, yes, action } = arguments;
     let (images, session) = (images.paths()?, action.user.open(target, None).await?);
     if images.len() > 1 && !yes {
-        let consequence = format!("you give up all views that you have left of {} pictures", images.len());
-        confirm(&consequence, "Burn them?").await?;
+        let consequence = format!("this gives up all your remaining views of {} images", images.len());
+        confirm(&consequence, "Continue?").await?;
     }
-    apply_action(&session, &images, ImageAction::Burn, action, target, "gave up what was left").await
+    apply_action(&session, &images, ImageAction::Burn, action, target, "gave up the remaining views").await
 }
 
 /// Returns the timestamp `delay` from now, by the local clock.
@@ -222,7 +214,7 @@ async fn apply_action(
     message: &str,
 ) -> Result<(), CommandError> {
     if images.len() > 1 && arguments.request_id.is_some() {
-        let text = "--request-id repeats the request about one picture: name that one alone";
+        let text = "--request-id applies to a single image; hint: specify only the image to retry";
         return Err(CommandError::new(Exit::Usage, text));
     }
     let apply_one = async |image: &Path| {
@@ -237,7 +229,7 @@ async fn apply_action(
             response.right.map_or_else(String::new, |remaining| format!(": {}", format_views_left(Some(remaining))));
         Ok((response, format!("{message}{remaining}")))
     };
-    run_and_print(images, "changed the rights to", arguments.output, apply_one).await
+    run_and_print(images, "changed permissions for", arguments.output, apply_one).await
 }
 
 pub async fn rights(RightsArguments { about }: &RightsArguments, target: &TargetArguments) -> Result<(), CommandError> {
@@ -272,7 +264,7 @@ pub async fn rights(RightsArguments { about }: &RightsArguments, target: &Target
     let columns = if images.len() > 1 { 0..10 } else { 1..9 };
     let table = |_| {
         let mut table = new_table();
-        let header = ["IMAGE", "USER", "LEFT", "GRANTED", "SPENT", "LEASED", "REVOKED", "BURNT", "", "ENDS"];
+        let header = ["IMAGE", "USER", "LEFT", "GRANTED", "SPENT", "LEASED", "REVOKED", "BURNED", "", "EXPIRES"];
         table.set_header(&header[columns.clone()]);
         for (image, info) in &outcome.results {
             for (user, right) in rights_by_user(info) {
@@ -292,9 +284,10 @@ pub async fn rights(RightsArguments { about }: &RightsArguments, target: &Target
     if let [(_, info)] = &outcome.results[..]
         && images.len() == 1
     {
-        let expiry =
-            info.expires.map_or_else(|| "do not end".to_owned(), |expires_at| format!("end at {}", date(expires_at)));
-        eprintln!("owned by {}, who opens it uncounted; the rights {expiry}", names.display_name(info.owner));
+        let expiry = info
+            .expires
+            .map_or_else(|| "never expire".to_owned(), |expires_at| format!("expire at {}", date(expires_at)));
+        eprintln!("owner: {} (unlimited views); permissions {expiry}", names.display_name(info.owner));
     }
-    outcome.summarize("showed", "pictures")
+    outcome.summarize("showed", "images")
 }

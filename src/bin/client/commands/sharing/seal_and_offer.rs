@@ -36,7 +36,8 @@ pub fn reject_owner_as_recipient(
     recipients: &BTreeMap<UserId, u64>,
 ) -> Result<(), CommandError> {
     if recipients.contains_key(&session.identity.user()) {
-        let text = "the pictures are yours, and you open them at any time: name others with --to";
+        let text =
+            "cannot share with yourself: you can always open your own images; hint: specify other users with --to";
         return Err(CommandError::new(Exit::Usage, text));
     }
     Ok(())
@@ -133,15 +134,17 @@ impl Sharer {
         let OwnerSealer { session: person, options: sharing, recipients, .. } = &self.sealer;
         let location = input.display().to_string();
         if sharing.expires.is_some() {
-            let text =
-                format!("{location} is locked already: `client expire` says when the rights of all its readers end");
+            let text = format!(
+                "cannot set --expires: {location} is already encrypted; hint: run `client expire` to set the \
+                     expiration time for all its recipients"
+            );
             return Err(CommandError::new(Exit::Usage, text));
         }
         person.set_quotas(file, recipients).await?;
         let entry = person.identity.catalog_entry(file.image)?;
         let name = entry.map_or_else(|| file_name(input), |entry| entry.name);
         person.identity.save_catalog_entry(&file.to_catalog_entry(name, absolute(input).ok()))?;
-        Ok(format!("{location} was locked already{}", self.offer(file, original, &location).await?))
+        Ok(format!("{location} is already encrypted{}", self.offer(file, original, &location).await?))
     }
 
     /// Offers the sealed image at `location` to the recipients. Returns the suffix for the status line.
@@ -193,8 +196,9 @@ impl Sharer {
         let remaining: Vec<String> = remaining.iter().map(|(name, views)| format!("{name}={views}")).collect();
         let user = self.sealer.session.identity.name();
         let retry_command = format!("client share {location} --to {} --user {user}", remaining.join(","));
-        let text =
-            error.message.map(|text| format!("it is locked, but not offered: {text}; `{retry_command}` does the rest"));
+        let text = error.message.map(|text| {
+            format!("the image was encrypted but not offered: {text}; hint: run `{retry_command}` to finish")
+        });
         CommandError { message: text, ..error }
     }
 }

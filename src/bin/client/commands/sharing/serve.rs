@@ -16,15 +16,12 @@ use crate::support::signals::{IS_SERVING, listen_for_signal};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client serve --user alice             until Ctrl-C
-  client serve --user bob --pictures ~/received
-
-Prints the address of a page for a browser on this machine: who asks you for views, what is offered to you, the locked pictures that you may \
-open, and who opened yours when. Whoever has that address can do what you can.
-
-Hands out what you have offered with `client share`, to those to whom you have offered it.")]
+#[command(
+    before_help = "Examples:\n  client serve --user alice             run until Ctrl-C\n  client serve --user bob --pictures \
+     ~/received\n\nPrints the URL of a gallery for a browser on this machine. The gallery shows view requests, \
+     incoming offers, the encrypted images you can open, and who opened your images and when. Anyone who has the URL \
+     can act as you.\n\nAlso serves the images you offered with `client share` to their recipients."
+)]
 pub struct Arguments {
     /// Port for serving images to recipients [default: any free port]
     #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
@@ -44,8 +41,10 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
     let Arguments { port, page_port, pictures, user } = arguments;
     let directory_error = |error| {
-        let text =
-            format!("{} is no directory for pictures: {error}; name another with --pictures", pictures.display());
+        let text = format!(
+            "cannot use {} as the image directory: {error}; hint: choose another directory with --pictures",
+            pictures.display()
+        );
         CommandError::new(Exit::Usage, text)
     };
     let directory = pictures.canonicalize().and_then(|path| path.read_dir().map(|_| path)).map_err(directory_error)?;
@@ -55,7 +54,9 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let page = gallery.open(*page_port).map_err(|error| {
         CommandError::new(
             Exit::Failure,
-            format!("cannot serve a page at port {page_port}: {error}; choose another with --page-port"),
+            format!(
+                "cannot serve the gallery on port {page_port}: {error}; hint: choose another port with --page-port"
+            ),
         )
     })?;
     let is_outgoing = |item: &DecryptedInboxItem| item.letter.from.id == session.identity.user();
@@ -64,10 +65,10 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     IS_SERVING.store(true, Ordering::Relaxed);
     print_line(&page.address)?;
     let addresses: Vec<String> = server.addresses().await.iter().map(ToString::to_string).collect();
-    eprintln!("open this address in a browser on this machine");
-    eprintln!("{name} is here for others, at {}; Ctrl-C ends it", addresses.join(", "));
+    eprintln!("open this URL in a browser on this machine");
+    eprintln!("serving {name}'s images on {}; press Ctrl-C to stop", addresses.join(", "));
     if was_online {
-        eprintln!("another program of {name} was there for them a moment ago: if it runs still, end that one");
+        eprintln!("warning: another process was recently serving {name}'s images; stop it if it is still running");
     }
     let result = tokio::select! {
         error = server.run() => Err(error.into()),

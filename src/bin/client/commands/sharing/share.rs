@@ -37,14 +37,13 @@ impl From<PreviewArgument> for PreviewKind {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client share photo.jpg --to bob=3 --user alice
-  client share *.jpg --to bob=3,carol=1 --user alice
-  client share holiday.jpg --link Grandma=3 --expires 5d
-
-Encrypts each image on this machine, saves it beside the original as locked_NAME.png, and offers it for 30 days. The cluster keeps a copy \
-that only the readers can open, so this machine may be off when they fetch it. A picture that you have locked already is offered as it is, also if you name its original.")]
+#[command(
+    before_help = "Examples:\n  client share photo.jpg --to bob=3 --user alice\n  client share *.jpg --to bob=3,carol=1 --user \
+     alice\n  client share holiday.jpg --link Grandma=3 --expires 5d\n\nEncrypts each image on this machine, saves it \
+     next to the original as locked_NAME.png, and offers it for 30 days. The cluster stores a copy that only the \
+     recipients can open, so this machine can be offline when they fetch it. An image that you have already encrypted \
+     is offered as is, even if you specify its original."
+)]
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
@@ -85,7 +84,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     let Arguments { pictures, to, link, original, preview, expires, local: _, output, form, no_keep, deadline, user } =
         arguments;
     if pictures.paths().iter().chain(&output).any(|path| is_pipe(path)) {
-        let text = "a pipe cannot be shared: name files, which are handed out from where they are";
+        let text = "cannot share through a pipe: shared images are served from their files; hint: specify file paths";
         return Err(CommandError::new(Exit::Usage, text));
     }
     let output = OutputArguments { output, force: ForceArgument { force: false } };
@@ -111,8 +110,10 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     sharer.share(&targets).await?;
     let user_flag = user.user.map_or_else(String::new, |user_flag| format!(" --user {user_flag}"));
     match sharer.stores_in_cluster() {
-        true => eprintln!("the cluster keeps them for 30 days: this machine may be off when they are fetched"),
-        false => eprintln!("they are handed out while `client serve{user_flag}` runs"),
+        true => eprintln!(
+            "stored in the cluster for 30 days; recipients can fetch the images while this machine is offline"
+        ),
+        false => eprintln!("recipients can fetch the images while `client serve{user_flag}` is running"),
     }
     Ok(())
 }

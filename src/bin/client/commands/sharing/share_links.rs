@@ -39,7 +39,7 @@ impl FromStr for LinkArgument {
             None => (text, None),
             Some((name, views)) => (name, Some(integer_parser(1..=MAX_VIEWS)(views)?)),
         };
-        let name = parse_display_name(name).map_err(|error| format!("{error}, as in Grandma=3"))?;
+        let name = parse_display_name(name).map_err(|error| format!("{error}, e.g. Grandma=3"))?;
         Ok(LinkArgument { name, views })
     }
 }
@@ -48,7 +48,7 @@ impl FromStr for LinkArgument {
 pub fn parse_display_name(text: &str) -> Result<String, String> {
     let name = text.trim();
     if name.is_empty() || name.chars().count() > MAX_NAME_CHARS || name.chars().any(char::is_control) {
-        return Err(format!("a name of 1 to {MAX_NAME_CHARS} letters is expected"));
+        return Err(format!("expected a name of 1 to {MAX_NAME_CHARS} characters"));
     }
     Ok(name.to_owned())
 }
@@ -76,12 +76,13 @@ pub fn print_link(
     ShareLinkOptions { name, views, until }: &ShareLinkOptions,
     link: &CreatedShareLink,
 ) -> Result<(), CommandError> {
-    let view_limit =
-        views.map_or_else(|| "as often as they like".to_owned(), |views| pluralize(views, "view", "views"));
-    eprintln!("{name}, {view_limit}, until {}. Whoever has this link can use it:", date(*until));
+    let view_limit = views.map_or_else(|| "unlimited views".to_owned(), |views| pluralize(views, "view", "views"));
+    eprintln!("Share link for {name} ({view_limit}, expires {}). Anyone who has this link can use it:", date(*until));
     print_line(&link.url)?;
     if !link.is_public {
-        eprintln!("it opens on the node's machine only: set links.address there, as docs/links.md says");
+        eprintln!(
+            "warning: this link works only on the node's machine; set links.address on the node (see docs/links.md)"
+        );
     }
     Ok(())
 }
@@ -90,7 +91,8 @@ pub fn print_link(
 fn load_rendition(path: &Path, send_original: bool, limits: &Limits) -> Result<Rendition, CommandError> {
     let original = read_original(path, limits)?;
     if image_cloud_image::has_sealed_prefix(&original) {
-        let text = format!("{} is locked: a link needs the original", path.display());
+        let text =
+            format!("{} is already encrypted; hint: pass the original image to create a share link", path.display());
         return Err(CommandError::new(Exit::Usage, text));
     }
     let rendition = Rendition::from_original(&file_name(path), original, send_original, limits);
@@ -109,12 +111,10 @@ pub fn warn_if_unchanged(name: &str, rendition: &Rendition) {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client links --user alice
-  client withdraw 9 --user alice     from then on link 9 opens nothing
-
-Your links that work. `client share --link NAME` makes one.")]
+#[command(
+    before_help = "Examples:\n  client links --user alice\n  client withdraw 9 --user alice     revoke link 9\n\nLists your active \
+     share links. To create one, run `client share --link NAME`."
+)]
 pub struct Arguments {
     #[command(flatten)]
     pub user: UserArguments,
@@ -130,12 +130,12 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         return print_line(&json_line(&links)?);
     }
     if links.is_empty() {
-        eprintln!("there is none: `client share PICTURE --link NAME` makes one");
+        eprintln!("No share links. Run `client share IMAGE --link NAME` to create one.");
         return Ok(());
     }
     let table = |_| {
         let mut table = new_table();
-        table.set_header(["", "FOR", "PICTURES", "VIEWS LEFT", "ENDS", "LAST OPENED", "LINK"]);
+        table.set_header(["", "FOR", "IMAGES", "VIEWS LEFT", "EXPIRES", "LAST OPENED", "LINK"]);
         for link in &links {
             let DecryptedShareLink { number, name, pictures, url, until, opened, .. } = link;
             table.add_row([
@@ -160,8 +160,8 @@ fn format_views_left(link: &DecryptedShareLink) -> String {
     let views_left = |right: Option<&Right>| right.map_or(0, |right| right.left);
     let (min, max) = (rights().min_by_key(|right| right.left), rights().max_by_key(|right| right.left));
     match (min, views_left(min), views_left(max)) {
-        (None, ..) => "taken back".to_owned(),
-        (Some(right), ..) if right.granted == MAX_VIEWS => "no limit".to_owned(),
+        (None, ..) => "revoked".to_owned(),
+        (Some(right), ..) if right.granted == MAX_VIEWS => "unlimited".to_owned(),
         (Some(right), min, max) if min == max => format!("{min} of {}", right.granted),
         (Some(_), min, max) => format!("{min} to {max}"),
     }

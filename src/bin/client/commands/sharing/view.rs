@@ -21,16 +21,14 @@ use crate::support::sealed_files;
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client view --input locked.png --user bob             spends a view
-  client view --input locked.png --user bob -o cat.jpg
-  client view --input locked.png --user bob --offline   spends a leased one
-  client view received/ --user bob -o holiday/          under their own names
-
-Only the header of the file is sent; with --offline nobody is asked (see `client lease`). Without a right to it the Access Denied \
-picture is saved as a .png, and the exit code is 5. A view whose answer was lost is not spent again: call once more. `client view locked.png` is \
-the same as with --input.")]
+#[command(
+    before_help = "Examples:\n  client view --input locked.png --user bob             use one view\n  client view --input \
+     locked.png --user bob -o cat.jpg\n  client view --input locked.png --user bob --offline   use a leased \
+     view\n  client view received/ --user bob -o holiday/          keep the original names\n\nOnly the file's header \
+     is sent to the cluster; with --offline, no node is contacted (see `client lease`). If you do not have \
+     permission, the Access Denied image is saved as a .png and the exit code is 5. If a response is lost, run the \
+     command again: the view is not counted twice. `client view locked.png` is equivalent to using --input."
+)]
 pub struct Arguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
@@ -71,7 +69,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         let file = find(sealed_path)?;
         // Two copies of the same image count as one view. The second would also deadlock waiting for the first.
         if !seen_images.borrow_mut().insert(file.image) {
-            return Ok(format!("passed over {}: the same picture is among the others", sealed_path.display()));
+            return Ok(format!("skipped {}: duplicate of another input image", sealed_path.display()));
         }
         let prepared = ViewOutput::with_original_name(directory, existing, sealed_path).prepare(&file)?;
         viewer.view(sealed_path, prepared).await

@@ -21,14 +21,12 @@ use crate::support::sealed_files::{self, ImagesArgument};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client views locked.png --user alice
-  client views photo.jpg --user alice         of all that was locked from it
-  client views locked/ --user alice           of all pictures in a directory
-  client views locked.png --user alice -o json
-
-Who opened it when, at which node, and every change of the rights. For the owner.")]
+#[command(
+    before_help = "Examples:\n  client views locked.png --user alice\n  client views photo.jpg --user alice         all images \
+     encrypted from it\n  client views locked/ --user alice           all images in a directory\n  client views \
+     locked.png --user alice -o json\n\nShows who opened the image, when and through which node, and every permission \
+     change. Only the owner can run this command."
+)]
 pub struct ViewsArguments {
     #[command(flatten)]
     pub about: ImageQueryArguments,
@@ -47,13 +45,11 @@ pub struct ImageQueryArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client images --user alice
-  client revoke 3f9a1c bob --user alice     the beginning of an id will do
-
-The pictures that you have locked on this machine, and those locked elsewhere that somebody has opened. ENTRIES counts what was done with \
-one: `client views` shows it.")]
+#[command(
+    before_help = "Examples:\n  client images --user alice\n  client revoke 3f9a1c bob --user alice     an ID prefix is enough\n\n\
+     Lists the images you encrypted on this machine, plus those encrypted elsewhere that have been opened. ENTRIES is \
+     the number of audit log entries; run `client views` to see them."
+)]
 pub struct ImagesArguments {
     #[command(flatten)]
     pub user: UserArguments,
@@ -63,11 +59,10 @@ pub struct ImagesArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client audit verify locked.png --user alice
-
-Computes the whole chain anew. Exit code 6 if it does not hold.")]
+#[command(
+    before_help = "Examples:\n  client audit verify locked.png --user alice\n\nRecomputes the entire audit chain. Exits with code \
+     6 if verification fails."
+)]
 pub struct AuditArguments {
     #[command(subcommand)]
     pub command: AuditCommand,
@@ -76,12 +71,10 @@ pub struct AuditArguments {
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum AuditCommand {
     /// Verify that no entry was altered or omitted and that the view counts are consistent
-    #[command(before_help = "\
-Examples:
-  client audit verify locked.png --user alice
-  client audit verify locked/ --user alice -o json    a line for each picture
-
-Exit code 6 if the chain does not hold.")]
+    #[command(
+        before_help = "Examples:\n  client audit verify locked.png --user alice\n  client audit verify locked/ --user alice -o \
+         json    one line per image\n\nExits with code 6 if verification fails."
+    )]
     Verify(ImageQueryArguments),
 }
 
@@ -100,7 +93,7 @@ pub async fn views(ViewsArguments { about }: &ViewsArguments, target: &TargetArg
     let first_column = usize::from(images.len() == 1);
     let table = |_| {
         let mut table = new_table();
-        table.set_header(&["IMAGE", "", "WHEN", "WHO", "NODE", "WHAT", "LEFT"][first_column..]);
+        table.set_header(&["IMAGE", "", "TIME", "USER", "NODE", "ACTION", "LEFT"][first_column..]);
         for (image, entry) in entries() {
             let row = [
                 image.display().to_string(),
@@ -117,7 +110,7 @@ pub async fn views(ViewsArguments { about }: &ViewsArguments, target: &TargetArg
     };
     let [number, node] = [1 - first_column, 4 - first_column];
     print_table(table, &[node, number])?;
-    audits.summarize("showed", "pictures")
+    audits.summarize("showed", "images")
 }
 
 /// Returns the user that an action targets.
@@ -137,12 +130,12 @@ fn describe_action(entry: &AuditEntry, names: &UserNames) -> String {
             format!("granted {} {}", names.display_name(*user), pluralize(*views, "view", "views"))
         }
         ImageAction::SetQuota { user, left } => {
-            format!("set what {} has left to {}", names.display_name(*user), pluralize(*left, "view", "views"))
+            format!("set {}'s quota to {}", names.display_name(*user), pluralize(*left, "view", "views"))
         }
-        ImageAction::Revoke { user } => format!("took back the views of {}", names.display_name(*user)),
-        ImageAction::Expire { at: None } => "rights do not end".to_owned(),
-        ImageAction::Expire { at: Some(at) } => format!("rights end at {}", date(*at)),
-        ImageAction::Burn => "burnt".to_owned(),
+        ImageAction::Revoke { user } => format!("revoked {}'s access", names.display_name(*user)),
+        ImageAction::Expire { at: None } => "removed expiration".to_owned(),
+        ImageAction::Expire { at: Some(at) } => format!("set expiration to {}", date(*at)),
+        ImageAction::Burn => "burned".to_owned(),
         ImageAction::Lease { views, .. } => format!("leased {}", pluralize(*views, "view", "views")),
         ImageAction::Return { views, .. } => {
             format!(
@@ -151,8 +144,8 @@ fn describe_action(entry: &AuditEntry, names: &UserNames) -> String {
                 names.display_name(entry.by)
             )
         }
-        ImageAction::AllowReturns { allowed: true } => "leases returnable".to_owned(),
-        ImageAction::AllowReturns { allowed: false } => "leases not returnable".to_owned(),
+        ImageAction::AllowReturns { allowed: true } => "allowed lease returns".to_owned(),
+        ImageAction::AllowReturns { allowed: false } => "forbade lease returns".to_owned(),
     }
 }
 
@@ -167,7 +160,7 @@ pub async fn images(arguments: &ImagesArguments, target: &TargetArguments) -> Re
     let entry: BTreeMap<ImageId, &CatalogEntry> = catalog.iter().map(|entry| (entry.image, entry)).collect();
     let table = |layout: TableLayout| {
         let mut table = new_table();
-        table.set_header(["IMAGE", "NAME", "VIEWS LEFT", "ENDS", "ENTRIES"]);
+        table.set_header(["IMAGE", "NAME", "VIEWS LEFT", "EXPIRES", "ENTRIES"]);
         for OwnedImage { image, expires, rights, entries } in &images {
             let format_right = |(user, right): (&UserId, &Right)| {
                 format!("{}: {} of {}", names.display_name(*user), right.left, right.granted)
@@ -200,7 +193,7 @@ pub async fn audit(arguments: &AuditArguments, target: &TargetArguments) -> Resu
     let check = async |image: &Path| {
         let report = fetch_owner_report(&session, image, query, target).await?;
         verify(&report)
-            .map_err(|fault| CommandError::new(Exit::Corrupt, format!("the audit chain does not hold: {fault}")))?;
+            .map_err(|fault| CommandError::new(Exit::Corrupt, format!("audit chain verification failed: {fault}")))?;
         Ok(report)
     };
     let verified = run_per_image(&images, check, |_| ()).await;
@@ -216,13 +209,13 @@ pub async fn audit(arguments: &AuditArguments, target: &TargetArguments) -> Resu
     for (image, report) in &verified.results {
         let name = if images.len() > 1 { format!("{}: ", image.display()) } else { String::new() };
         print_line(&format!(
-            "{name}the chain is whole: {}, {}, no view lost and none made up; last link {}",
+            "{name}audit chain is intact: {}, {}, view counts are consistent; last link {}",
             pluralize(report.entries, "entry", "entries"),
             pluralize(report.rights.len() as u64, "user", "users"),
             report.link
         ))?;
     }
-    verified.summarize("checked", "pictures")
+    verified.summarize("checked", "images")
 }
 
 /// Fetches the cluster's full report on an image for its owner.

@@ -16,14 +16,10 @@ use crate::support::identity::{KeyArguments, fetch_cluster_identity};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client join                    asks for the line that you were sent
-  client join invitation.txt     reads it from a file that only you can read
-  client join --passphrase       puts the new keys under one
-
-The line says where the cluster is and who you are. Your keys are made here and never leave this machine. From then on `client` finds the \
-cluster by itself.")]
+#[command(before_help = "Examples:\n  client join                    Prompt for the invitation code\n  client join \
+     invitation.txt     Read it from a file that only you can read\n  client join --passphrase       Protect the new \
+     keys with a passphrase\n\nThe invitation code contains the cluster's addresses and your user name. Your keys are \
+     generated locally and never leave this machine. After you join, `client` finds the cluster automatically.")]
 pub struct Arguments {
     /// File (mode 0600) containing the invitation code, or - for stdin [default: prompt, or read piped input]
     #[arg(value_name = "FILE")]
@@ -56,7 +52,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let prompt = |name: &str| keys.passphrase(name);
     sharing::join(&cluster, &cluster_identity, &store, options, invitation.until, &prompt).await?;
     store.remember_cluster(&cluster, &cluster_identity)?;
-    eprintln!("{name} has joined; {}", connection_hint(&invitation, target));
+    eprintln!("{name} joined the cluster; {}", connection_hint(&invitation, target));
     print_backup_reminder(name);
     Ok(())
 }
@@ -66,9 +62,9 @@ fn connection_hint(invitation: &InvitationCode, target: &TargetArguments) -> Str
     let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
     match target.settings() {
         Ok(settings) if settings.nodes.iter().any(|node| urls.contains(&node.url)) => {
-            "`client` finds the cluster by itself from now on".to_owned()
+            "`client` will now connect to it automatically".to_owned()
         }
-        Ok(_) => format!("here `client` means another cluster: for this one add --nodes {}", urls[0]),
+        Ok(_) => format!("`client` defaults to a different cluster here, so pass --nodes {} to use this one", urls[0]),
         Err(error) => error.message.unwrap_or_default(),
     }
 }
@@ -80,13 +76,15 @@ fn read_invitation(file: Option<&Path>) -> Result<InvitationCode, CommandError> 
         return if file.is_none() && stdin().is_terminal() { prompt_for_invitation() } else { read_piped() };
     };
     if path.to_string_lossy().parse::<InvitationCode>() != Err(ParseInvitationError::Missing) {
-        let message = "an invitation in the command line is seen by others on this machine, and stays in the shell's history: type `client join` \
-                    alone, and paste it when you are asked";
+        let message = "an invitation code on the command line is visible to other users and saved in your shell history; hint: \
+             run `client join` without arguments and paste the code at the prompt";
         return Err(CommandError::new(Exit::Usage, message));
     }
     if !path.exists() {
-        let message =
-            format!("there is no file {}: type `client join` alone, and paste the line that you got", path.display());
+        let message = format!(
+            "file not found: {}; hint: run `client join` without arguments and paste the invitation code",
+            path.display()
+        );
         return Err(CommandError::new(Exit::NotFound, message));
     }
     read_secret(path)?.parse().map_err(|error| invitation_error(error).with_path(path))
@@ -97,7 +95,7 @@ fn invitation_error(error: ParseInvitationError) -> CommandError {
 }
 
 fn stdin_error(error: io::Error) -> CommandError {
-    CommandError::from_io("cannot read standard input", &error, "name a file with the line")
+    CommandError::from_io("cannot read standard input", &error, "specify a file that contains the invitation code")
 }
 
 fn read_piped() -> Result<InvitationCode, CommandError> {
@@ -109,7 +107,7 @@ fn read_piped() -> Result<InvitationCode, CommandError> {
 /// Prompts for the invitation code. The pasted text may be an entire email with the code wrapped across lines, so this
 /// reads until the code is complete.
 fn prompt_for_invitation() -> Result<InvitationCode, CommandError> {
-    eprint!("Paste the line that you were sent: ");
+    eprint!("Paste your invitation code: ");
     let mut input = Vec::new();
     let parsed = loop {
         let previous_len = input.len();
@@ -122,11 +120,13 @@ fn prompt_for_invitation() -> Result<InvitationCode, CommandError> {
         }
         let is_last = is_exhausted || input[previous_len..].trim_ascii().is_empty();
         let retry_prompt = match &parsed {
-            Err(ParseInvitationError::Missing) if !is_last => format!("It begins with \"{CODE_PREFIX}\". Paste it"),
-            Err(ParseInvitationError::Incomplete) if !is_last => "A part is missing. Paste the rest".to_owned(),
+            Err(ParseInvitationError::Missing) if !is_last => {
+                format!("The code starts with \"{CODE_PREFIX}\". Paste it")
+            }
+            Err(ParseInvitationError::Incomplete) if !is_last => "The code is incomplete. Paste the rest".to_owned(),
             _ => break parsed,
         };
-        eprint!("{retry_prompt}, or press Enter: ");
+        eprint!("{retry_prompt}, or press Enter to cancel: ");
     };
     // Discard unread input, so that the shell does not execute the rest of a pasted email. Best effort.
     let _ = tcflush(stdin(), QueueSelector::IFlush);

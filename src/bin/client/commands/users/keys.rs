@@ -16,14 +16,11 @@ use crate::support::identity::{KeyArguments, UserArguments};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client keys rotate --user alice
-  client keys export --user alice -o alice.toml   a copy for another machine
-  client keys import alice.toml
-  client keys reset alice                         if alice has lost all keys
-
-After a rotation, what is signed with the old keys is refused.")]
+#[command(
+    before_help = "Examples:\n  client keys rotate --user alice\n  client keys export --user alice -o alice.toml   Export for \
+     another machine\n  client keys import alice.toml\n  client keys reset alice                         Recover from \
+     lost keys\n\nAfter a rotation, requests signed with the old keys are rejected."
+)]
 pub struct Arguments {
     #[command(subcommand)]
     pub command: KeysCommand,
@@ -65,8 +62,10 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         KeysCommand::Rotate(user) => rotate(user, target).await,
         KeysCommand::Export { output, user } => {
             if output.is_file() {
-                let message =
-                    format!("{} exists, and keys are written to a new file only: name one with -o", output.display());
+                let message = format!(
+                    "{} already exists; hint: specify a new file with -o, since key exports never overwrite",
+                    output.display()
+                );
                 return Err(CommandError::new(Exit::Failure, message));
             }
             let sink = Sink::check(output, OverwritePolicy::Refuse)?;
@@ -79,15 +78,18 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
                 Sink::New(path) => write_private_file(path, &contents)?,
                 pipe => drop(pipe.write(contents.as_bytes())?),
             }
-            let warning =
-                if identity.file().is_encrypted() { "" } else { "; whoever reads it is you, so keep it well" };
-            eprintln!("wrote the keys of {} to {}{warning}", identity.name(), sink.name());
+            let warning = if identity.file().is_encrypted() {
+                ""
+            } else {
+                ". Keep this file secret: anyone who has it can impersonate you."
+            };
+            eprintln!("exported the keys for {} to {}{warning}", identity.name(), sink.name());
             Ok(())
         }
         KeysCommand::Import { input, keys } => {
             let input = if input == Path::new("-") { Path::new("/dev/stdin") } else { input };
             let file = keys.store()?.import(input)?;
-            eprintln!("took the keys of {} (user {}) for cluster {}", file.name, file.user, file.cluster);
+            eprintln!("imported the keys for {} (user {}) in cluster {}", file.name, file.user, file.cluster);
             Ok(())
         }
         KeysCommand::Reset { user, yes } => reset(user, *yes, target).await,
@@ -101,14 +103,15 @@ async fn reset(name: &str, yes: bool, target: &TargetArguments) -> Result<(), Co
     let name = &user.name;
     // Prompt only in interactive use.
     if !yes && stdin().is_terminal() {
-        let consequence = format!("whoever registers as {name} next, within a week, is {name}, with all rights");
-        confirm(&consequence, "Is it sure that the person who asks is the right one?").await?;
+        let consequence =
+            format!("the next person to register as {name} within a week gets all of {name}'s permissions");
+        confirm(&consequence, "Have you verified the identity of the person requesting the reset?").await?;
     }
     cluster.reset_user_keys(new_request_id(), user.id).await?;
     eprintln!(
-        "{name} may have new keys for a week: `client register {name}` on the cluster's own machine; elsewhere `client invite {name}`, and \
-         `client join` there. Rights come back by it; pictures that the cluster keeps for {name} open with the old keys only, and must be \
-         offered again"
+        "{name} can register new keys within a week. On the cluster's machine, run `client register {name}`. For \
+         another machine, run `client invite {name}` and then `client join` there. Permissions are restored, but \
+         images stored in the cluster for {name} are encrypted for the old keys and must be offered again."
     );
     Ok(())
 }
@@ -116,7 +119,7 @@ async fn reset(name: &str, yes: bool, target: &TargetArguments) -> Result<(), Co
 async fn rotate(user: &UserArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let mut session = user.open(target, None).await?;
     let keys = session.rotate_keys().await?;
-    eprintln!("{} has new keys: {}", session.identity.name(), keys.id());
+    eprintln!("rotated the keys for {} (new key ID: {})", session.identity.name(), keys.id());
     Ok(())
 }
 
@@ -128,6 +131,6 @@ fn write_private_file(path: &Path, contents: &str) -> Result<(), CommandError> {
         sync_parent_directory(path)
     };
     write().map_err(|error: std::io::Error| {
-        CommandError::from_io(format!("cannot write {}", path.display()), &error, "name a new file with -o")
+        CommandError::from_io(format!("cannot write {}", path.display()), &error, "specify a new file with -o")
     })
 }

@@ -36,15 +36,13 @@ pub struct UsersArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client invite bob                 prints a line for bob, who runs client join
-  client invite bob --for 1d
-  (umask 077; client invite > invitation.txt)       a secret for any name
-  (umask 077; client invite --read-only > look.token)    for Prometheus
-
-The line for bob registers him alone, once. It says where the cluster is, so he needs nothing else. Without a name, whoever has the secret \
-may register, once. Needs the admin token.")]
+#[command(
+    before_help = "Examples:\n  client invite bob                 print a code for bob to use with client join\n  client invite \
+     bob --for 1d\n  (umask 077; client invite > invitation.txt)       a secret for any name\n  (umask 077; client \
+     invite --read-only > look.token)    for Prometheus\n\nAn invitation code is single-use and valid only for the \
+     named user. It includes the cluster's address, so the user needs nothing else. Without a name, anyone who has \
+     the secret can register once. Requires the admin token."
+)]
 pub struct InviteArguments {
     /// User to invite; no one else can use the invitation
     #[arg(value_name = "NAME", value_parser = parse_name)]
@@ -61,11 +59,10 @@ pub struct InviteArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client expel mallory
-
-No request of that user is done any more, for good. Needs the admin token.")]
+#[command(
+    before_help = "Examples:\n  client expel mallory\n\nAll further requests from the user are rejected, permanently. Requires the \
+     admin token."
+)]
 pub struct ExpelArguments {
     /// User name or ID
     #[arg(value_name = "USER")]
@@ -89,7 +86,7 @@ pub async fn users(arguments: &UsersArguments, target: &TargetArguments) -> Resu
         for user in &users {
             let state = match user.reset {
                 _ if user.is_expelled => "expelled".to_owned(),
-                Some(reset_at) => format!("new keys since {}", date(reset_at)),
+                Some(reset_at) => format!("keys reset {}", date(reset_at)),
                 None => String::new(),
             };
             table.add_row([user.name.clone(), layout.id(user.id), user.keys.id().to_string(), state]);
@@ -124,7 +121,8 @@ pub async fn invite(arguments: &InviteArguments, target: &TargetArguments) -> Re
     if let (Some(name), Some(code)) = (name, &invitation.line) {
         print_line(code)?;
         eprintln!(
-            "send this line to {name}, who types `client join` and pastes it; it registers {name} alone, once, until {}",
+            "Send this invitation code to {name}, who should run `client join` and paste it. It is single-use, valid \
+             only for {name}, and expires {}.",
             date(invitation.until)
         );
         // Wait only in interactive use.
@@ -132,7 +130,7 @@ pub async fn invite(arguments: &InviteArguments, target: &TargetArguments) -> Re
     }
     print_line(&invitation.invitation)?;
     eprintln!(
-        "whoever shows this may register once, until {}; give it to one person, in a file of mode 0600",
+        "Anyone who has this secret can register once, until {}. Give it to one person, in a file with mode 0600.",
         date(invitation.until)
     );
     Ok(())
@@ -140,7 +138,8 @@ pub async fn invite(arguments: &InviteArguments, target: &TargetArguments) -> Re
 
 fn print_read_only_token(arguments: &InviteArguments, target: &TargetArguments) -> Result<(), CommandError> {
     let token = target.credentials()?.token.ok_or_else(|| {
-        let text = "the admin token is not here, from which this one follows: name its file with --admin-token-file";
+        let text =
+            "admin token not found: the read-only token is derived from it; hint: specify it with --admin-token-file";
         CommandError::new(Exit::NotFound, text)
     })?;
     let token = token.to_read_only();
@@ -149,14 +148,15 @@ fn print_read_only_token(arguments: &InviteArguments, target: &TargetArguments) 
     }
     print_line(token.secret())?;
     eprintln!(
-        "whoever shows this may read /metrics, status and events, and nothing else, until there is a new admin token"
+        "This token grants read-only access to /metrics, status and events. It is valid until the admin token is \
+         replaced."
     );
     Ok(())
 }
 
 /// Polls until `name` has joined or the invitation expires.
 async fn wait_for_join(name: &str, cluster: &Cluster, expires_at: UnixMillis) -> Result<(), CommandError> {
-    eprintln!("{name} has not joined yet; Ctrl-C ends the waiting, not the invitation");
+    eprintln!("waiting for {name} to join; press Ctrl-C to stop waiting (the invitation stays valid)");
     while unix_millis() < expires_at.0 {
         sleep(JOIN_POLL_INTERVAL).await;
         // Ignore errors: the nodes may be restarting.
@@ -167,7 +167,7 @@ async fn wait_for_join(name: &str, cluster: &Cluster, expires_at: UnixMillis) ->
     }
     Err(CommandError::new(
         Exit::Failure,
-        format!("{name} has not joined in time: `client invite {name}` makes another invitation"),
+        format!("the invitation expired before {name} joined; hint: run `client invite {name}` to create a new one"),
     ))
 }
 
@@ -177,9 +177,11 @@ pub async fn expel(arguments: &ExpelArguments, target: &TargetArguments) -> Resu
     let user = cluster.user(None, new_request_id(), &arguments.user).await?.ok_or_else(no_such_user)?;
     // Prompt only in interactive use.
     if !arguments.yes && stdin().is_terminal() {
-        let consequence =
-            format!("{} will never open a picture again, and nobody opens the pictures of {0}", user.name);
-        confirm(&consequence, "Expel this user for good?").await?;
+        let consequence = format!(
+            "{} will no longer be able to open any image, and no one will be able to open {0}'s images",
+            user.name
+        );
+        confirm(&consequence, "Expel this user permanently?").await?;
     }
     let expelled = cluster.remove_user(new_request_id(), user.id).await?;
     if arguments.output == Format::Json {

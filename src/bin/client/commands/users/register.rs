@@ -15,14 +15,12 @@ use crate::support::output::{Format, json_line, print_line};
 use crate::support::target::TargetArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
-Examples:
-  client register alice
-  client register alice --passphrase     puts the keys under one
-  client register alice --invitation-file invitation.txt
-
-The keys are made here and never leave this machine; the cluster gets their public halves. A cluster on another machine needs an \
-invitation.")]
+#[command(
+    before_help = "Examples:\n  client register alice\n  client register alice --passphrase     protect the keys with a \
+     passphrase\n  client register alice --invitation-file invitation.txt\n\nKeys are generated locally. Private keys \
+     never leave this machine; the cluster receives only the public keys. Registering with a cluster on another \
+     machine requires an invitation."
+)]
 pub struct Arguments {
     /// User name (first come, first served)
     #[arg(value_name = "NAME", value_parser = parse_name)]
@@ -86,9 +84,9 @@ fn read_invitation(path: &Path) -> Result<String, CommandError> {
             Exit::Usage,
             match text.parse::<InvitationCode>() {
                 Err(ParseInvitationError::Missing) => {
-                    format!("there is no invitation in {path}: it is one word of 32 characters")
+                    format!("no invitation found in {path}: expected a 32-character token")
                 }
-                _ => format!("{path} has a line for `client join`: type `client join {path}`"),
+                _ => format!("{path} contains an invitation code for `client join`; hint: run `client join {path}`"),
             },
         )
     })
@@ -97,8 +95,8 @@ fn read_invitation(path: &Path) -> Result<String, CommandError> {
 /// Reminds a new user to back up their keys.
 pub fn print_backup_reminder(name: &str) {
     eprintln!(
-        "now keep a copy of your keys elsewhere: `client keys export --user {name} -o {name}.toml`; pictures that are \
-         kept for you open with them alone"
+        "Back up your keys now: run `client keys export --user {name} -o {name}.toml` and store the file elsewhere. \
+         Without them you cannot open the images stored for you."
     );
 }
 

@@ -29,7 +29,7 @@ fn first_frame_preallocates_blocks_for_later_frames() {
 
     write_entry(&log, 1);
     let updated = log.state().segments[0].clone();
-    assert_eq!(updated.allocated, segment.allocated, "the second frame must need no new blocks");
+    assert_eq!(updated.allocated, segment.allocated, "the second frame should not allocate blocks");
     let mut padding = vec![1; (1 << 20) - updated.end];
     updated.file.read_exact_at(&mut padding, updated.end as u64).unwrap();
     assert!(padding.iter().all(|byte| *byte == 0));

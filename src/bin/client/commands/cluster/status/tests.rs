@@ -73,7 +73,11 @@ fn unreachable_node_shows_last_observed_state() {
         reachable_report(1, 40, (4, 1), vec![peer(2, Some(900), 0.25), peer(3, Some(5), 0.5)]),
         reachable_report(3, 38, (3, 2), vec![peer(2, Some(700), 0.75), peer(1, Some(4), 0.5)]),
     ]);
-    assert_eq!(overview.coordinator, Some(Leadership { term: Term(4), node: NodeId(1) }), "the highest term counts");
+    assert_eq!(
+        overview.coordinator,
+        Some(Leadership { term: Term(4), node: NodeId(1) }),
+        "the highest term should win"
+    );
     let rows: Vec<_> =
         overview.nodes.iter().map(|row| (row.node.unwrap().0, row.answers, row.last_seen_ms, row.lag)).collect();
     assert_eq!(rows, [(1, true, None, Some(0)), (2, false, Some(700), None), (3, true, None, Some(2))]);
@@ -84,7 +88,7 @@ fn unreachable_node_shows_last_observed_state() {
         assert!(table.contains(expected), "{expected} in\n{table}");
     }
     assert_eq!(table.matches("[COORDINATOR]").count(), 1);
-    assert!(!table.contains('\u{1b}'), "no colour where there is no terminal");
+    assert!(!table.contains('\u{1b}'), "output should have no color without a terminal");
 }
 
 #[test]
@@ -231,7 +235,11 @@ fn stale_leader_is_not_shown_as_leader() {
         let row = table.lines().find(|line| line.contains("127.0.0.1:8003")).unwrap();
         assert!(row.contains("cut off, commits nothing"), "{table}");
         let json = serde_json::to_string(&overview).unwrap();
-        assert_eq!(json.matches("\"role\":\"leader\"").count(), 2, "programs read what the node says: {json}");
+        assert_eq!(
+            json.matches("\"role\":\"leader\"").count(),
+            2,
+            "JSON should contain each node's self-reported role: {json}"
+        );
     }
 }
 
