@@ -55,7 +55,7 @@ function show() {
   change(step, nodes);
   byId('runs').replaceChildren(...runs.map((run) => element('button', {
     'aria-pressed': String(run === shown), class: run.outcome.is_bad ? 'bad' : null, onclick: () => { shown = run; show(); },
-  }, run.name, element('small', {}, run.isSeen || runs.length > 1 ? run.outcome.text : 'How does it end?'))));
+  }, run.name, element('small', {}, run.isSeen || runs.length > 1 ? run.outcome.text : 'Step to the end to see the outcome'))));
   byId('position').max = shown.steps.length - 1;
   byId('position').value = at;
   byId('clock').textContent = `${at + 1} of ${shown.steps.length}, ${clock(step.at)} ms`;
@@ -69,32 +69,32 @@ function headline(nodes) {
   const away = nodes.map(({ is_up }, index) => (is_up ? null : index + 1)).filter(Boolean);
   const latest = leaders.toSorted((one, other) => other.term - one.term)[0];
   byId('headline').className = twice.length ? 'bad' : '';
-  byId('headline').textContent = twice.length ? `Nodes ${twice.map(({ node }) => node).join(' and ')} both lead in term ${twice[0].term}.`
-    : latest ? `Node ${latest.node} leads in term ${latest.term}.${leaders.length > 1 ? ` Node ${leaders.find(({ node }) => node !== latest.node).node} does not know yet.` : ''}`
-      : `Nobody leads${away.length ? `: node ${away.join(' and ')} is dead` : ''}.`;
+  byId('headline').textContent = twice.length ? `Nodes ${twice.map(({ node }) => node).join(' and ')} are both leaders in term ${twice[0].term}.`
+    : latest ? `Node ${latest.node} is the leader in term ${latest.term}.${leaders.length > 1 ? ` Node ${leaders.find(({ node }) => node !== latest.node).node} is a stale leader.` : ''}`
+      : `No leader${away.length ? `: node ${away.join(' and node ')} crashed` : ''}.`;
 }
 
 function card({ is_up, is_cut_off, load, vote, leads, follows, phase, log, committed }, id, nodes) {
   const isTwice = leads && nodes.some((other, index) => index + 1 !== id && other.leads === leads);
-  const word = !is_up ? 'dead' : leads ? `leads in term ${leads}` : phase || (follows ? `follows node ${follows[0]}` : 'knows no leader');
+  const word = !is_up ? 'down' : leads ? `leader, term ${leads}` : phase || (follows ? `follower of node ${follows[0]}` : 'follower, no leader');
   const kind = !is_up ? 'dead' : isTwice ? 'twice' : is_cut_off ? 'cut' : leads ? 'leads' : '';
   const shownLog = log.slice(-6).map((term, index) => {
     const entry = Math.max(log.length - 6, 0) + index + 1;
     const isAlone = is_up && entry > committed;
-    return element('span', { class: isAlone ? 'alone' : null, title: `entry ${entry} of term ${term}${isAlone ? ', not known to be committed' : ''}` }, String(entry), element('sub', {}, `t${term}`));
+    return element('span', { class: isAlone ? 'alone' : null, title: `index ${entry}, term ${term}${isAlone ? ', not known to be committed' : ''}` }, String(entry), element('sub', {}, `t${term}`));
   });
   return element('div', { class: `node ${kind}` }, element('b', {}, `${id} ${word}`),
-    element('small', {}, is_cut_off && is_up ? 'cut off' : `load ${load.toFixed(2)}`),
+    element('small', {}, is_cut_off && is_up ? 'partitioned' : `load ${load.toFixed(2)}`),
     element('small', {}, vote ? `voted for ${vote[0]} in term ${vote[1]}` : 'has not voted'),
-    element('div', { class: 'log', 'aria-label': `log: entries of the terms ${log.join(', ')}; ${committed} committed` }, ...shownLog));
+    element('div', { class: 'log', 'aria-label': `log entry terms: ${log.join(', ')}; ${committed} committed` }, ...shownLog));
 }
 
 const words = ({ kind, node, message, text }) => {
   switch (kind) {
     case 'sent': return `${node} → ${message[0]}  ${text}`;
-    case 'lost': return `${node} → ${message[0]}  ${text}  ✗ lost`;
-    case 'arrived': return `${node} has it`;
-    case 'nobody': return `${node} is dead`;
+    case 'lost': return `${node} → ${message[0]}  ${text}  ✗ dropped`;
+    case 'arrived': return `${node} receives the message`;
+    case 'nobody': return `${node} is down`;
     case 'did': return `${node} ${text}`;
     default: return text;
   }
@@ -141,9 +141,9 @@ function timeline() {
 
 function now({ kind, node, message, text, why }) {
   const peer = message?.[0];
-  const who = { sent: `Node ${node} says to node ${peer}`, lost: `Node ${node} says to node ${peer}, in vain`, arrived: `Node ${node} hears from node ${peer}`, nobody: `Node ${peer} to node ${node}`, act: 'You' }[kind] ?? `Node ${node}`;
+  const who = { sent: `Node ${node} sends to node ${peer}`, lost: `Node ${node} sends to node ${peer} (dropped)`, arrived: `Node ${node} receives from node ${peer}`, nobody: `Node ${peer} to node ${node} (not delivered)`, act: 'You' }[kind] ?? `Node ${node}`;
   byId('who').textContent = who;
-  byId('text').textContent = message ? `“${text}”` : kind === 'did' ? `It ${text}.` : text;
+  byId('text').textContent = message ? `“${text}”` : kind === 'did' ? `Node ${node} ${text}.` : text;
   byId('why').textContent = why ?? '';
 }
 
@@ -161,7 +161,7 @@ function ask() {
   byId('answers').replaceChildren(...question.answers.map((text, index) =>
     element('button', { disabled: answered.has(question), onclick: () => answer(index) }, `${index + 1}  ${text}`)),
   answered.has(question) ? '' : element('button', { id: 'skip', onclick: () => answer(null) }, 'Skip'));
-  byId('then').textContent = !answered.has(question) ? '' : `${given === question.right ? 'Right. ' : given === null ? '' : 'No. '}${question.then}`;
+  byId('then').textContent = !answered.has(question) ? '' : `${given === question.right ? 'Correct. ' : given === null ? '' : 'Incorrect. '}${question.then}`;
 }
 
 function change(step, nodes) {
@@ -175,15 +175,15 @@ function change(step, nodes) {
     const play = (name, ...acts) => () => run({ ...shown.script, ms: Math.max(shown.script.ms, 1500), acts: [...shown.script.acts, ...acts] }, name);
     if (step.message) {
       const what = `“${step.text}”`;
-      made.push(element('button', { onclick: play(`Without ${what}`, { lose: { message: step.message[1] } }) }, 'Lose this message'));
-      made.push(element('button', { onclick: play(`${what} 20 ms later`, { delay: { message: step.message[1], by_ms: 20 } }) }, 'Delay it by 20 ms'));
+      made.push(element('button', { onclick: play(`${what} dropped`, { lose: { message: step.message[1] } }) }, 'Drop this message'));
+      made.push(element('button', { onclick: play(`${what} delayed by 20 ms`, { delay: { message: step.message[1], by_ms: 20 } }) }, 'Delay by 20 ms'));
     }
     nodes.forEach(({ is_up, load }, index) => {
       const node = index + 1;
       if (is_up) {
-        made.push(element('button', { onclick: play(`Node ${node} dies at ${clock(step.at)} ms`, { kill: { node, at: after } }) }, `Kill node ${node}`));
-        if (load < 5) made.push(element('button', { onclick: play(`Node ${node} gets busy at ${clock(step.at)} ms`, { load: { node, load: 9, at: after } }) }, `Make node ${node} busy`));
-      } else made.push(element('button', { onclick: play(`Node ${node} comes back`, { start: { node, at: after } }) }, `Start node ${node} again`));
+        made.push(element('button', { onclick: play(`Node ${node} crashes at ${clock(step.at)} ms`, { kill: { node, at: after } }) }, `Kill node ${node}`));
+        if (load < 5) made.push(element('button', { onclick: play(`Node ${node} overloaded at ${clock(step.at)} ms`, { load: { node, load: 9, at: after } }) }, `Overload node ${node}`));
+      } else made.push(element('button', { onclick: play(`Node ${node} restarts`, { start: { node, at: after } }) }, `Restart node ${node}`));
     });
   }
   byId('change').hidden = !made.length;
@@ -216,11 +216,11 @@ byId('share').hidden = Boolean(saved);
 byId('copy').onclick = async () => {
   const line = JSON.stringify(shown.script);
   const isCopied = await navigator.clipboard?.writeText(line).then(() => true, () => false);
-  byId('said').textContent = isCopied ? 'Copied: one line, for whoever has this page.' : line;
+  byId('said').textContent = isCopied ? 'Copied. Anyone with this page can paste the run to replay it.' : line;
 };
 byId('paste').onclick = () => {
-  const line = prompt('A copied run, one line:');
-  if (line) run(line, 'A copied run');
+  const line = prompt('Paste a copied run:');
+  if (line) run(line, 'Pasted run');
 };
 addEventListener('resize', () => shown && show());
 addEventListener('keydown', (event) => {

@@ -4,11 +4,11 @@ const MINUTE = 60_000;
 const GAP = 3000;
 const GOOD = ['leader', 'active'];
 const BUTTONS = {
-  kill: ['Kill', 'Ends its process at once, as a power cut does. Watch the sentence on top: the next leader, and why it won.'],
-  fail: ['Fail for 10 s', 'It ignores everybody, and keeps its connections. Watch how soon it is missed, and how it catches up.'],
-  cut_off: ['Cut off', 'Nothing passes between it and the others. Watch which side counts, and that jobs go on on both.'],
-  slow: ['Slow', 'Its messages take 100 ms longer. Watch the latency, and that nobody loses the lead for it.'],
-  heal: ['Heal all links', 'Watch how whoever was cut off follows again.'],
+  kill: ['Kill', 'Kills the process immediately, like a power failure. The headline shows the next coordinator and why it was elected.'],
+  fail: ['Fail for 10 s', 'The node stops responding but keeps its connections open. Watch how quickly the failure is detected and how the node catches up.'],
+  cut_off: ['Partition', 'Drops all traffic between the node and its peers. Only the majority accepts writes; both sides keep processing jobs.'],
+  slow: ['Add latency', 'Delays messages to and from the node by 100 ms. Latency rises, but the coordinator does not change.'],
+  heal: ['Heal network', 'Clears all link faults. Partitioned nodes rejoin as followers.'],
 };
 
 const byId = (id) => document.getElementById(id);
@@ -54,7 +54,7 @@ async function ask() {
     return state.more;
   } catch (error) {
     refused = error.name === 'Error';
-    problem = refused ? `${error.message}.` : 'The program behind this page does not answer: start it again, and open the address that it prints.';
+    problem = refused ? `${error.message}.` : 'Cannot reach the dashboard server. Restart it and open the URL that it prints.';
     return false;
   }
 }
@@ -91,21 +91,21 @@ function show() {
 function age() {
   if (over) return;
   const frame = current();
-  let text = 'Waiting for the first answer …';
+  let text = 'Waiting for data…';
   let old = problem !== '';
   if (run !== null && frame) {
     text = `Recorded run ${run}: ${seconds(playhead - frames[0].at)} of ${seconds(frames[frames.length - 1].at - frames[0].at)}`;
   } else if (frame) {
     const since = clock.now - (frame.heard ?? clock.now) + performance.now() - clock.at;
     if (frame.heard === null) {
-      text = 'No node has answered yet. All are asked again twice a second.';
+      text = 'No node has responded yet. Retrying every 0.5 s.';
       old = true;
     } else if (since > 2000) {
       const silent = frame.nodes.every(({ kind }) => kind === 'away');
-      text = silent ? `No node has answered for ${seconds(since)}.` : `What you see is ${seconds(since)} old.`;
+      text = silent ? `No node has responded for ${seconds(since)}.` : `Data is stale: last updated ${seconds(since)} ago.`;
       old = true;
     } else {
-      text = `Live, as of ${seconds(since)} ago`;
+      text = `Live, updated ${seconds(since)} ago`;
     }
   }
   byId('age').className = old ? 'age old' : 'age';
@@ -170,7 +170,7 @@ function picture({ nodes, links }) {
   const words = nodes.map(({ node, word, note }) => `node ${node ?? '?'} ${word}${note ? `, ${note}` : ''}`).join('; ');
   const cut = links.filter((link) => link.is_cut).map((link) => `${link.one} to ${link.other}`).join(', ');
   const height = Math.max(...places.map(([, y]) => y)) + r + 44;
-  byId('picture').replaceChildren(draw('svg', { viewBox: `0 0 400 ${height}`, role: 'img', 'aria-label': words + (cut ? `; cut links: ${cut}` : '') },
+  byId('picture').replaceChildren(draw('svg', { viewBox: `0 0 400 ${height}`, role: 'img', 'aria-label': words + (cut ? `; network links down: ${cut}` : '') },
     ...lines, ...marks));
 }
 
@@ -196,9 +196,9 @@ function bands(shown) {
 function minute(frame) {
   const shown = frames.filter(({ at }) => at <= frame.at && at > frame.at - MINUTE);
   const now = frame.figures ?? {};
-  say('rate-title', `Answers a second: ${figure(now.per_s, 0)}${now.failed_per_s ? `, failed ${figure(now.failed_per_s, 0)}` : ''}`);
-  const slow = shown.some(({ figures }) => figures?.slow_ms != null) ? `, the slowest of 100 (dashed) ${duration(now.slow_ms)}` : '';
-  say('latency-title', `How long an answer takes: ${duration(now.typical_ms)}${slow}`);
+  say('rate-title', `Throughput: ${figure(now.per_s, 0)} req/s${now.failed_per_s ? `, errors: ${figure(now.failed_per_s, 0)} req/s` : ''}`);
+  const slow = shown.some(({ figures }) => figures?.slow_ms != null) ? `, p99 ${duration(now.slow_ms)} (dashed)` : '';
+  say('latency-title', `Latency: p50 ${duration(now.typical_ms)}${slow}`);
   chart('rate', frame.at, shown, [['', (figures) => figures.per_s]], (value) => value.toFixed(0));
   chart('latency', frame.at, shown, [['', (figures) => figures.typical_ms], ['slow', (figures) => figures.slow_ms]], duration);
 }
@@ -231,7 +231,7 @@ function chart(id, now, shown, lines, written) {
   byId(id).replaceChildren(draw('svg', { viewBox: `0 0 ${width} ${height}`, height, role: 'img', 'aria-labelledby': `${id}-title` },
     ...away, draw('line', { class: 'axis', x1: 0, x2: width, y1: bottom, y2: bottom }), ...paths,
     draw('text', { x: 0, y: 11 }, written(highest)), draw('text', { x: 0, y: height - 3 }, '60 s ago'),
-    draw('text', { x: width, y: height - 3, 'text-anchor': 'end' }, run === null ? 'now' : 'here')));
+    draw('text', { x: width, y: height - 3, 'text-anchor': 'end' }, run === null ? 'now' : 'playhead')));
 }
 
 function happened({ at }) {
@@ -259,7 +259,7 @@ async function log() {
 const MARKS = { committed: '✓', written: '?', missing: '–' };
 
 function written({ nodes, entries }) {
-  const head = ['Entry', 'Term', 'What it does', ...nodes.map((node) => `Node ${node}`)];
+  const head = ['Entry', 'Term', 'Operation', ...nodes.map((node) => `Node ${node}`)];
   byId('log-nodes').replaceChildren(element('tr', {}, ...head.map((text) => element('th', { scope: 'col' }, text))));
   byId('log-entries').replaceChildren(...entries.map((row) => element('tr', {}, ...[row.entry, row.term, row.does].map((text) => element('td', {}, String(text))),
     ...nodes.map((node) => element('td', { class: row.nodes[node], 'aria-label': row.nodes[node] }, MARKS[row.nodes[node]])))));
@@ -289,24 +289,24 @@ function teach({ lesson, go_on }) {
   // Hide the charts: a lesson has no jobs to count.
   document.querySelector('.minute').hidden = true;
   say('lesson-title', `Lesson ${lesson.lesson}: ${lesson.promise}`);
-  say('go-on', go_on ?? 'It is being done …');
+  say('go-on', go_on ?? 'Running…');
   const text = JSON.stringify(lesson.steps);
   if (byId('steps').dataset.text === text) return;
   byId('steps').dataset.text = text;
   const steps = lesson.steps.map(step);
   byId('steps').replaceChildren(...steps);
   const last = lesson.steps.findLastIndex(({ verdict }) => verdict);
-  say('outcome', last < 0 ? '' : `Step ${last + 1}: the promise is ${lesson.steps[last].verdict.kept ? 'kept' : 'broken'}.`);
+  say('outcome', last < 0 ? '' : `Step ${last + 1}: ${lesson.steps[last].verdict.kept ? 'PASS' : 'FAIL'}`);
 }
 
 function step({ title, done, watch_for, by_hand, seen, verdict }, index, { length }) {
   const line = (label, ...text) => element('p', {}, element('strong', {}, label), ' ', ...text);
   // Keep the last two steps open: users read the result of one while the next one waits.
   return element('li', {}, element('details', { open: index >= length - 2 }, element('summary', {}, title),
-    element('p', {}, ...prose(done)), line('Watch for:', ...prose(watch_for)),
-    line('By hand:'), element('pre', {}, by_hand.join('\n')),
+    element('p', {}, ...prose(done)), line('Expected:', ...prose(watch_for)),
+    line('Try it:'), element('pre', {}, by_hand.join('\n')),
     seen.length ? element('pre', {}, seen.join('\n')) : null,
-    verdict && element('p', { class: verdict.kept ? 'kept' : 'broken' }, element('strong', {}, verdict.kept ? '✓ Kept.' : '✗ Broken.'), ' ', ...prose(verdict.kept ?? verdict.broken))));
+    verdict && element('p', { class: verdict.kept ? 'kept' : 'broken' }, element('strong', {}, verdict.kept ? '✓ PASS' : '✗ FAIL'), ' ', ...prose(verdict.kept ?? verdict.broken))));
 }
 
 // Shows text between backticks as code.
@@ -323,13 +323,13 @@ function offer(names) {
 async function press(what, anyway, chosen = null) {
   const leader = current()?.nodes.find(({ kind }) => kind === 'leader')?.node;
   const node = chosen ?? (Number(byId('who').value) || leader || null);
-  if (what !== 'heal' && node === null) return say('said', 'No node leads now: choose one by its number.');
+  if (what !== 'heal' && node === null) return say('said', 'There is no coordinator. Select a node by ID.');
   try {
     const response = await call('press', {
       method: 'POST', headers: { 'content-type': 'application/json' }, body: JSON.stringify({ what, node, anyway }),
     });
     const { done, failed, ask: question } = await response.json();
-    say('said', done ? `Done: ${done}.` : failed ? `Not done: ${failed}.` : '');
+    say('said', done ? `Done: ${done}.` : failed ? `Failed: ${failed}.` : '');
     if (!question) return;
     say('question', question);
     const dialog = byId('ask');
@@ -337,7 +337,7 @@ async function press(what, anyway, chosen = null) {
     dialog.onclose = () => dialog.returnValue === 'yes' && press(what, true, node);
     dialog.showModal();
   } catch (error) {
-    say('said', `Not done: ${error.message}`);
+    say('said', `Failed: ${error.message}`);
   }
 }
 
@@ -399,7 +399,7 @@ byId('go-on').addEventListener('click', async ({ target }) => {
   if (!isEnd) return;
   over = true;
   target.hidden = true;
-  say('age', 'The lesson is over, and its nodes have ended: this is how it was.');
+  say('age', 'The lesson has finished and its nodes have stopped. This page shows their final state.');
 });
 live();
 log();

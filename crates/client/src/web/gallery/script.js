@@ -4,7 +4,7 @@ const count = (number, one, many) => `${number} ${number === 1 ? one : many}`;
 const views = (number) => count(number, 'view', 'views');
 const mebibytes = (bytes) => `${(bytes / 2 ** 20).toFixed()} MiB`;
 const when = (date) => new Date(date).toLocaleString(undefined, { dateStyle: 'medium', timeStyle: 'short' });
-const until = (date) => (date == null ? null : element('p', { class: 'soft' }, `until ${when(date)}`));
+const until = (date) => (date == null ? null : element('p', { class: 'soft' }, `Expires ${when(date)}`));
 
 // Shows the result of an action, which screen readers announce.
 function say(text, isBad = false) {
@@ -13,7 +13,7 @@ function say(text, isBad = false) {
 }
 
 const words = (error) =>
-  error instanceof TypeError ? '`client serve` does not answer: start it again, and open the address that it prints' : error.message;
+  error instanceof TypeError ? 'Cannot reach the gallery. Restart `client serve` and open the URL that it prints' : error.message;
 const fail = (error) => say(words(error), true);
 
 // A key that is held down presses a button once, not again and again.
@@ -52,7 +52,7 @@ class Reasons {
   sentences(done) {
     const told = [...this.names].slice(0, MOST_REASONS);
     const others = this.number - told.reduce((sum, [, names]) => sum + names.length, 0);
-    const sentences = told.map(([reason, names]) => `${several(names)} ${names.length === 1 ? 'is' : 'are'} not ${done}: ${reason}.`);
+    const sentences = told.map(([reason, names]) => `${several(names)} ${names.length === 1 ? 'was' : 'were'} not ${done}: ${reason}.`);
     return others ? [...sentences, `${others} more failed for other reasons.`] : sentences;
   }
 }
@@ -85,7 +85,7 @@ function find() {
     card.hidden = !wanted.every((word) => card.dataset.words.toLowerCase().includes(word));
   }
   for (const album of document.querySelectorAll('li.album')) album.hidden = !album.querySelector('li.card:not([hidden])');
-  byId('found').textContent = wanted.length && cards.every((card) => card.hidden) ? 'No picture has all these words.' : '';
+  byId('found').textContent = wanted.length && cards.every((card) => card.hidden) ? 'No photos match your search.' : '';
 }
 byId('search').addEventListener('input', find);
 
@@ -137,17 +137,17 @@ let largest;
 function letters({ user, name, letters, largest_bytes }) {
   [me, largest] = [user, largest_bytes];
   byId('user').textContent = name;
-  document.title = `Gallery of ${name}`;
+  document.title = `${name}'s gallery`;
   const mine = letters.filter((letter) => letter.from.id === me);
   const requests = letters.filter((letter) => letter.from.id !== me && letter.matter.request);
   const offers = letters.filter((letter) => letter.from.id !== me && letter.matter.offer);
   offers.sort((one, other) => byName(named(one), named(other)));
   const cards = requests.map(received);
   if (offers.length > 1) cards.push(allOffers(offers));
-  if (offers.length > MOST_CARDS) cards.push(folded('offers', 'One by one', offers.map(received)));
+  if (offers.length > MOST_CARDS) cards.push(folded('offers', 'Show individual offers', offers.map(received)));
   else cards.push(...offers.map(received));
-  if (!cards.length) cards.push(...empty('Nobody waits for an answer.'));
-  if (mine.length) cards.push(folded('mine', `You wait for ${count(mine.length, 'answer', 'answers')}`, mine.map(written)));
+  if (!cards.length) cards.push(...empty('No pending requests or offers.'));
+  if (mine.length) cards.push(folded('mine', `Waiting for ${count(mine.length, 'reply', 'replies')}`, mine.map(written)));
   return cards;
 }
 
@@ -162,7 +162,7 @@ function folded(list, title, cards) {
   return element('li', { class: 'others' }, details);
 }
 
-const named = (letter) => letter.picture ?? `picture ${letter.image.slice(0, 12)}`;
+const named = (letter) => letter.picture ?? `photo ${letter.image.slice(0, 12)}`;
 // Names may be written from right to left. `bdi` keeps them from turning the text around them.
 const aside = (name) => element('bdi', {}, name);
 const bold = (name) => element('bdi', { class: 'name' }, name);
@@ -183,7 +183,7 @@ const isThere = ({ presence, kept }) => Boolean(presence || kept);
 // Fetches an offered picture, and returns the name of its file.
 async function fetchOffer(letter) {
   const { number, matter } = letter;
-  const bar = element('progress', { max: matter.offer.bytes, value: 0, 'aria-label': `Fetching ${named(letter)}` });
+  const bar = element('progress', { max: matter.offer.bytes, value: 0, 'aria-label': `Downloading ${named(letter)}` });
   bars.set(number, bar);
   byId(`letter-${number}`)?.append(bar);
   const look = async () => { bar.value = await (await call(`fetch?number=${number}`)).json(); };
@@ -205,7 +205,7 @@ let areFetched = false;
 function allOffers(offers) {
   const there = offers.filter(isThere);
   const owners = [...new Set(offers.map(({ from }) => from.name))].flatMap((name) => [', ', aside(name)]).slice(1);
-  const now = there.length < offers.length ? `; ${there.length} can be fetched now` : '';
+  const now = there.length < offers.length ? `; ${there.length} available now` : '';
   const all = async () => {
     areFetched = true;
     const wanted = there.filter(({ number }) => !bars.has(number));
@@ -215,7 +215,7 @@ function allOffers(offers) {
     const some = async () => {
       for (const letter of waiting) {
         begun += 1;
-        say(`Fetching ${named(letter)} (${begun} of ${wanted.length})…`);
+        say(`Downloading ${named(letter)} (${begun} of ${wanted.length})…`);
         await fetchOffer(letter).catch((error) => failed.add(error, named(letter)));
       }
     };
@@ -225,33 +225,33 @@ function allOffers(offers) {
     delete drawn.letters;
     await refresh();
     const here = wanted.length - failed.number;
-    const fetched = here ? [`${count(here, 'picture is', 'pictures are')} here. Fetching spent no view.`] : [];
-    say([...fetched, ...failed.sentences('fetched')].join(' '), failed.number > 0);
+    const fetched = here ? [`${count(here, 'photo', 'photos')} downloaded. No views were used.`] : [];
+    say([...fetched, ...failed.sentences('downloaded')].join(' '), failed.number > 0);
   };
   return element('li', { class: 'waits' },
-    text(element('p', {}, `${offers.length} pictures are offered to you`), element('p', { class: 'soft' }, 'from ', ...owners, now)),
-    button('Fetch all', all, { class: 'main', disabled: areFetched || !there.length }));
+    text(element('p', {}, `You have been offered ${offers.length} photos`), element('p', { class: 'soft' }, 'from ', ...owners, now)),
+    button('Download all', all, { class: 'main', disabled: areFetched || !there.length }));
 }
 
 function received(letter) {
   const { number, from, matter, left, presence, kept } = letter;
-  const place = kept ? `The cluster keeps it until ${when(letter.until)}`
-    : presence ? `${from.name} is here` : `${from.name} is away; it stays until ${when(letter.until)}`;
+  const place = kept ? `Available until ${when(letter.until)}`
+    : presence ? `${from.name} is online` : `${from.name} is offline. This offer expires ${when(letter.until)}`;
   if (matter.offer) {
     const get = async () => {
-      say(`Fetching ${named(letter)} from ${from.name}…`);
+      say(`Downloading ${named(letter)} from ${from.name}…`);
       const file = await fetchOffer(letter);
       await refresh();
-      say(`${file} is here. Fetching it spent no view.`);
+      say(`Downloaded ${file}. No views were used.`);
     };
     // What may be seen before lies behind the picture in the kept file.
     const hasMore = kept && kept.file.bytes > matter.offer.bytes + 16;
     return element('li', { class: 'waits card', id: `letter-${number}`, 'data-words': `${from.name} ${named(letter)}` },
       hasMore ? frame(`preview-of-offer?letter=${number}`) : null,
-      text(element('p', {}, aside(from.name), ' offers you ', bold(named(letter)), `, ${views(left ?? 0)}`),
+      text(element('p', {}, aside(from.name), ' wants to share ', bold(named(letter)), `, ${views(left ?? 0)}`),
         element('p', { class: 'soft' }, place)),
-      deeds(button('Fetch', get, { class: 'main', disabled: !isThere(letter) || bars.has(number) }),
-        button('Decline', () => answer({ close: { number } }, 'Declined.'))),
+      deeds(button('Download', get, { class: 'main', disabled: !isThere(letter) || bars.has(number) }),
+        button('Decline', () => answer({ close: { number } }, 'Offer declined.'))),
       bars.get(number));
   }
   const note = ({ target }) => typed.set(number, target.value);
@@ -262,20 +262,20 @@ function received(letter) {
     await answer({ approve: { number, views: given } }, `You gave ${from.name} ${views(given)} of ${named(letter)}.`);
   };
   return element('li', { class: 'waits' },
-    text(element('p', {}, aside(from.name), ` asks for ${views(matter.request.views)} of `, bold(named(letter)))),
+    text(element('p', {}, aside(from.name), ` requested ${views(matter.request.views)} of `, bold(named(letter)))),
     deeds(element('label', {}, 'Views', wanted), button('Approve', approve, { class: 'main' }),
-      button('Refuse', () => answer({ close: { number } }, 'Refused.'))));
+      button('Deny', () => answer({ close: { number } }, 'Request denied.'))));
 }
 
 function written(letter) {
   const { number, matter, to } = letter;
-  const says = matter.offer ? [aside(to?.name ?? 'somebody'), ' has not fetched '] : [`you asked for ${views(matter.request.views)} of `];
+  const says = matter.offer ? [aside(to?.name ?? 'The recipient'), ' has not downloaded '] : [`You requested ${views(matter.request.views)} of `];
   return element('li', {},
-    text(element('p', {}, ...says, bold(named(letter))), element('p', { class: 'soft' }, `stays until ${when(letter.until)}`)),
-    button('Take back', async () => {
+    text(element('p', {}, ...says, bold(named(letter))), element('p', { class: 'soft' }, `Expires ${when(letter.until)}`)),
+    button('Withdraw', async () => {
       // The reader may have fetched the picture from somebody else: with the offer go the views.
       if (matter.offer && to) await call(`take-back?image=${letter.image}&reader=${to.id}`, { method: 'POST' });
-      await answer({ close: { number } }, 'Taken back.');
+      await answer({ close: { number } }, 'Withdrawn.');
     }));
 }
 
@@ -289,7 +289,7 @@ const inOrder = (one, other) => day(other) - day(one) || byName(one.name ?? one.
 function pictures(found) {
   const isSpent = ({ right, is_unseen }) => !right?.left && !is_unseen;
   found.sort((one, other) => isSpent(one) - isSpent(other) || inOrder(one, other));
-  return found.length ? inAlbums(found, picture) : empty('No locked picture of somebody else is here.');
+  return found.length ? inAlbums(found, picture) : empty('No shared photos yet.');
 }
 
 // Draws pictures as cards, and behind them the albums, each with its pictures.
@@ -303,7 +303,7 @@ function inAlbums(found, draw) {
   }
   const alone = found.filter((one) => !one.albums.length).map(draw);
   return alone.concat([...albums].map(([name, ones]) => {
-    const title = element('h3', {}, aside(name), element('span', { class: 'soft' }, `, ${count(ones.length, 'picture', 'pictures')}`));
+    const title = element('h3', {}, aside(name), element('span', { class: 'soft' }, `, ${count(ones.length, 'photo', 'photos')}`));
     return element('li', { class: 'others album' }, title, element('ul', {}, ...ones.map(draw)));
   }));
 }
@@ -315,45 +315,45 @@ function picture({ image, name, file: place, owner, right, expires, is_unseen, a
   if (!left && !is_unseen) openable.delete(image);
   const ask = async () => {
     await call(`request?image=${image}&views=${right?.granted || 1}`, { method: 'POST' });
-    say('Asked. The owner sees it in the inbox.');
+    say('Request sent to the owner.');
     await refresh();
   };
   return element('li', { class: 'card', 'data-words': `${file} ${owner ?? ''} ${albums.join(' ')}` },
     frame(has_preview && `preview?image=${image}`),
     text(element('p', { class: 'name' }, file),
-      is_unseen ? element('p', {}, 'opened, and not seen: it opens again at no cost') : null,
-      element('p', {}, left ? `${views(left)} left` : right ? 'no view left' : 'you have no views of it', owner ? ', from ' : '', aside(owner ?? '')), until(expires)),
+      is_unseen ? element('p', {}, 'Not displayed last time. Reopening will not use a view.') : null,
+      element('p', {}, left ? `${views(left)} left` : right ? 'No views left' : 'No access', owner ? ', from ' : '', aside(owner ?? '')), until(expires)),
     left || is_unseen
       ? opener(image, file, left, is_unseen)
-      : button('Ask for views', ask, { 'aria-label': `Ask for views of ${file}` }));
+      : button('Request views', ask, { 'aria-label': `Request views of ${file}` }));
 }
 
 // Draws this user's own pictures. The first ones show at once who opened them.
 function own(found) {
   found.sort(inOrder);
   const first = new Set(found.slice(0, 6));
-  return found.length ? inAlbums(found, (one) => ownPicture(one, first.has(one))) : empty('You have locked none yet.');
+  return found.length ? inAlbums(found, (one) => ownPicture(one, first.has(one))) : empty('You have not encrypted any photos yet.');
 }
 
 function ownPicture({ image, name, file, albums, expires, locked, readers }, isFirst) {
-  const shown = name ?? `picture ${image.slice(0, 12)}`;
+  const shown = name ?? `photo ${image.slice(0, 12)}`;
   const change = (deed, reader, said) => async () => {
     await call(`${deed}?image=${reader.image}&reader=${reader.id}`, { method: 'POST' });
     say(said);
     await refresh();
   };
   const often = ({ granted, left, is_revoked }) =>
-    is_revoked ? 'taken back' : granted === MOST_VIEWS ? 'as often as they like' : `${left} of ${views(granted)} left`;
+    is_revoked ? 'access revoked' : granted === MOST_VIEWS ? 'unlimited views' : `${left} of ${views(granted)} left`;
   const reader = (one) => {
     const { name: who, right, url, is_link: isLink } = one;
     const isOver = isLink && !url;
     const may = right.left && !right.is_revoked && !isOver;
-    const kind = isOver ? ' (a link that is over)' : isLink ? ' (by a link)' : '';
+    const kind = isOver ? ' (inactive link)' : isLink ? ' (share link)' : '';
     const small = (text, deed, label) => button(text, deed, { class: 'small', 'aria-label': label });
     return element('p', { class: 'reader' }, element('span', {}, aside(who), `${kind}: ${isOver ? `opened ${count(right.spent, 'time', 'times')}` : often(right)}`),
       url ? small('Copy link', () => copyText(url), `Copy the link for ${who}`) : null,
       isOver || right.granted === MOST_VIEWS ? null : small('+1 view', change('give', one, `${who} has one more view of ${shown}.`), `Give ${who} one more view of ${shown}`),
-      may ? small('Take back', change('take-back', one, `${who} cannot open ${shown} any more.`), `Take ${shown} back from ${who}`) : null);
+      may ? small('Revoke', change('take-back', one, `${who} can no longer open ${shown}.`), `Revoke access to ${shown} for ${who}`) : null);
   };
   const opened = readers.reduce((sum, { right }) => sum + right.spent + right.leased, 0);
   const list = element('ol');
@@ -361,15 +361,15 @@ function ownPicture({ image, name, file, albums, expires, locked, readers }, isF
     const lists = await Promise.all(locked.map(async (one) => (await call(`views?image=${one.image}&entries=${one.entries}`)).json()));
     const found = lists.flat().sort((one, other) => other.at - one.at);
     list.replaceChildren(...found.map(({ who, at, leased }) =>
-      element('li', {}, aside(who), `, ${when(at)}${leased ? `: took ${views(leased)} along` : ''}`)));
+      element('li', {}, aside(who), `, ${when(at)}${leased ? `: reserved ${views(leased)} for offline use` : ''}`)));
   };
   const history = element('details', { ontoggle: ({ target }) => target.open && fill().catch(fail), open: isFirst },
     element('summary', {}, `Opened ${count(opened, 'time', 'times')}`), list);
   return element('li', { class: 'card', 'data-words': `${shown} ${albums.join(' ')} ${readers.map((one) => one.name).join(' ')}` },
     frame(`preview-of-own?image=${image}`),
-    text(element('p', { class: 'name' }, shown), element('p', { class: 'soft' }, file ? `locked as ${file}` : readers.some((one) => one.is_link) ? 'only in links' : 'the locked file is elsewhere')),
-    file && deeds(opener(image, shown, null), button('Make a link', () => askForLink([image]), { 'aria-label': `Make a link to ${shown}` })),
-    element('div', { class: 'wide' }, ...(readers.length ? readers.map(reader) : [element('p', {}, 'for you alone')]), until(expires)),
+    text(element('p', { class: 'name' }, shown), element('p', { class: 'soft' }, file ? `Encrypted as ${file}` : readers.some((one) => one.is_link) ? 'Shared by link only' : 'Encrypted file not found here')),
+    file && deeds(opener(image, shown, null), button('Create link', () => askForLink([image]), { 'aria-label': `Create link to ${shown}` })),
+    element('div', { class: 'wide' }, ...(readers.length ? readers.map(reader) : [element('p', {}, 'Not shared')]), until(expires)),
     opened ? history : null);
 }
 
@@ -378,14 +378,14 @@ const MOST_VIEWS = 1_000_000;
 
 async function copyText(text) {
   await navigator.clipboard.writeText(text);
-  say('The link is copied.');
+  say('Link copied.');
 }
 
 // Makes a link to pictures: files, or locked pictures of this user by their ids.
 const linker = byId('linker');
 const MOST_IN_LINK = 100;
 function askForLink(sources, whom = '', times = 3) {
-  if (sources.length > MOST_IN_LINK) return say(`A link has at most ${MOST_IN_LINK} pictures, not ${sources.length}.`, true);
+  if (sources.length > MOST_IN_LINK) return say(`A link can contain up to ${MOST_IN_LINK} photos. You selected ${sources.length}.`, true);
   const name = element('input', { required: true, maxlength: 64, placeholder: 'Grandma', autocomplete: 'off', value: whom });
   const often = element('input', { type: 'number', min: 1, max: MOST_VIEWS - 1, value: times });
   const days = element('input', { type: 'number', min: 1, max: 365, value: 30, required: true });
@@ -395,14 +395,14 @@ function askForLink(sources, whom = '', times = 3) {
     try {
       const copies = [];
       for (const source of sources) {
-        state.textContent = `Preparing picture ${copies.length + 1} of ${sources.length}…`;
+        state.textContent = `Preparing photo ${copies.length + 1} of ${sources.length}…`;
         const isFile = source instanceof File;
         const query = new URLSearchParams(isFile ? { name: source.name } : { image: source });
         copies.push(await (await call(`copy?${query}`, { method: 'POST', body: isFile ? source : undefined })).json());
         // The user may have closed the dialog meanwhile.
         if (!linker.open || !state.isConnected) return;
       }
-      state.textContent = 'Making the link…';
+      state.textContent = 'Creating link…';
       const asked = { copies, name: name.value.trim(), views: often.value ? often.valueAsNumber : null, days: days.valueAsNumber };
       const options = { method: 'POST', headers: { 'content-type': 'application/json' }, body: JSON.stringify(asked) };
       if (sources[0] instanceof File) byId('files').value = '';
@@ -413,12 +413,12 @@ function askForLink(sources, whom = '', times = 3) {
     }
   };
   linker.replaceChildren(
-    element('h2', { id: 'linker-title' }, sources.length === 1 ? 'A link to this picture' : `A link to ${sources.length} pictures`),
-    element('p', {}, 'It opens in any browser. Whoever has it can use it.'),
-    element('div', { class: 'fields' }, element('label', { class: 'grows' }, 'For whom', name),
-      element('label', {}, 'Views (empty: no limit)', often), element('label', {}, 'Days', days)),
+    element('h2', { id: 'linker-title' }, sources.length === 1 ? 'Share this photo' : `Share ${sources.length} photos`),
+    element('p', {}, 'Anyone with the link can open it in any browser.'),
+    element('div', { class: 'fields' }, element('label', { class: 'grows' }, 'Recipient', name),
+      element('label', {}, 'Views (blank for unlimited)', often), element('label', {}, 'Expires in (days)', days)),
     state,
-    deeds(button('Make the link', make, { class: 'main' }), button('Cancel', () => linker.close())));
+    deeds(button('Create share link', make, { class: 'main' }), button('Cancel', () => linker.close())));
   linker.showModal();
   name.focus();
 }
@@ -426,9 +426,9 @@ function askForLink(sources, whom = '', times = 3) {
 function showLink(name, { url, is_public }) {
   const copy = button('Copy', () => copyText(url).then(() => { copy.textContent = 'Copied'; }), { class: 'main' });
   linker.replaceChildren(
-    element('h2', { id: 'linker-title' }, 'The link for ', aside(name)),
-    element('input', { readonly: true, value: url, 'aria-label': 'The link', onfocus: ({ target }) => target.select() }),
-    is_public ? null : element('p', {}, 'It opens on the machine of the node only: set links.address there, as docs/links.md says.'),
+    element('h2', { id: 'linker-title' }, 'Link for ', aside(name)),
+    element('input', { readonly: true, value: url, 'aria-label': 'Share link', onfocus: ({ target }) => target.select() }),
+    is_public ? null : element('p', {}, 'This link works only on the computer that runs the node. To share it with others, set links.address there (see docs/links.md).'),
     deeds(copy, navigator.share ? button('Share', () => navigator.share({ url }).catch(() => {})) : null, button('Close', () => linker.close())));
   copy.focus();
 }
@@ -529,12 +529,12 @@ function offer(image) {
   viewed = { image };
   const { name, left, isUnseen } = openable.get(image);
   const cost = left === 1 ? 'your last view' : `1 of your ${left} views`;
-  const says = left === null ? [aside(name), ' is yours: opening it is not counted.']
-    : isUnseen ? [aside(name), ' was opened before, and not seen. Opening it again costs nothing.'] : ['Opening ', aside(name), ` spends ${cost}.`];
+  const says = left === null ? [aside(name), ' is your photo. Opening it does not use a view.']
+    : isUnseen ? [aside(name), ' was not displayed last time. Reopening it will not use a view.'] : ['Opening ', aside(name), ` will use ${cost}.`];
   const asked = performance.now();
-  const agree = button('Open it', async () => isQuick(asked) || open(image), { class: 'main' });
+  const agree = button('Open photo', async () => isQuick(asked) || open(image), { class: 'main' });
   stage.replaceChildren(
-    element('h2', { id: 'viewer-title' }, 'Open it?'),
+    element('h2', { id: 'viewer-title' }, 'Open this photo?'),
     element('p', {}, ...says),
     ...choices(agree, button('Cancel', () => viewer.close())));
   if (!viewer.open) viewer.showModal();
@@ -588,7 +588,7 @@ async function show(image) {
     // If the user has moved on before it was there, it opens again at no cost.
     if (picture.isConnected) seen();
   } catch {
-    picture.replaceWith(element('p', {}, 'Browsers do not draw this kind of picture: save it.'));
+    picture.replaceWith(element('p', {}, 'Your browser cannot display this format. Save the photo to open it in another app.'));
     save.focus();
   }
 }
@@ -603,31 +603,31 @@ byId('lock').addEventListener('submit', async (event) => {
   // As for the commands, `bob=3` gives bob another number of views.
   const readers = byId('to').value.split(/[,;]/).map((reader) => reader.trim()).filter(Boolean);
   const to = readers.map((reader) => (reader.includes('=') ? reader : `${reader}=${byId('views').value}`)).join(',');
-  const offeredTo = readers.length ? `, and offered to ${readers.map((reader) => reader.split('=')[0]).join(' and ')}` : '';
+  const offeredTo = readers.length ? ` and offered to ${readers.map((reader) => reader.split('=')[0]).join(' and ')}` : '';
   submit.disabled = true;
   const files = [...byId('files').files].filter((file) => !done.has(file));
   const [locked, warnings, failed] = [[], [], new Reasons()];
   let areOffered = true;
   for (const [place, file] of files.entries()) {
     try {
-      if (file.size > largest) throw new Error(`it has ${mebibytes(file.size)}; at most ${mebibytes(largest)} are locked`);
-      say(`Locking ${file.name}${files.length > 1 ? ` (${place + 1} of ${files.length})` : ''}…`);
+      if (file.size > largest) throw new Error(`the file is ${mebibytes(file.size)}, but the limit is ${mebibytes(largest)}`);
+      say(`Encrypting ${file.name}${files.length > 1 ? ` (${place + 1} of ${files.length})` : ''}…`);
       const preview = byId('preview').value;
       const query = new URLSearchParams({ name: file.name, to, ...(preview && { preview }) });
       const { file: as, is_offered, warning } = await (await call(`lock?${query}`, { method: 'POST', body: file })).json();
       done.add(file);
       areOffered &&= is_offered;
-      locked.push(`${file.name} is locked as ${as}${is_offered ? offeredTo : ''}.`);
-      if (warning) warnings.push(`Warning about ${file.name}: ${warning}.`);
+      locked.push(`${file.name} was encrypted as ${as}${is_offered ? offeredTo : ''}.`);
+      if (warning) warnings.push(`Warning for ${file.name}: ${warning}.`);
     } catch (error) {
       // Go on with the other files. Those that failed stay chosen.
       failed.add(error, file.name);
     }
   }
   const isBad = failed.number > 0;
-  const summary = locked.length > 1 ? [`${locked.length} pictures are locked${areOffered ? offeredTo : ''}.`] : locked;
-  const others = warnings.length > MOST_REASONS ? [`${warnings.length - MOST_REASONS} more have a warning.`] : [];
-  say([...summary, ...failed.sentences('locked'), ...warnings.slice(0, MOST_REASONS), ...others].join(' '), isBad);
+  const summary = locked.length > 1 ? [`${locked.length} photos were encrypted${areOffered ? offeredTo : ''}.`] : locked;
+  const others = warnings.length > MOST_REASONS ? [`${warnings.length - MOST_REASONS} more had warnings.`] : [];
+  say([...summary, ...failed.sentences('encrypted'), ...warnings.slice(0, MOST_REASONS), ...others].join(' '), isBad);
   if (!isBad) byId('files').value = '';
   submit.disabled = false;
   await refresh();

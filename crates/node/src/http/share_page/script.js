@@ -26,7 +26,7 @@ async function decrypt(key, iv, additionalData, locked) {
 }
 
 const openSecond = (key, nonce, file) => decrypt(key, nonce, nothing, file).catch(() => {
-  throw new Says('The picture has arrived damaged. Nothing was counted: try again.');
+  throw new Says('The download was corrupted. No view was used. Please try again.');
 });
 
 const encode = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(''));
@@ -49,13 +49,13 @@ async function ask(path, body) {
       await pause(Math.min(200 * attempt, 2000));
       continue;
     }
-    if (!response) throw new Says(`The server does not answer. Try again: nothing is counted${body ? ' twice' : ''}.`);
+    if (!response) throw new Says(`Cannot reach the server. Please try again. ${body ? 'Retrying will not use an extra view' : 'No view was used'}.`);
     const { code, detail } = await response.json().catch(() => ({}));
     const known = {
-      not_found: 'This link does not work any more: it has ended, or was taken back. Ask for a new one.',
-      denied: 'You have looked at it as often as you may. Ask for more: the link stays the same.',
+      not_found: 'This link has expired or was revoked. Ask the sender for a new one.',
+      denied: 'You have no views left. Ask the sender for more, then open this link again.',
     };
-    throw new Says(known[code] ?? `The server says: ${detail ?? response.status}.`, code);
+    throw new Says(known[code] ?? `The server returned an error: ${detail ?? response.status}.`, code);
   }
 }
 
@@ -69,7 +69,7 @@ async function download(file, tell = () => {}) {
     all.set(value, have);
     have += value.length;
   }
-  if (have < all.length) throw new Says('The connection broke off. Nothing was counted: try again.');
+  if (have < all.length) throw new Says('The connection was lost. No view was used. Please try again.');
   return all;
 }
 
@@ -150,16 +150,16 @@ function card(picture, left, alone) {
   const [item, says, button] = ['li', 'p', 'button'].map((name) => document.createElement(name));
   const say = (text) => { says.textContent = text; };
   const counts = picture.counts;
-  const may = (words) => (counts ? `You can look at it ${words}, until ${until()}.` : `You can look at it until ${until()}.`);
+  const may = (words) => (counts ? `You can view this photo ${words}, until ${until()}.` : `You can view this photo until ${until()}.`);
   says.setAttribute('role', 'status');
-  button.textContent = 'Show the picture';
-  const none = counts ? 'You have looked at it as often as you may. Ask for more: the link stays the same.' : 'This picture was taken back.';
+  button.textContent = 'View photo';
+  const none = counts ? 'You have no views left. Ask the sender for more, then open this link again.' : 'The sender revoked access to this photo.';
   say(left === 0 ? none : may(times(left)));
   if (!alone) item.append(Object.assign(document.createElement('h2'), { textContent: baseName(picture.name) }));
   item.append(says, button);
 
   const show = async () => {
-    const locked = await download(picture.file, (percent) => say(`Fetching the picture: ${percent} %. Nothing is counted yet.`));
+    const locked = await download(picture.file, (percent) => say(`Downloading photo: ${percent}%. No view has been used yet.`));
     // The second lock has a key of its own for each picture, so the nonce is always the same.
     const inner = await openSecond(decode(picture.key), new Uint8Array(12), locked);
     const view = new DataView(inner.buffer, inner.byteOffset);
@@ -172,13 +172,13 @@ function card(picture, left, alone) {
     const address = URL.createObjectURL(new Blob([original], { type: formatOf(original).type }));
     drawn.src = address;
     drawn.alt = picture.name;
-    const next = answer.left === 0 ? 'This was the last time.' : may(more(answer.left));
+    const next = answer.left === 0 ? 'This was your last view.' : may(more(answer.left));
     const isDrawn = await drawn.decode().then(() => true, () => false);
     if (isDrawn) item.prepend(drawn);
-    say(isDrawn ? next : `This browser cannot draw the picture. Save it, and open it with another program. ${next}`);
+    say(isDrawn ? next : `Your browser cannot display this photo. Save it and open it in another app. ${next}`);
     if (!isDrawn || !counts) {
       const save = document.createElement('a');
-      Object.assign(save, { href: address, download: safeFileName(picture.name, original), className: 'save', textContent: 'Save it' });
+      Object.assign(save, { href: address, download: safeFileName(picture.name, original), className: 'save', textContent: 'Save photo' });
       item.append(save);
     }
     button.remove();
@@ -191,7 +191,7 @@ function card(picture, left, alone) {
     } catch (error) {
       // The view was spent more than an hour ago, by the cluster's clock.
       if (error.code === 'forgotten') await viewOf(picture.image, 'forget');
-      say(error instanceof Says ? error.message : `Something is wrong: ${error.message}`);
+      say(error instanceof Says ? error.message : `Something went wrong: ${error.message}`);
       button.disabled = false;
     }
   };
@@ -206,13 +206,13 @@ function card(picture, left, alone) {
 
 async function begin() {
   if (!globalThis.isSecureContext) {
-    throw new Says('This page works only at an address that begins with https://. Tell whoever sent you the link.');
+    throw new Says('This page requires a secure (https://) link. Please let the sender know.');
   }
-  if (!subtle) throw new Says('This browser is too old to open the picture. Try another one.');
+  if (!subtle) throw new Says('Your browser is too old to open this photo. Please try another browser.');
   // Some mail programs write `#` as %23.
   const code = (location.hash || decodeURIComponent(location.pathname)).split('#')[1] ?? '';
   if (!/^[\w-]{22}$/.test(code)) {
-    throw new Says('This link is not complete. Tap on it in the message again, or have it sent once more.');
+    throw new Says('This link is incomplete. Open it from the original message, or ask the sender to resend it.');
   }
   const secret = decode(code);
   link.token = encode(await derive(secret, nothing, 'image-cloud link token v1', 32));
@@ -224,14 +224,14 @@ async function begin() {
   const list = JSON.parse(new TextDecoder().decode(await openSecond(key, listed.subarray(0, 12), listed.subarray(12))));
   // An image that was removed from the link keeps only its id in the list.
   const pictures = list.pictures.filter((picture) => picture.key);
-  by('title').textContent = `${list.from} has sent you ${pictures.length === 1 ? 'a picture' : `${pictures.length} pictures`}`;
+  by('title').textContent = `${list.from} sent you ${pictures.length === 1 ? 'a photo' : `${pictures.length} photos`}`;
   by('to').textContent = `For ${list.to}`;
-  by('says').textContent = pictures.length === 0 ? 'All images were removed from this link.' : '';
+  by('says').textContent = pictures.length === 0 ? 'All photos were removed from this link.' : '';
   by('pictures').replaceChildren(...pictures.map((picture) => card(picture, look.left[picture.image] ?? 0, pictures.length === 1)));
 }
 
 const start = () => begin().catch((error) => {
-  by('says').textContent = error instanceof Says ? error.message : `Something is wrong: ${error.message}`;
+  by('says').textContent = error instanceof Says ? error.message : `Something went wrong: ${error.message}`;
 });
 // A link in the same tab changes only what stands behind `#`.
 addEventListener('hashchange', start);
