@@ -1,4 +1,4 @@
-# Five nodes, and a controller in which `client` is typed. docs/containers.md says how to use it.
+# Five nodes and a controller container for running `client`. See docs/containers.md.
 
 x-node: &node
   image: ${IMAGE_NAME:-image-cloud}
@@ -7,16 +7,16 @@ x-node: &node
   healthcheck:
     test: cloud-node ready "$$NODE" --secrets "/secrets/node-$$NODE"
     interval: 5s
-    retries: 6 # a busy machine may keep a node from answering for some seconds
+    retries: 6 # on a busy host, a node may be unresponsive for several seconds
     start_period: 60s
   depends_on:
     secrets: {condition: service_completed_successfully}
   restart: unless-stopped
-  stop_grace_period: 15s # more than jobs.finish_s
-  logging: {driver: local} # bounded
+  stop_grace_period: 15s # must exceed jobs.finish_s
+  logging: {driver: local} # rotates logs
 
 services:
-  # Makes the secrets at the first start.
+  # Generates the secrets on first start.
   secrets:
     image: ${IMAGE_NAME:-image-cloud}
     build:
