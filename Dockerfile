@@ -18,7 +18,8 @@ ARG PROGRAMS=target/release
 COPY deploy/cluster.toml ${PROGRAMS}/cloud-nod[e] ${PROGRAMS}/clien[t] ./
 ARG IMAGE_TARGET
 RUN [ "$IMAGE_TARGET" != prebuilt ] || cloud-node --version \
-    || { echo "$PROGRAMS has no programs that run in this image: build them, or take another IMAGE_BASE" >&2; exit 1; }
+    || { echo "error: $PROGRAMS has no binaries that run in this image" >&2; \
+         echo "hint: build the binaries, or set IMAGE_BASE to a compatible image" >&2; exit 1; }
 
 FROM ${IMAGE_RUST} AS build
 WORKDIR /source

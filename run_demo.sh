@@ -3,5 +3,5 @@
 # For figures to quote: cargo run --release --bin demo
 set -euo pipefail
 cd "$(dirname "$0")"
-[ -e "${CARGO_TARGET_DIR:-target}/debug/demo" ] || echo "The first build takes some three minutes."
+[ -e "${CARGO_TARGET_DIR:-target}/debug/demo" ] || echo "The first build takes about three minutes."
 exec cargo run --bin demo -- "$@"

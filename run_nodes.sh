@@ -5,16 +5,20 @@ cd "$(dirname "$0")"
 
 usage() {
     cat <<'TEXT'
-usage: ./run_nodes.sh [start [N] | stop [NODE] | status | reset [NODE]]
+Build the binaries and manage a local cluster in the background.
 
-  ./run_nodes.sh            start the nodes that do not run yet, and wait until they are ready
-  ./run_nodes.sh start 5    the same with a new cluster of five nodes, on 127.0.0.1:8001 to :8005
-  ./run_nodes.sh status     one line per node: ready or not, and its process
-  ./run_nodes.sh stop       stop them, or one of them; data stays
-  ./run_nodes.sh reset      stop them and delete all their data: no locked picture opens any more; `reset 2` is about node 2
+Usage: ./run_nodes.sh [start [N] | stop [NODE] | status | reset [NODE]]
 
-`cloud-node up --help` says more. Log: data/run/nodes.log
-Environment: CLOUD_CONFIG=FILE, PROFILE=dev for a debug build, PROGRAMS=DIR to build nothing, RUST_LOG=debug.
+Examples:
+  ./run_nodes.sh            start any nodes that are not running and wait until they are ready
+  ./run_nodes.sh start 5    start a new five-node cluster on 127.0.0.1:8001 to :8005
+  ./run_nodes.sh status     show each node's readiness and process
+  ./run_nodes.sh stop       stop all nodes and keep their data; `stop 2` stops only node 2
+  ./run_nodes.sh reset      stop all nodes and delete their data; `reset 2` resets only node 2
+
+After a full reset, existing encrypted images can no longer be opened.
+See `cloud-node up --help` for details. Log file: data/run/nodes.log
+Environment: CLOUD_CONFIG=FILE, PROFILE=dev for a debug build, PROGRAMS=DIR to use prebuilt binaries, RUST_LOG=debug.
 TEXT
 }
 
@@ -32,8 +36,8 @@ reset() {
     node down "$1" || true # it may be stopped already; what runs is not deleted
     if [ -t 0 ]; then
         node reset "$1" || true
-        read -r -p "Delete it? [y/N] " answer
-        [[ $answer == [yY]* ]] || { echo "nothing was deleted"; exit 1; }
+        read -r -p "Delete this data? [y/N] " answer
+        [[ $answer == [yY]* ]] || { echo "Canceled. No data was deleted."; exit 1; }
     fi
     node reset "$1" --yes
 }

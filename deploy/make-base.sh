@@ -6,11 +6,12 @@ suite=${1:-bookworm}
 image=local/debian:$suite
 
 if ! docker version >/dev/null 2>&1; then
-    echo "no Docker engine answers: start it, or see whether you may use it (docker version)" >&2
+    echo "error: cannot connect to the Docker daemon" >&2
+    echo "hint: start Docker, or run 'docker version' to check your permissions" >&2
     exit 1
 fi
 if docker image inspect "$image" >/dev/null 2>&1; then
-    echo "$image is there; for a new one: docker rmi $image, and this again"
+    echo "$image already exists. To rebuild it, run 'docker rmi $image' and rerun this script."
     exit
 fi
 
@@ -18,7 +19,8 @@ as_root=()
 [ "$(id -u)" = 0 ] || as_root=(sudo)
 if ! "${as_root[@]}" sh -c 'command -v debootstrap' >/dev/null; then
     if ! command -v apt-get >/dev/null; then
-        echo "this needs debootstrap: install it with your system's package manager" >&2
+        echo "error: debootstrap is not installed" >&2
+        echo "hint: install debootstrap with your system's package manager" >&2
         exit 1
     fi
     "${as_root[@]}" apt-get update -qq
@@ -27,12 +29,13 @@ fi
 
 root=$(mktemp -d)
 trap '"${as_root[@]}" rm -rf "$root"' EXIT
-echo "making $image, which takes a minute or two"
+echo "Building $image (this takes a minute or two)"
 "${as_root[@]}" debootstrap --variant=minbase "$suite" "$root" >"$root.log" 2>&1 || {
     tail -n 20 "$root.log" >&2
-    echo "debootstrap failed; all it said is in $root.log" >&2
+    echo "error: debootstrap failed" >&2
+    echo "hint: see the full output in $root.log" >&2
     exit 1
 }
 rm "$root.log"
 "${as_root[@]}" tar -C "$root" -c --exclude='./var/cache/apt/*' --exclude='./var/lib/apt/lists/*' . | docker import - "$image" >/dev/null
-echo "made $image"
+echo "Built $image"

@@ -30,9 +30,10 @@ Maintainer: Image Cloud <image-cloud@localhost>
 Depends: libc6 (>= $libc)
 Section: net
 Priority: optional
-Description: cluster that locks images to the people you name
- Nodes elect the least-loaded one as coordinator, keep a replicated log of who
- may open each image how often, and go on when any one of them fails.
+Description: fault-tolerant cluster for sharing encrypted images
+ Image Cloud encrypts images for named recipients and enforces view limits.
+ The nodes elect the least-loaded node as coordinator, store permissions in a
+ replicated log, and tolerate the failure of any single node.
 CONTROL
 package=$out/image-cloud_${version}_$architecture.deb
 # Debian 11 cannot unpack Ubuntu's default compression, and Debian's own takes minutes.

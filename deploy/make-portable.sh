@@ -10,7 +10,11 @@ profile=${PROFILE:-release}
 
 # Zig has the interfaces of all releases of the C library, so programs can be linked for an older one than this machine's.
 tools=$target/zig
-python3 -m venv "$tools" || { echo "this needs Python with venv: sudo apt install python3-venv" >&2; exit 1; }
+python3 -m venv "$tools" || {
+    echo "error: cannot create a Python virtual environment in $tools" >&2
+    echo "hint: run 'sudo apt install python3-venv'" >&2
+    exit 1
+}
 "$tools/bin/pip" install --quiet cargo-zigbuild~=0.24.1 ziglang~=0.17.1
 
 triple=$(uname -m)-unknown-linux-gnu
@@ -19,4 +23,4 @@ PATH=$tools/bin:$PATH cargo zigbuild --locked --package image-cloud --bins --tar
     --profile "$profile" --config "profile.$profile.debug=false" --config "profile.$profile.strip=true"
 [ "$profile" != dev ] || profile=debug
 install -D -m 755 -t "$out" "$target/$triple/$profile"/{client,cloud-node,demo}
-echo "made $out/client, and cloud-node and demo beside it"
+echo "Built client, cloud-node and demo in $out"
