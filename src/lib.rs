@@ -1,6 +1,57 @@
-//! Image Cloud.
+//! The client library of Image Cloud, a cluster that elects its least-loaded node as coordinator and balances image
+//! encryption jobs across its nodes.
+//!
+//! | Task | Start with |
+//! |---|---|
+//! | Connect to a cluster | [`Cluster::new`], [`ClientSettings`] |
+//! | Encrypt or label an image on the cluster | [`Cluster::run`], [`Job`] |
+//! | Read and write keys | [`Cluster::get_key`], [`Cluster::write`] |
+//! | Follow elections and node states | [`Observer`] |
+//! | Share images with view quotas | [`register`], [`UserSession`], [`fetch`] |
+//! | Encrypt and decrypt without a cluster | [`encrypt_image`], [`decrypt_image`] |
+//!
+//! # Example
+//!
+//! With a cluster started by `cloud-node up`, run `cargo run --example encrypt -- photo.jpg encrypted.png`:
+//!
+//! ```no_run
+#![doc = include_str!("../examples/encrypt.rs")]
+//! ```
+//!
+//! Module paths from earlier releases, such as `image_cloud::client::people`, still compile but are not documented.
 
 mod compat;
 
 #[doc(hidden)]
 pub use compat::*;
+
+// Cluster access and jobs.
+pub use image_cloud_base::id::{NodeId, RequestId};
+pub use image_cloud_base::protocol::job::{Label, SealFormat};
+pub use image_cloud_client::api::new_request_id;
+pub use image_cloud_client::{
+    AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, Job, JobError, JobOutput, JobSpec,
+    NodeAddress,
+};
+
+// The key-value store.
+pub use image_cloud_base::protocol::kv::{Batch, BatchOperation, WriteResponse};
+pub use image_cloud_client::{Consistency, VersionedValue, Watch};
+
+// Monitoring.
+pub use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
+pub use image_cloud_client::NodeReport;
+pub use image_cloud_client::observe::{Observer, Overview, PollResult};
+
+// Sharing.
+pub use image_cloud_client::keystore::KeyStore;
+pub use image_cloud_client::p2p::{IncomingOffer, PeerClients, fetch};
+pub use image_cloud_client::sharing::{
+    OpenedImage, RegistrationOptions, SealedFile, ShareOptions, SharingError, UserSession, register,
+};
+
+// Local image processing.
+pub use image_cloud_image::{
+    ClusterId, ClusterKey, DataKey, ImageError, ImageNonce, Limits, SealKeys, UnsealedImage, decrypt_image,
+    encrypt_image, read_label,
+};

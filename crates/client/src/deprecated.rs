@@ -818,3 +818,20 @@ impl ResponseStats {
         self.summary()
     }
 }
+
+impl Cluster {
+    #[deprecated(note = "renamed to `apply_rights_action_traced`")]
+    pub async fn act_along(
+        &self,
+        signer: &Signer,
+        id: RequestId,
+        request: &RightsRequest,
+    ) -> (Vec<Option<NodeId>>, Result<RightsResponse, ClientError>) {
+        self.apply_rights_action_traced(signer, id, request).await
+    }
+
+    #[deprecated(note = "renamed to `wait_for_new_coordinator`")]
+    pub async fn coordinator_but(&self, node: NodeId) -> Result<Leadership, ClientError> {
+        self.wait_for_new_coordinator(node).await
+    }
+}
