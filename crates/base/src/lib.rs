@@ -1,5 +1,4 @@
-//! Code shared by nodes and clients. This is the lowest layer; see the `image-cloud` crate documentation for the full
-//! list of layers.
+//! The lowest layer, shared by nodes and clients: IDs, time, protocol types, user keys and configuration.
 
 /// Logs a message at debug level (`RUST_LOG=debug`). Unlike `log::debug!`, it is not compiled out of release builds;
 /// see `log` in the workspace's Cargo.toml.

@@ -1,9 +1,9 @@
 //! Pure state machines ("cores") with no clock, I/O or framework dependencies. All randomness comes from a seeded
 //! generator, and no core imports another.
 //!
-//! Time-driven cores expose `step(now, input) -> effects`: `election`, `liveness`, `presence`, `recovery`, `failure`,
+//! Time-driven cores expose `step(now, input) -> effects`: `election`, `failure_detector`, `presence`, `recovery`, `failure_injection`,
 //! `placement`, `compaction` and `blob_gc`. The others use plain method calls: the replicated state (`ledger`), job
-//! admission (`jobs`), network fault injection (`faults`), membership changes (`membership`), write batching
+//! admission (`admission`), network fault injection (`network_faults`), membership changes (`membership`), write batching
 //! (`group_commit`) and leader redirects (`redirect`).
 
 pub mod admission;

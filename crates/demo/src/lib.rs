@@ -4,21 +4,21 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`options`], [`threshold`] | Command line |
-//! | [`plan`], [`pictures`] | Requests and test images, derived from the seed |
-//! | [`scenario`] | Pure failure schedule, driven by progress and node states |
+//! | [`request_plan`], [`images`] | Requests and test images, derived from the seed |
+//! | [`failure_scenario`] | Pure failure schedule, driven by progress and node states |
 //! | [`cluster`], [`observer`], [`driver`] | Start local nodes; poll nodes; inject failures |
-//! | [`clients`], [`verify`], [`checker`] | Client actors; verification workers; verification rules |
-//! | [`page`] | Live page for the demo's cluster |
+//! | [`clients`], [`verifier`], [`response_check`] | Client actors; verification workers; verification rules |
+//! | [`dashboard`] | Live page for the demo's cluster |
 //! | [`share`] | Users racing for counted views, and a pure proof that none was overspent or lost |
 //! | [`tour`] | Step-by-step walkthrough of sealing one photo |
 //! | [`lesson`] | Five guided experiments for learners |
-//! | [`replicas`] | Replica consistency check, used by the tour and the lessons |
-//! | [`writes`] | Write-availability probe for the key-value store |
-//! | [`record`] → [`statistics`], [`outages`], [`periods`] → [`report`] | Pure pipeline from raw results to the report |
+//! | [`replica_check`] | Replica consistency check, used by the tour and the lessons |
+//! | [`write_probe`] | Write-availability probe for the key-value store |
+//! | [`record`] → [`statistics`], [`outages`], [`failure_impact`] → [`report`] | Pure pipeline from raw results to the report |
 //! | [`compare`] | Comparison of two runs |
-//! | [`run`] | The phases of a run: [`preparation`], [`load`], report and [`afterwards`] |
+//! | [`run`] | The phases of a run: [`setup`], [`load`], report and [`keep_running`] |
 //! | [`run_directory`], [`progress`], [`terminal`] | Output files, progress bar, stdout |
-//! | [`interrupt`], [`machine`] | Signal handling; host information |
+//! | [`interrupt`], [`host_info`] | Signal handling; host information |
 
 pub mod clients;
 pub mod cluster;

@@ -1,4 +1,16 @@
-//! The runtime of a cluster node. See the `image-cloud` crate docs for an overview of all layers.
+//! A cluster node. Start reading at [`actor`].
+//!
+//! The modules are listed from the lowest layer to the highest:
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`raft`], [`transport`] | Consensus and the log store; TLS connections between nodes |
+//! | [`state`], [`upgrade`] | State shared across threads; raising the cluster version |
+//! | [`jobs`] | The image job queue and its worker threads |
+//! | [`actor`] | The node actor, which drives the pure cores |
+//! | [`services`] | The ledger, rights, users, membership and blobs, as the HTTP handlers call them |
+//! | [`http`], [`admin`] | The HTTP API; offline commands such as `init` and `restore` |
+//! | [`daemon`] | Process startup, wiring and shutdown |
 
 #[macro_use(verbose)]
 extern crate image_cloud_base;

@@ -1,4 +1,4 @@
-//! Human-readable formatting of counts, sizes and durations. See [`typed`](super::parse) for parsing.
+//! Human-readable formatting of counts, sizes and durations. See [`parse`](super::parse) for parsing.
 
 use std::time::Duration;
 

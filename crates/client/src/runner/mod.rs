@@ -3,10 +3,10 @@
 //! | Item | Purpose |
 //! |---|---|
 //! | [`NodeProcesses`], [`CombinedLog`], [`find_free_addresses`] | Child processes, their combined log, and free ports; also used by the demo, tests and benchmarks |
-//! | `restarts` | Pure restart policy |
+//! | `restart_policy` | Pure restart policy |
 //! | [`SelectedCluster`] | Selects the cluster for a command |
 //! | [`Runner`] | Supervises the nodes of `cloud-node up` |
-//! | [`control`] | The control socket used by `cloud-node down` and other commands |
+//! | [`control_socket`] | The control socket used by `cloud-node down` and other commands |
 //!
 //! Each node's stdin is a pipe from the runner. If the runner is killed, the pipe closes and the nodes shut down
 //! cleanly.

@@ -1,5 +1,5 @@
 //! The supervisor behind `cloud-node up`. It starts nodes, restarts crashed ones, and executes requests from
-//! [`control`](super::control_socket).
+//! [`control_socket`](super::control_socket).
 
 use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs};

@@ -3,10 +3,10 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `choice` | Lesson list and name parsing |
-//! | `notes` | Lesson data: steps, observations and verdicts |
-//! | `telling`, `menu` | Terminal output; interactive menu |
-//! | `class`, `store` | The lesson's cluster; key-value helpers |
+//! | `catalog` | Lesson list and name parsing |
+//! | `transcript` | Lesson data: steps, observations and verdicts |
+//! | `print`, `menu` | Terminal output; interactive menu |
+//! | `cluster`, `kv` | The lesson's cluster; key-value helpers |
 //! | `election`, `log`, `crash`, `partition`, `integration` | The lessons |
 
 mod catalog;

@@ -3,7 +3,7 @@
 //!
 //! Every client is a user. A recipient keeps several requests in flight, as if from several devices, and requests more
 //! views than its quota allows, so a denial can be the correct response. [`plan`] assigns rights to users, and
-//! [`proof`] verifies the result.
+//! [`reconcile`] verifies the result.
 
 pub mod plan;
 pub mod reconcile;

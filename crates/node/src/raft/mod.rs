@@ -7,11 +7,11 @@
 //!          └─ proposal queue (batches pending writes into one entry)
 //! ```
 //!
-//! `view` converts openraft's metrics for the election. `ballot` records the votes granted to this node. `members`
+//! `election_view` converts openraft's metrics for the election. `vote_tracker` records the votes granted to this node. `members`
 //! changes the membership. `replica` exports the state for backups and restores a cluster from one. `compaction` bounds
-//! the log size. `wait_clock` detects a stalled disk or quorum. `cluster_clock` provides the cluster time.
+//! the log size. `stall_timer` detects a stalled disk or quorum. `cluster_clock` provides the cluster time.
 //!
-//! `group`, `network` and `machine` are runtime-agnostic. The simulator runs them with in-memory stores.
+//! `group`, `network` and `state_machine` are runtime-agnostic. The simulator runs them with in-memory stores.
 //!
 //! # Write path
 //!

@@ -1,4 +1,4 @@
-//! A running node: thin actors around the pure state machines, and the services used by HTTP handlers and peers.
+//! The services that HTTP handlers and peers call on a running node. [`Node`] bundles them.
 
 pub mod backup;
 mod blobs;

@@ -2,17 +2,17 @@
 //! history, and fault injection buttons.
 //!
 //! The server runs outside the cluster and polls every node, because a failed node cannot report its own state. While a
-//! page is requesting `/api/state`, [`watch`] polls the nodes twice per second. A [`recorded`] run is converted to the
+//! page is requesting `/api/state`, [`poller`] polls the nodes twice per second. A [`replay`] run is converted to the
 //! same frames and replayed.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | [`frame`] | Pure conversion of observations to display frames |
-//! | [`watch`], [`stats`] | Polling of a running cluster; the demo's request statistics |
-//! | [`recorded`] | Conversion of a run directory to frames |
-//! | [`recent`] | The frame and event history sent to the page |
-//! | [`buttons`] | Fault injection: kill, fail, partition, slow, heal |
-//! | [`board`] | The lesson panel |
+//! | [`poller`], [`stats`] | Polling of a running cluster; the demo's request statistics |
+//! | [`replay`] | Conversion of a run directory to frames |
+//! | [`history`] | The frame and event history sent to the page |
+//! | [`actions`] | Fault injection: kill, fail, partition, slow, heal |
+//! | [`lesson_panel`] | The lesson panel |
 //! | `page.html`, `style.css`, `script.js` | Rendering only |
 
 pub mod actions;
