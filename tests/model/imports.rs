@@ -122,7 +122,7 @@ fn find_rust_files(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Loads every module below [`SOURCE_ROOTS`], except test modules.
+/// Loads every module below [`SOURCE_ROOTS`], except tests and the forwarders in `deprecated.rs`.
 fn load_modules() -> Vec<Module> {
     let mut modules = Vec::new();
     for (crate_name, directory) in SOURCE_ROOTS {
@@ -139,7 +139,7 @@ fn load_modules() -> Vec<Module> {
             modules.push(Module { path, code });
         }
     }
-    modules.retain(|module| !module.path.iter().any(|segment| segment.ends_with("tests")));
+    modules.retain(|module| !module.path.iter().any(|segment| segment.ends_with("tests") || segment == "deprecated"));
     modules
 }
 
