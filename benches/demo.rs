@@ -21,8 +21,10 @@ use actix_web::{App, HttpResponse, HttpServer, web};
 use bytes::{Bytes, BytesMut};
 use image_cloud_base::time::now;
 use image_cloud_demo::images::{self, InputImage};
-use image_cloud_demo::request_plan::{LoadPlan, WorkMix};
-use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, Limits, SealKeys, SealOptions, seal};
+use image_cloud_demo::request_plan::{LoadTestPlan, OperationMix};
+use image_cloud_image::{
+    BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, ImageSizeLimits, SealKeys, SealOptions, seal,
+};
 
 use support::{arg_or, describe_machine, format_verdict, print_help_if_requested, quantile};
 
@@ -40,12 +42,12 @@ fn main() {
     let (rounds, clients, requests) = (arg_or("--rounds", 3), arg_or("--clients", 50), arg_or("--requests", 200));
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let images = images::generate(SEED).unwrap();
-    let plan = LoadPlan {
+    let plan = LoadTestPlan {
         seed: SEED,
         run_id: String::new(),
         clients,
         requests_each: requests,
-        mix: WorkMix::Seal,
+        mix: OperationMix::Seal,
         pictures: images.len(),
         labelled: Vec::new(),
     };
@@ -57,7 +59,7 @@ fn main() {
 
     let directory = tempfile::tempdir().unwrap();
     let sizes: Vec<usize> = images.iter().map(|image| seal_one(image, &mut BufferPool::default()).len()).collect();
-    let baseline = HttpBaseline::start(cores, sizes.iter().copied().max().unwrap());
+    let baseline = HttpTransferBaseline::start(cores, sizes.iter().copied().max().unwrap());
     let (mut demo_times, mut seal_times, mut transfer_times, mut ratios) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 1..=rounds {
@@ -120,7 +122,7 @@ fn seal_one(image: &InputImage, scratch: &mut BufferPool) -> Vec<u8> {
         image_nonce: ImageNonce([3; 32]),
         data_key: DataKey([4; 32]),
     };
-    seal(&image.bytes, &image.name, &keys, &SealOptions::default(), &Limits::default(), scratch).unwrap()
+    seal(&image.bytes, &image.name, &keys, &SealOptions::default(), &ImageSizeLimits::default(), scratch).unwrap()
 }
 
 /// Seals every job's image using all cores and returns the elapsed seconds.
@@ -145,24 +147,24 @@ fn seal_all(images: &[InputImage], jobs: &[usize], cores: usize) -> f64 {
 
 /// An in-process HTTP server and its clients. The server reads the request body and responds with the number of bytes
 /// given in the query.
-struct HttpBaseline {
+struct HttpTransferBaseline {
     url: String,
     server: ServerHandle,
     client_runtime: tokio::runtime::Runtime,
 }
 
 #[derive(serde::Deserialize)]
-struct SizeQuery {
+struct ResponseSizeParams {
     bytes: usize,
 }
 
-impl HttpBaseline {
-    fn start(cores: usize, max_response_len: usize) -> HttpBaseline {
+impl HttpTransferBaseline {
+    fn start(cores: usize, max_response_len: usize) -> HttpTransferBaseline {
         let payload = Bytes::from(vec![7; max_response_len]);
         let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {
             actix_web::rt::System::new().block_on(async move {
-                let handler = move |query: web::Query<SizeQuery>, body: Bytes| {
+                let handler = move |query: web::Query<ResponseSizeParams>, body: Bytes| {
                     let payload = payload.slice(..query.bytes);
                     async move {
                         assert!(!body.is_empty());
@@ -182,7 +184,7 @@ impl HttpBaseline {
         let (url, server) = receiver.recv().unwrap();
         let client_runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(cores).enable_all().build().unwrap();
-        HttpBaseline { url, server, client_runtime }
+        HttpTransferBaseline { url, server, client_runtime }
     }
 
     /// Transfers every job's bytes with `in_flight` concurrent requests and returns the elapsed seconds.

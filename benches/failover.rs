@@ -24,9 +24,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::job::{SealFormat, route};
-use image_cloud_base::protocol::status::{Leadership, NodeStatus};
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::job::{SealedImageEncoding, route};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, NodeAddress};
 use image_cloud_demo::images;
@@ -59,10 +59,10 @@ fn main() {
     runtime.block_on(async {
         let mut cluster = TestCluster::start(NODES, "").await;
         let disk = FsyncProbe::start(&cluster.directory().join("disk-probe"));
-        let load = BackgroundLoad::start(&cluster).await;
+        let load = BackgroundJobClients::start(&cluster).await;
         run_soak(&cluster, &load, &disk, Duration::from_secs(soak)).await;
-        let kill_median = run_series(&mut cluster, &load, &disk, Fault::Kill, trials, KILL_TARGET_MS).await;
-        let stop_median = run_series(&mut cluster, &load, &disk, Fault::Stop, stops, STOP_TARGET_MS).await;
+        let kill_median = run_series(&mut cluster, &load, &disk, FailoverFault::Kill, trials, KILL_TARGET_MS).await;
+        let stop_median = run_series(&mut cluster, &load, &disk, FailoverFault::Stop, stops, STOP_TARGET_MS).await;
         if contended_trials > 0 {
             println!(
                 "\nwith disk contention: a {} MiB file written and synced continuously",
@@ -73,7 +73,7 @@ fn main() {
                 &mut cluster,
                 &load,
                 &disk,
-                Fault::Kill,
+                FailoverFault::Kill,
                 contended_trials,
                 2.0 * kill_median.unwrap_or(KILL_TARGET_MS),
             )
@@ -82,7 +82,7 @@ fn main() {
                 &mut cluster,
                 &load,
                 &disk,
-                Fault::Stop,
+                FailoverFault::Stop,
                 contended_trials,
                 2.0 * stop_median.unwrap_or(STOP_TARGET_MS),
             )
@@ -95,7 +95,7 @@ fn main() {
 // Background load
 
 /// Closed-loop clients that submit seal jobs continuously.
-struct BackgroundLoad {
+struct BackgroundJobClients {
     succeeded: Arc<AtomicU64>,
     failed: Arc<AtomicU64>,
     /// Request latencies in milliseconds. Cleared at the start of each series.
@@ -103,8 +103,8 @@ struct BackgroundLoad {
     _clients: tokio::task::JoinSet<()>,
 }
 
-impl BackgroundLoad {
-    async fn start(cluster: &TestCluster) -> BackgroundLoad {
+impl BackgroundJobClients {
+    async fn start(cluster: &TestCluster) -> BackgroundJobClients {
         let nodes = (1..=NODES).map(|id| NodeAddress { node: Some(NodeId(id)), url: cluster.url(id) }).collect();
         let client = Cluster::new(ClientSettings::new(nodes, 1)).unwrap();
         let images: Arc<[_]> = images::generate(1).unwrap().into();
@@ -124,7 +124,7 @@ impl BackgroundLoad {
                         id: RequestId(id),
                         image: image.bytes.clone(),
                         name: image.name.clone(),
-                        work: JobSpec::Seal(SealFormat::Compact),
+                        work: JobSpec::Seal(SealedImageEncoding::Compact),
                     };
                     let started_at = now();
                     let counter = if client.run(job).await.is_ok() { &succeeded } else { &failed };
@@ -133,7 +133,7 @@ impl BackgroundLoad {
                 }
             });
         }
-        let load = BackgroundLoad { succeeded, failed, latencies, _clients: clients };
+        let load = BackgroundJobClients { succeeded, failed, latencies, _clients: clients };
         wait_for("the load has warmed up", async || (load.succeeded() > 100).then_some(())).await;
         load
     }
@@ -186,11 +186,11 @@ impl FsyncProbe {
     }
 
     /// Returns the median and maximum latency, in milliseconds, of the syncs that finished after `latency_since`.
-    fn latency_since(&self, latency_since: MonotonicTime) -> (f64, f64) {
+    fn latency_since(&self, since: MonotonicTime) -> (f64, f64) {
         let syncs = self.syncs.lock().unwrap();
         let times: Vec<f64> = syncs
             .iter()
-            .filter(|(start, elapsed)| *start + *elapsed >= latency_since)
+            .filter(|(start, elapsed)| *start + *elapsed >= since)
             .map(|(_, elapsed)| elapsed.as_secs_f64() * 1000.0)
             .collect();
         if times.is_empty() { (0.0, 0.0) } else { (quantile(&times, 0.5), quantile(&times, 1.0)) }
@@ -230,7 +230,7 @@ impl Drop for DiskContention {
 
 // Soak test without faults
 
-async fn run_soak(cluster: &TestCluster, load: &BackgroundLoad, disk: &FsyncProbe, duration: Duration) {
+async fn run_soak(cluster: &TestCluster, load: &BackgroundJobClients, disk: &FsyncProbe, duration: Duration) {
     if duration.is_zero() {
         return;
     }
@@ -252,8 +252,8 @@ async fn run_soak(cluster: &TestCluster, load: &BackgroundLoad, disk: &FsyncProb
     for id in 1..=NODES {
         for event in cluster.events(id).await.into_iter().filter(|event| event.seq > last_seen[&id]) {
             match event.what {
-                EventKind::Elected(_) => elections += 1,
-                EventKind::Suspected { .. } => suspicions += 1,
+                NodeEventKind::Elected(_) => elections += 1,
+                NodeEventKind::Suspected { .. } => suspicions += 1,
                 other => other_events.push(format!("node {id}: {other:?}")),
             }
         }
@@ -274,7 +274,7 @@ async fn run_soak(cluster: &TestCluster, load: &BackgroundLoad, disk: &FsyncProb
 // Failover trials
 
 #[derive(Clone, Copy, PartialEq)]
-enum Fault {
+enum FailoverFault {
     /// `kill -9`: the node's connections close.
     Kill,
     /// SIGSTOP: the node's connections stay open but are unresponsive.
@@ -284,16 +284,16 @@ enum Fault {
 /// Takes the coordinator down `trials` times and returns the median failover time in milliseconds.
 async fn run_series(
     cluster: &mut TestCluster,
-    load: &BackgroundLoad,
+    load: &BackgroundJobClients,
     disk: &FsyncProbe,
-    fault: Fault,
+    fault: FailoverFault,
     trials: u32,
     target_ms: f64,
 ) -> Option<f64> {
     if trials == 0 {
         return None;
     }
-    let name = if fault == Fault::Kill { "kill -9" } else { "SIGSTOP" };
+    let name = if fault == FailoverFault::Kill { "kill -9" } else { "SIGSTOP" };
     let (mut times, mut event_times, mut terms) = (Vec::new(), Vec::new(), BTreeMap::new());
     let (succeeded, failed, ticks, start) = (load.succeeded(), load.failed(), cpu_ticks(), now());
     load.latencies.lock().unwrap().clear();
@@ -305,7 +305,7 @@ async fn run_series(
         let urls = survivors.iter().map(|id| cluster.url(*id) + route::STATUS).collect();
         let started_at = now();
         let (at_unix_ms, elapsed, new_leader) = std::thread::scope(|scope| {
-            let signal = if fault == Fault::Kill { Signal::KILL } else { Signal::STOP };
+            let signal = if fault == FailoverFault::Kill { Signal::KILL } else { Signal::STOP };
             let cluster = &*cluster;
             scope.spawn(move || time_failover(urls, before, || cluster.signal(victim, signal))).join().unwrap()
         });
@@ -331,11 +331,11 @@ async fn run_series(
             }
         }
         match fault {
-            Fault::Kill => {
+            FailoverFault::Kill => {
                 cluster.kill(victim);
                 cluster.spawn(victim);
             }
-            Fault::Stop => cluster.signal(victim, Signal::CONT),
+            FailoverFault::Stop => cluster.signal(victim, Signal::CONT),
         }
         cluster.wait_until_stable_after(before.term.0).await;
     }
@@ -380,7 +380,11 @@ async fn run_series(
 
 /// Injects the fault and polls `urls` until one reports a coordinator later than `before`. Returns the wall clock time
 /// of the fault, the time until that response, and the new coordinator.
-fn time_failover(urls: Vec<String>, before: Leadership, inject_fault: impl FnOnce()) -> (u64, Duration, Leadership) {
+fn time_failover(
+    urls: Vec<String>,
+    before: ElectedCoordinator,
+    inject_fault: impl FnOnce(),
+) -> (u64, Duration, ElectedCoordinator) {
     // Raise the priority so that this thread does not queue for CPU behind the nodes. Without that privilege, the
     // measured times are slightly longer.
     let _ = rustix::process::setpriority_process(None, -15);
@@ -425,7 +429,7 @@ fn time_failover(urls: Vec<String>, before: Leadership, inject_fault: impl FnOnc
 async fn time_to_first_event(
     cluster: &TestCluster,
     survivors: &[u16],
-    before: Leadership,
+    before: ElectedCoordinator,
     since_unix_ms: u64,
 ) -> Option<f64> {
     let mut first = None;
@@ -433,8 +437,8 @@ async fn time_to_first_event(
         let earliest =
             cluster.events(*id).await.into_iter().filter(|event| event.at_unix_ms >= since_unix_ms).find(|event| {
                 match &event.what {
-                    EventKind::Elected(result) => result.coordinator.is_later_than(Some(before)),
-                    EventKind::CoordinatorKnown { coordinator } => coordinator.is_later_than(Some(before)),
+                    NodeEventKind::Elected(result) => result.coordinator.is_later_than(Some(before)),
+                    NodeEventKind::CoordinatorKnown { coordinator } => coordinator.is_later_than(Some(before)),
                     _ => false,
                 }
             });

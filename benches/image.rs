@@ -13,7 +13,7 @@ use std::io::Cursor;
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use image::imageops::{FilterType, resize};
 use image::{DynamicImage, ImageFormat, Rgb, RgbImage};
-use image_cloud_base::protocol::job::{Label, SealFormat};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_base::time::now;
 use image_cloud_image::lsb::extract_bits;
 use image_cloud_image::*;
@@ -46,9 +46,9 @@ fn main() {
 
 // Measurement
 
-struct Timings(Vec<f64>);
+struct TimingSamples(Vec<f64>);
 
-impl Timings {
+impl TimingSamples {
     fn median(&self) -> f64 {
         let mut sorted = self.0.clone();
         sorted.sort_by(f64::total_cmp);
@@ -56,7 +56,7 @@ impl Timings {
     }
 }
 
-impl std::fmt::Display for Timings {
+impl std::fmt::Display for TimingSamples {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (min, max) = self.0.iter().fold((f64::MAX, 0f64), |(min, max), &time| (min.min(time), max.max(time)));
         formatter.pad(&format!("{:.3} [{min:.3}–{max:.3}]", self.median()))
@@ -77,7 +77,7 @@ fn compare(name: &str, target: f64, mut ours: impl FnMut() -> usize, mut baselin
     // The first run of each is a warm-up. A second baseline run determines how many rounds fit in the time budget.
     let (sizes, baseline_ms) = ((ours(), baseline()), measure(&mut baseline).0);
     let rounds = ((3000.0 / baseline_ms) as usize).clamp(7, 101);
-    let (mut our_times, mut baseline_times) = (Timings(Vec::new()), Timings(Vec::new()));
+    let (mut our_times, mut baseline_times) = (TimingSamples(Vec::new()), TimingSamples(Vec::new()));
     for _ in 0..rounds {
         our_times.0.push(measure(&mut ours).0);
         baseline_times.0.push(measure(&mut baseline).0);
@@ -125,7 +125,7 @@ fn test_keys() -> SealKeys {
 }
 
 fn bench_seal(images: &BenchImages) {
-    let limits = Limits::default();
+    let limits = ImageSizeLimits::default();
     let keys = test_keys();
     let mut scratch = BufferPool::default();
     let cover = encode(
@@ -140,7 +140,9 @@ fn bench_seal(images: &BenchImages) {
         [("0.43 MB", &images.small_png), ("1.8 MB", &images.large_jpeg), ("11.5 MB", &images.large_png)]
     {
         let naive = naive_seal(original, &cover);
-        for (form, target, unseal_target) in [(SealFormat::Compact, 20.0, 4.0), (SealFormat::Stored, 60.0, 10.0)] {
+        for (form, target, unseal_target) in
+            [(SealedImageEncoding::Compact, 20.0, 4.0), (SealedImageEncoding::Stored, 60.0, 10.0)]
+        {
             let options = SealOptions { form, ..SealOptions::default() };
             let name = format!("{form:?}").to_lowercase();
             compare(
@@ -169,13 +171,13 @@ fn bench_seal(images: &BenchImages) {
 
 /// Measures the overhead of a header with the maximum of 64 recipients. The baseline is the same seal without rights.
 fn bench_rights(images: &BenchImages) {
-    let (limits, keys) = (&Limits::default(), &test_keys());
+    let (limits, keys) = (&ImageSizeLimits::default(), &test_keys());
     let rights = (0..64).map(|user| (UserId([user; 32]), 3)).collect();
-    let terms = AccessTerms {
+    let terms = ImageAccessTerms {
         owner: Some(UserId([99; 32])),
         rights,
         expires_at_ms: Some(1_900_000_000_000),
-        ..AccessTerms::default()
+        ..ImageAccessTerms::default()
     };
     let with_rights = SealOptions { terms, ..SealOptions::default() };
     let without_rights = SealOptions::default();
@@ -201,14 +203,14 @@ fn bench_rights(images: &BenchImages) {
 }
 
 fn bench_labels(images: &BenchImages) {
-    let limits = Limits::default();
-    let payload = Label { usernames: (0..60).map(|user| format!("user-number-{user}")).collect(), quota: 5 };
+    let limits = ImageSizeLimits::default();
+    let payload = ImageLabel { usernames: (0..60).map(|user| format!("user-number-{user}")).collect(), quota: 5 };
     let json = serde_json::to_vec(&payload).unwrap();
     let mut scratch = BufferPool::default();
     for (name, file) in
         [("512 x 512 PNG", &images.small_png), ("12 MP PNG", &images.large_png), ("12 MP JPEG", &images.large_jpeg)]
     {
-        for form in [SealFormat::Compact, SealFormat::Stored] {
+        for form in [SealedImageEncoding::Compact, SealedImageEncoding::Stored] {
             let ours = label(file, &payload, &limits, form, &mut scratch).unwrap();
             assert_eq!(read_label(&ours, &limits).unwrap(), payload);
             compare(
@@ -223,7 +225,7 @@ fn bench_labels(images: &BenchImages) {
                 || naive_label(file, &json).len(),
             );
         }
-        let ours = label(file, &payload, &limits, SealFormat::Compact, &mut scratch).unwrap();
+        let ours = label(file, &payload, &limits, SealedImageEncoding::Compact, &mut scratch).unwrap();
         let naive = naive_label(file, &json);
         compare(
             &format!("read label {name}"),

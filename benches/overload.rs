@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::LimitsConfig;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::{ListResponse, route as kv};
+use image_cloud_base::protocol::kv::{KvListResponse, route as kv};
 use image_cloud_base::time::{MonotonicTime, now};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use testkit::{TestCluster, test_png, wait_for};
@@ -67,9 +67,9 @@ fn main() {
     let limits: Vec<usize> = limits.split(',').map(|limit| limit.parse().unwrap()).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for name in selection.split(',') {
-        let workloads: Vec<Workload> = match name {
-            "writes" => limits.iter().map(|limit| Workload::writes(*limit)).collect(),
-            "jobs" => vec![Workload::jobs()],
+        let workloads: Vec<OverloadWorkload> = match name {
+            "writes" => limits.iter().map(|limit| OverloadWorkload::writes(*limit)).collect(),
+            "jobs" => vec![OverloadWorkload::jobs()],
             other => panic!("invalid value for --what: {other}; expected writes or jobs"),
         };
         for workload in workloads {
@@ -79,7 +79,7 @@ fn main() {
 }
 
 /// A request type and its queue limit.
-struct Workload {
+struct OverloadWorkload {
     name: &'static str,
     /// The queue limit. For jobs, it includes running jobs.
     limit: usize,
@@ -89,13 +89,13 @@ struct Workload {
     image: Option<Vec<u8>>,
 }
 
-impl Workload {
-    fn writes(limit: usize) -> Workload {
-        Workload { name: "writes", limit, clients: arg_or("--clients", 4 * limit), image: None }
+impl OverloadWorkload {
+    fn writes(limit: usize) -> OverloadWorkload {
+        OverloadWorkload { name: "writes", limit, clients: arg_or("--clients", 4 * limit), image: None }
     }
 
-    fn jobs() -> Workload {
-        Workload {
+    fn jobs() -> OverloadWorkload {
+        OverloadWorkload {
             name: "jobs",
             limit: WORKERS * (1 + QUEUED_PER_WORKER),
             clients: 2 * WORKERS,
@@ -116,7 +116,7 @@ impl Workload {
 }
 
 /// A keep-alive connection that carries one request at a time.
-struct Connection {
+struct KeepAliveConnection {
     stream: TcpStream,
     buffer: Vec<u8>,
     /// Whether the last response had `connection: close`. A node sets it when rejecting an image, because it does not
@@ -124,11 +124,11 @@ struct Connection {
     is_closed: bool,
 }
 
-impl Connection {
-    async fn open(address: &str) -> Connection {
+impl KeepAliveConnection {
+    async fn open(address: &str) -> KeepAliveConnection {
         let stream = TcpStream::connect(address).await.unwrap();
         stream.set_nodelay(true).unwrap();
-        Connection { stream, buffer: Vec::new(), is_closed: false }
+        KeepAliveConnection { stream, buffer: Vec::new(), is_closed: false }
     }
 
     /// Sends a request and returns the response status. An error body is left in the buffer.
@@ -170,7 +170,7 @@ impl Connection {
 
 /// Results of the open-loop phase.
 #[derive(Default)]
-struct OpenLoopStats {
+struct OpenLoopLoadStats {
     /// IDs of successful requests.
     succeeded: Vec<u64>,
     success_ms: Vec<f64>,
@@ -187,7 +187,7 @@ struct OpenLoopStats {
     max_in_flight: usize,
 }
 
-async fn run_overload(workload: &Workload) {
+async fn run_overload(workload: &OverloadWorkload) {
     let extra_config = format!(
         "[limits]\nwaiting_writes = {}\n[jobs]\nworkers = {WORKERS}\nwaiting_per_worker = {QUEUED_PER_WORKER}\n",
         workload.limit
@@ -257,10 +257,15 @@ fn quantile_or_zero(latencies: &[f64], fraction: f64) -> f64 {
 
 /// Measures closed-loop throughput in requests per second. Also returns the number of rejections and the next unused
 /// request ID.
-async fn measure_capacity(workload: &Workload, address: &str, duration: Duration, first_id: u64) -> (f64, usize, u64) {
+async fn measure_capacity(
+    workload: &OverloadWorkload,
+    address: &str,
+    duration: Duration,
+    first_id: u64,
+) -> (f64, usize, u64) {
     let end = now() + duration;
     let clients = (0..workload.clients as u64).map(async |client| {
-        let mut connection = Connection::open(address).await;
+        let mut connection = KeepAliveConnection::open(address).await;
         let (mut succeeded, mut rejected) = (0u64, 0);
         while now() < end {
             let request = workload.build_request(address, first_id + client * 100_000 + succeeded);
@@ -270,7 +275,7 @@ async fn measure_capacity(workload: &Workload, address: &str, duration: Duration
                 other => panic!("unexpected status {other}"),
             }
             if connection.is_closed {
-                connection = Connection::open(address).await;
+                connection = KeepAliveConnection::open(address).await;
             }
         }
         (succeeded, rejected)
@@ -281,13 +286,19 @@ async fn measure_capacity(workload: &Workload, address: &str, duration: Duration
 
 /// Runs ten times as many closed-loop clients as the queue limit, each honoring the server's retry delay. The
 /// one-second ramp-up is not measured. Returns the next unused request ID.
-async fn run_with_backoff(workload: &Workload, address: &str, capacity: f64, duration: Duration, first_id: u64) -> u64 {
+async fn run_with_backoff(
+    workload: &OverloadWorkload,
+    address: &str,
+    capacity: f64,
+    duration: Duration,
+    first_id: u64,
+) -> u64 {
     let client_count = OVERLOAD_FACTOR * workload.limit;
     let window_start = now() + Duration::from_secs(1);
     let end = window_start + duration;
     let clients = (0..client_count as u64).map(async |client| {
         tokio::time::sleep(Duration::from_secs_f64(client as f64 / client_count as f64)).await;
-        let mut connection = Connection::open(address).await;
+        let mut connection = KeepAliveConnection::open(address).await;
         let (mut number, mut first_sent) = (first_id + client * 10_000, now());
         let (mut success_ms, mut rejection_ms) = (Vec::new(), Vec::new());
         while now() < end {
@@ -309,7 +320,7 @@ async fn run_with_backoff(workload: &Workload, address: &str, capacity: f64, dur
                 _ => connection.is_closed = true,
             }
             if connection.is_closed {
-                connection = Connection::open(address).await;
+                connection = KeepAliveConnection::open(address).await;
             }
         }
         (success_ms, rejection_ms)
@@ -337,21 +348,21 @@ async fn run_with_backoff(workload: &Workload, address: &str, capacity: f64, dur
 /// Sends requests on a fixed schedule, regardless of earlier responses. Also returns the peak memory of any node, in
 /// MiB.
 async fn run_open_loop(
-    workload: &Workload,
+    workload: &OverloadWorkload,
     address: &str,
     rate: f64,
     duration: Duration,
     first_id: u64,
     pids: &[u32],
-) -> (OpenLoopStats, f64) {
+) -> (OpenLoopLoadStats, f64) {
     let mut idle = Vec::new();
     for _ in 0..OVERLOAD_FACTOR * workload.limit {
-        let mut connection = Connection::open(address).await;
+        let mut connection = KeepAliveConnection::open(address).await;
         // The node closes connections that stay idle, so send an initial request now.
         connection.call(format!("GET /livez HTTP/1.1\r\nhost: {address}\r\n\r\n").as_bytes()).await.unwrap();
         idle.push(connection);
     }
-    let (idle, stats) = (Rc::new(RefCell::new(idle)), Rc::new(RefCell::new(OpenLoopStats::default())));
+    let (idle, stats) = (Rc::new(RefCell::new(idle)), Rc::new(RefCell::new(OpenLoopLoadStats::default())));
     let start = now();
     let end = start + duration;
     let send = |number: u64, due: MonotonicTime| {
@@ -370,7 +381,7 @@ async fn run_open_loop(
             let result = connection.call(&request).await;
             let latency_ms = now().since(due).as_secs_f64() * 1000.0;
             if connection.is_closed || result.is_err() {
-                connection = Connection::open(&address).await;
+                connection = KeepAliveConnection::open(&address).await;
             }
             let mut stats = stats.borrow_mut();
             stats.in_flight -= 1;
@@ -415,12 +426,12 @@ async fn run_open_loop(
 }
 
 /// Lists all keys and asserts that every acknowledged write is present and every rejected write is absent.
-async fn verify_writes(cluster: &TestCluster, leader: u16, stats: &OpenLoopStats) {
+async fn verify_writes(cluster: &TestCluster, leader: u16, stats: &OpenLoopLoadStats) {
     let http = reqwest::Client::new();
     let (mut stored, mut after) = (BTreeSet::new(), String::new());
     loop {
         let url = format!("{}{}?limit=1000&after={after}", cluster.url(leader), kv::KV);
-        let page: ListResponse =
+        let page: KvListResponse =
             serde_json::from_slice(&http.get(url).send().await.unwrap().bytes().await.unwrap()).unwrap();
         stored.extend(page.items.iter().map(|item| item.key.parse::<u64>().unwrap()));
         let Some(last) = page.items.last().filter(|_| page.more) else { break };

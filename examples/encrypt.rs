@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::{env, fs};
 
-use image_cloud::{ClientSettings, Cluster, Job, JobSpec, SealFormat, new_request_id};
+use image_cloud::{ClientSettings, Cluster, Job, JobSpec, SealedImageEncoding, new_request_id};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -15,7 +15,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let cluster = Cluster::new(ClientSettings::new(nodes, jitter_seed))?;
 
     let image = fs::read(&input)?.into();
-    let job = Job { id: new_request_id(), image, name: input, work: JobSpec::Seal(SealFormat::Compact) };
+    let job = Job { id: new_request_id(), image, name: input, work: JobSpec::Seal(SealedImageEncoding::Compact) };
     let result = cluster.run(job).await?;
 
     fs::write(&output, &result.image)?;

@@ -4,11 +4,14 @@
 use std::collections::BTreeSet;
 
 use image_cloud_base::id::{ClusterId, RequestId};
-use image_cloud_base::identity::{Authorization, SignedRequest, UserSecret};
+use image_cloud_base::identity::{AuthorizationHeader, SignedRequestFields, UserPrivateKeys};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::frame::NodeFrame;
-use image_cloud_base::protocol::job::{Label, SealFormat};
-use image_cloud_image::{BufferPool, ClusterKey, DataKey, Header, ImageError, KeyRing, Limits, PublicHeader, Wrap};
+use image_cloud_base::protocol::frame::PeerWireFrame;
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_image::{
+    BufferPool, ClusterKey, DataKey, ImageError, ImageKeyWrap, ImageSizeLimits, KeyRing, PublicSealHeader,
+    SealedImageHeader,
+};
 
 /// The cluster key used throughout the corpus.
 pub fn cluster_key() -> ClusterKey {
@@ -21,8 +24,14 @@ pub fn data_key() -> DataKey {
 }
 
 /// Limits for all targets: the defaults with smaller size caps, to keep executions fast.
-pub fn limits() -> Limits {
-    Limits { original_bytes: 1 << 20, sealed_bytes: 2 << 20, pixels: 1 << 20, side: 4096, ..Limits::default() }
+pub fn limits() -> ImageSizeLimits {
+    ImageSizeLimits {
+        original_bytes: 1 << 20,
+        sealed_bytes: 2 << 20,
+        pixels: 1 << 20,
+        side: 4096,
+        ..ImageSizeLimits::default()
+    }
 }
 
 fn key_ring() -> KeyRing {
@@ -32,10 +41,10 @@ fn key_ring() -> KeyRing {
 
 /// Fuzzes peer frame decoding. Any frame that decodes must round-trip.
 pub fn frame(data: &[u8]) {
-    if let Ok(frame) = codec::decode::<NodeFrame>(data) {
+    if let Ok(frame) = codec::decode::<PeerWireFrame>(data) {
         // Re-encoding a frame at the size limit may fail, but if it succeeds, the result must decode to the same frame.
         if let Ok(bytes) = codec::encode(&frame) {
-            assert_eq!(codec::decode::<NodeFrame>(&bytes).ok().as_ref(), Some(&frame));
+            assert_eq!(codec::decode::<PeerWireFrame>(&bytes).ok().as_ref(), Some(&frame));
         }
     }
 }
@@ -43,8 +52,8 @@ pub fn frame(data: &[u8]) {
 /// Fuzzes header parsing, and wrap parsing as if the sender held the cluster key.
 pub fn header(data: &[u8]) {
     let limits = limits();
-    if let Ok(header) = Header::read(data, &limits) {
-        assert_eq!(Header::read(header.as_bytes(), &limits).as_ref(), Ok(&header));
+    if let Ok(header) = SealedImageHeader::read(data, &limits) {
+        assert_eq!(SealedImageHeader::read(header.as_bytes(), &limits).as_ref(), Ok(&header));
         assert!(header.as_bytes().len() <= limits.header_bytes as usize);
         match key_ring().open(&header) {
             Ok(wrap) => assert_wrap_round_trips(&wrap, &header.public, &limits),
@@ -54,15 +63,21 @@ pub fn header(data: &[u8]) {
             Err(error) => assert_eq!(error, ImageError::Tampered { part: "header" }),
         }
     }
-    if let Some(wrap) = Wrap::from_bytes(data) {
+    if let Some(wrap) = ImageKeyWrap::from_bytes(data) {
         let bytes = wrap.to_bytes().expect("a parsed wrap is within the encoding limits");
-        assert_eq!(Wrap::from_bytes(&bytes), Some(wrap));
+        assert_eq!(ImageKeyWrap::from_bytes(&bytes), Some(wrap));
     }
 }
 
-fn assert_wrap_round_trips(wrap: &Wrap, public: &PublicHeader, limits: &Limits) {
-    let header =
-        Header::create(wrap, &cluster_key(), public.cluster_id, public.image_nonce, public.payload_bytes, limits);
+fn assert_wrap_round_trips(wrap: &ImageKeyWrap, public: &PublicSealHeader, limits: &ImageSizeLimits) {
+    let header = SealedImageHeader::create(
+        wrap,
+        &cluster_key(),
+        public.cluster_id,
+        public.image_nonce,
+        public.payload_bytes,
+        limits,
+    );
     let header = header.expect("a wrap read from a header fits in a header");
     assert_eq!(key_ring().open(&header).as_ref(), Ok(wrap));
 }
@@ -88,8 +103,8 @@ pub fn label(data: &[u8]) {
     let limits = limits();
     let _ = image_cloud_image::read_label(data, &limits);
     let capacity = image_cloud_image::capacity(data, &limits);
-    let label = Label { usernames: vec!["bob".to_owned()], quota: 5 };
-    for form in [SealFormat::Compact, SealFormat::Stored] {
+    let label = ImageLabel { usernames: vec!["bob".to_owned()], quota: 5 };
+    for form in [SealedImageEncoding::Compact, SealedImageEncoding::Stored] {
         match image_cloud_image::label(data, &label, &limits, form, &mut BufferPool::new(0)) {
             Ok(labeled) => {
                 assert_eq!(image_cloud_image::read_label(&labeled, &limits).as_ref(), Ok(&label), "{form:?}");
@@ -100,19 +115,19 @@ pub fn label(data: &[u8]) {
     }
 }
 
-/// Fuzzes signed requests. The input has three lines: the `Authorization` value, the method and the path.
+/// Fuzzes signed requests. The input has three lines: the `AuthorizationHeader` value, the method and the path.
 pub fn request(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let mut lines = text.splitn(3, '\n');
-    let Ok(authorization) = Authorization::parse(lines.next().unwrap_or_default()) else { return };
+    let Ok(authorization) = AuthorizationHeader::parse(lines.next().unwrap_or_default()) else { return };
     let formatted = authorization.to_string();
     let (_, parameters) = formatted.split_once(' ').expect("the scheme is followed by a space");
-    assert_eq!(Authorization::parse(parameters).as_ref(), Ok(&authorization));
+    assert_eq!(AuthorizationHeader::parse(parameters).as_ref(), Ok(&authorization));
     let (method, path) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
-    let Authorization { user, key, at, body, signature } = authorization;
+    let AuthorizationHeader { user, key, at, body, signature } = authorization;
     let (cluster, id) = (ClusterId([1; 32]), RequestId([3; 16]));
-    let request = SignedRequest { cluster, user, key, method, path, body, at, id };
-    let secret = UserSecret::from_bytes(&[1; 64]);
+    let request = SignedRequestFields { cluster, user, key, method, path, body, at, id };
+    let secret = UserPrivateKeys::from_bytes(&[1; 64]);
     if request.is_signed_by(&secret.public().signing, &signature) {
         // Signatures are deterministic, so a valid one must equal the key owner's signature over the same request.
         assert_eq!(request.sign(&secret).signature, signature);

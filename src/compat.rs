@@ -4,33 +4,39 @@
 
 pub mod client {
     pub use image_cloud_client::{
-        Attempt, AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, Consistency, FailTarget, Job,
-        JobError as RequestFailed, JobOutput as Answer, JobSpec as Work, KeyLookup as LookedUp, LinkFaults,
-        MEMBERSHIP_CHANGE_TIMEOUT as CHANGE_SLACK, NodeAddress, NodeReport, Ownership, PlacedBy, SealedFile, Signer,
-        VersionedValue as Value, Watch, confirmed_coordinator,
+        ClientCredentials, ClientError, ClientSettings, Cluster, ImageOwnershipTerms as Ownership, Job,
+        JobAttempt as Attempt, JobError as RequestFailed, JobOutput as Answer, JobPlacementSource as PlacedBy,
+        JobSpec as Work, KvLookupResult as LookedUp, KvWatchStream as Watch, MEMBERSHIP_CHANGE_TIMEOUT as CHANGE_SLACK,
+        NetworkLinkFaults as LinkFaults, NodeAddress, NodeRequestError as AttemptError, NodeStatusResult as NodeReport,
+        ReadConsistency as Consistency, SealedImageFile as SealedFile, SimulatedFailureTarget as FailTarget,
+        UserRequestSigner as Signer, VersionedValue as Value, confirmed_coordinator,
     };
     pub use people::{audit, keys};
 
     pub mod calls {
         pub use image_cloud_client::api::{
-            AttemptError, BackupDownload as Download, ClientCredentials, ClientError, ClientSettings, Cluster,
-            Consistency, FailTarget, KeyLookup as LookedUp, LinkFaults, MEMBERSHIP_CHANGE_TIMEOUT as CHANGE_SLACK,
-            NodeAddress, NodeReport, RemainingVoters as VotersLeft, RestartOutcome as Restarted, RunningNode as Living,
-            Signer, VersionedValue as Value, Watch, confirmed_coordinator, find_scheme, is_node_at as node_runs_at,
-            is_reachable as is_reached, new_request_id as fresh_id,
+            BackupDownload as Download, ClientCredentials, ClientError, ClientSettings, Cluster,
+            KvLookupResult as LookedUp, KvWatchStream as Watch, MEMBERSHIP_CHANGE_TIMEOUT as CHANGE_SLACK,
+            NetworkLinkFaults as LinkFaults, NodeAddress, NodeRequestError as AttemptError,
+            NodeRestartOutcome as Restarted, NodeStatusResult as NodeReport, ReadConsistency as Consistency,
+            RemainingVoters as VotersLeft, RunningNode as Living, SimulatedFailureTarget as FailTarget,
+            UserRequestSigner as Signer, VersionedValue as Value, confirmed_coordinator, find_scheme,
+            is_node_at as node_runs_at, is_reachable as is_reached, new_request_id as fresh_id,
         };
     }
 
     pub mod jobs {
         pub use image_cloud_client::jobs::{
-            Attempt, Job, JobError as RequestFailed, JobOutput as Answer, JobSpec as Work, Ownership, PlacedBy,
+            ImageOwnershipTerms as Ownership, Job, JobAttempt as Attempt, JobError as RequestFailed,
+            JobOutput as Answer, JobPlacementSource as PlacedBy, JobSpec as Work,
         };
     }
 
     pub mod observe {
         pub use image_cloud_client::observe::{
-            EntryStatus as Held, LogRow, LogTable, NodeOverview, Observer, Overview, PollResult as Look,
-            UpgradeStatus as Upgrade,
+            ClusterObserver as Observer, ClusterOverview as Overview, ClusterPollResult as Look,
+            ClusterUpgradeStatus as Upgrade, LogComparisonRow as LogRow, LogComparisonTable as LogTable,
+            LogEntryStatus as Held, NodeOverview,
         };
 
         pub mod sentences {
@@ -45,12 +51,13 @@ pub mod client {
     pub mod people {
         pub use image_cloud_client::sharing::{
             CreatedShareLink as MadeLink, DecryptedInboxItem as ReadLetter, DecryptedShareLink as OwnLink,
-            LeaseOutcome as Leased, MAX_NAME_CHARS as LONGEST_NAME, OpenedImage as Opened, PreparedView as Prepared,
-            PreviewMetadata as Glimpse, RegistrationOptions as Newcomer, Rendition as SentCopy,
-            SavedOfflineView as ViewedOffline, SavedView as Viewed, SealedFile, ShareLinkOptions as LinkTo,
-            ShareOptions as Sharing, SharingError as PeopleError, UploadedBlob as KeptCopy, UserNames as Names,
-            UserSession as Person, ViewOutcome as ViewAnswer, ViewOutput as Output, check_registration as may_register,
-            join, load_identity as keys_of, metadata_offset as glimpse_begins, register, request_view as ask,
+            ImageViewOutcome as ViewAnswer, MAX_NAME_CHARS as LONGEST_NAME, OpenedImage as Opened,
+            PreparedImageView as Prepared, PreviewMetadata as Glimpse, RegistrationOptions as Newcomer,
+            SavedImageView as Viewed, SavedOfflineView as ViewedOffline, SealedImageFile as SealedFile,
+            ShareLinkImageCopy as SentCopy, ShareLinkOptions as LinkTo, ShareOptions as Sharing,
+            SharingError as PeopleError, StoredLeaseOutcome as Leased, UploadedBlob as KeptCopy, UserNames as Names,
+            UserSession as Person, ViewOutputTarget as Output, check_registration as may_register, join,
+            load_identity as keys_of, metadata_offset as glimpse_begins, register, request_view as ask,
             seal_on_node as lock, view_offline,
         };
 
@@ -60,23 +67,26 @@ pub mod client {
 
         pub mod audit {
             pub use image_cloud_client::sharing::audit::{
-                AuditError as AuditFault, ReportedImage, ReportedImage as Told, verify,
+                AuditError as AuditFault, ImageAuditReport as ReportedImage, ImageAuditReport as Told, verify,
             };
         }
 
         pub mod keys {
             pub use image_cloud_client::keystore::{
-                CatalogEntry as KeptPicture, Identity, JournalEntry, JournalEntry as Journalled, KeyStore, Lease,
-                LeaseError, LeaseStore, OriginalHash, PassphrasePrompt as AskPassphrase, StoredLeases,
-                StoredLeases as Leased, require_single_cluster as only_one,
+                CatalogEntry as KeptPicture, KeyStore, OfflineViewLease as Lease, OriginalImageHash as OriginalHash,
+                PassphrasePrompt as AskPassphrase, RequestJournalEntry as JournalEntry,
+                RequestJournalEntry as Journalled, StoredViewLeases as StoredLeases, StoredViewLeases as Leased,
+                UserIdentity as Identity, ViewLeaseError as LeaseError, ViewLeaseStore as LeaseStore,
+                require_single_cluster as only_one,
             };
         }
 
         pub mod sink {
             pub use image_cloud_client::sharing::output_file::{
-                OverwritePolicy as Existing, PendingOutput as Draft, Sink, SinkError, TempFile as Temporary,
-                default_sealed_name as locked_name, ensure_output_directory as is_directory, numbered_path as numbered,
-                persist_numbered as name_finished, truncate_file_name as fitting,
+                OutputDestination as Sink, OutputWriteError as SinkError, OverwritePolicy as Existing,
+                PendingOutputWriter as Draft, TempFile as Temporary, default_sealed_name as locked_name,
+                ensure_output_directory as is_directory, numbered_path as numbered, persist_numbered as name_finished,
+                truncate_file_name as fitting,
             };
         }
     }
@@ -85,10 +95,12 @@ pub mod client {
 pub mod config {
     pub use image_cloud_base::config::{
         ClusterConfig, ConfigError, ConfiguredNode, DEFAULT_CONFIG, ElectionConfig as ElectionNumbers,
-        FailureConfig as FailureNumbers, HttpConfig as HttpRules, HttpTls, JobsConfig as JobNumbers,
-        LimitsConfig as LimitNumbers, Origins, RecoveryConfig as RecoveryNumbers, Setting, Settings, StrategyName,
-        expand_tilde as from_home, format_settings as as_file, max_supported_version as newest_level, parse_arguments,
-        parse_with_command as parse_as, with_build_id as with_build, with_tilde_expansion as with_home,
+        ElectionStrategyName as StrategyName, FailureConfig as FailureNumbers, HttpConfig as HttpRules,
+        HttpTlsMode as HttpTls, JobsConfig as JobNumbers, LimitsConfig as LimitNumbers,
+        RecoveryConfig as RecoveryNumbers, SettingOrigins as Origins, SettingWithOrigin as Setting,
+        SettingsByKey as Settings, expand_tilde as from_home, format_settings as as_file,
+        max_supported_version as newest_level, parse_arguments, parse_with_command as parse_as,
+        with_build_id as with_build, with_tilde_expansion as with_home,
     };
     pub use image_cloud_base::fs::{create_directory, create_private_directory, sync_parent_directory as sync_name};
     pub use image_cloud_base::terminal::terminal_width;
@@ -96,27 +108,30 @@ pub mod config {
     pub mod secrets {
         pub use image_cloud_base::config::secrets::{
             ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE as AUTHORITY_FILE, CLUSTER_KEY_FILE,
-            CertificateAuthority as Authority, ClusterKeys, Credentials, CredentialsError as CertificateFault,
-            IdentityFile, JoinedCluster, KeyBytes, NODE_VALIDITY_YEARS as NODE_YEARS, NodeSecrets, OLD_KEYS_FILE,
-            Passphrase, SECRET_BYTES, SecretDirectory, SecretsError, Validity,
-            cluster_name_from_ca as cluster_of_authority, disable_core_dumps as leave_no_core_dump,
-            has_ca_key as has_authority_key, is_bundle, join_local_cluster as of_cluster_here,
-            load_bundle as of_bundle, load_or_create as of_one_machine, load_or_create_with_addresses as of_machine_at,
-            node_name, parse_node_name as node_of_name, random_bytes as random, read_certificates, read_cluster_key,
-            read_cluster_keys, read_secret, restore_backup as restore_copy, restore_backup as put_back,
+            CertificateAuthority as Authority, CertificateValidity as Validity,
+            ClusterConnectionDetails as JoinedCluster, ClusterKeyBytes as KeyBytes, ClusterKeyRing as ClusterKeys,
+            NODE_VALIDITY_YEARS as NODE_YEARS, NodeCertificateError as CertificateFault, NodeSecrets,
+            NodeTlsCredentials as Credentials, OLD_KEYS_FILE, Passphrase, SECRET_BYTES, SecretDirectory, SecretsError,
+            UserIdentityFile as IdentityFile, cluster_name_from_ca as cluster_of_authority,
+            disable_core_dumps as leave_no_core_dump, has_ca_key as has_authority_key, is_bundle,
+            join_local_cluster as of_cluster_here, load_bundle as of_bundle, load_or_create as of_one_machine,
+            load_or_create_with_addresses as of_machine_at, node_name, parse_node_name as node_of_name,
+            random_bytes as random, read_certificates, read_cluster_key, read_cluster_keys, read_secret,
+            restore_backup as restore_copy, restore_backup as put_back,
         };
 
         pub mod bundles {
             pub use image_cloud_base::config::secrets::bundles::{
-                BundleAction as Occasion, Bundles, distribute_keys as spread_keys, generate as make,
-                operator_dir as operator, rotate_token as new_token,
+                BundleAction as Occasion, GeneratedSecretBundles as Bundles, distribute_keys as spread_keys,
+                generate as make, operator_dir as operator, rotate_token as new_token,
             };
         }
 
         pub mod key_ring {
             pub use image_cloud_base::config::secrets::key_ring::{
-                ClusterKeys, KeyRecord, KeyState, OLD_KEYS_FILE, RetireOutcome as Retirement,
-                export_if_newer as newer_than, import as adopt, list, read_cluster_keys, retire, rotate,
+                ClusterKeyMetadata as KeyRecord, ClusterKeyRing as ClusterKeys, ClusterKeyState as KeyState,
+                OLD_KEYS_FILE, RetireKeyOutcome as Retirement, export_if_newer as newer_than, import as adopt, list,
+                read_cluster_keys, retire, rotate,
             };
         }
     }
@@ -130,27 +145,36 @@ pub mod core {
 
     pub mod blob_gc {
         pub use image_cloud_core::blob_gc::{
-            Action, Collector, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD, UnreferencedBlob,
+            BlobGcAction as Action, BlobQuarantineTracker as Collector, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD,
+            UnreferencedBlob,
         };
     }
 
     pub mod compaction {
-        pub use image_cloud_core::compaction::{Compaction, CompactionLimits as Limits, LogStats as Seen};
+        pub use image_cloud_core::compaction::{
+            RaftLogSizes as Seen, SnapshotScheduler as Compaction, SnapshotThresholds as Limits,
+        };
     }
 
     pub mod election {
         pub use image_cloud_core::election::{
-            BootstrapMode as FirstStart, Effect, Election, ElectionRule as Rule, Input, NativeElections, Nomination,
-            Phase, RaftView, Settings, Strategy,
+            BootstrapMode as FirstStart, CoordinatorNomination as Nomination, Election, ElectionEffect as Effect,
+            ElectionInput as Input, ElectionPhase as Phase, ElectionRule as Rule, ElectionSettings as Settings,
+            ElectionStrategy as Strategy, RaftElectionToggle as NativeElections, RaftView,
         };
     }
 
     pub mod failure {
-        pub use image_cloud_core::failure_injection::{Effect, FailureInjector as Failures, Input, Settings};
+        pub use image_cloud_core::failure_injection::{
+            FailureInjector as Failures, FailureInjectorEffect as Effect, FailureInjectorInput as Input,
+            FailureInjectorSettings as Settings,
+        };
     }
 
     pub mod faults {
-        pub use image_cloud_core::network_faults::{DeliveryVerdict as Verdict, Direction, LinkFaultTable as Faults};
+        pub use image_cloud_core::network_faults::{
+            LinkFaultTable as Faults, MessageDirection as Direction, MessageFaultVerdict as Verdict,
+        };
     }
 
     pub mod group_commit {
@@ -159,58 +183,66 @@ pub mod core {
 
     pub mod jobs {
         pub use image_cloud_core::admission::{
-            Admission, AdmissionController as Jobs, Busy, CompletedJob as Done, JobCounters as Counters,
-            JobPhase as Phase, Settings,
+            AdmissionController as Jobs, CompletedJob as Done, JobAdmissionDecision as Admission,
+            JobAdmissionSettings as Settings, JobCounters as Counters, JobPhase as Phase, OverloadRejection as Busy,
         };
     }
 
     pub mod ledger {
         pub use image_cloud_core::ledger::{
             DEDUP_TTL_MS as ANSWERS_KEPT_MS, IDLE_TICK_INTERVAL_MS as IDLE_MS, InboxRecord as WrittenLetter,
-            InboxTable as Letters, KeyResets as Resets, KvPage as Page, LeaderClock, Ledger,
-            MAX_PAGE_BYTES as PAGE_LIMIT, MajorityClock, OfferBlobs as Kept, ShareLinkRecord as OpenLink,
-            ShareLinkTable as Links, Withdrawals,
+            InboxTable as Letters, KvPage as Page, LeaderClock, Ledger, MAX_PAGE_BYTES as PAGE_LIMIT, MajorityClock,
+            OfferBlobs as Kept, ShareLinkRecord as OpenLink, ShareLinkTable as Links, UserKeyResetTable as Resets,
+            WithdrawnBlobTable as Withdrawals,
         };
     }
 
     pub mod liveness {
         pub use image_cloud_core::failure_detector::{
-            Effect, FailureDetector as Liveness, Input, ProbeOutcome, Settings,
+            FailureDetector as Liveness, FailureDetectorEffect as Effect, FailureDetectorInput as Input,
+            FailureDetectorSettings as Settings, PortProbeOutcome as ProbeOutcome,
         };
     }
 
     pub mod membership {
         pub use image_cloud_base::protocol::membership::format_quorum_loss as without_majority;
         pub use image_cloud_core::membership::{
-            ChangePlan as Plan, ChangeRejectedError as ChangeRefused, ChangeRejectedError as Refusal,
-            InvalidChangeError as InvalidRequest, Membership, MembershipContext as Situation,
-            ValidatedChange as ValidRequest, lost_majority, plan_admission, plan_removal, precheck as check,
+            InvalidMembershipChangeError as InvalidRequest, Membership, MembershipChangePlan as Plan,
+            MembershipChangeRejectedError as ChangeRefused, MembershipChangeRejectedError as Refusal,
+            MembershipContext as Situation, ValidatedMembershipChange as ValidRequest, lost_majority, plan_admission,
+            plan_removal, precheck as check,
         };
 
         pub mod admission {
             pub use image_cloud_core::membership::connection_policy::{
-                AckedPositions as Confirmed, AdmissionContext as Here, AdmissionError as Inadmissible, CallerStatus,
-                RaftRequestKind as Kind, admit, should_disconnect as is_shut_out,
+                AckedLogPositions as Confirmed, AdmissionContext as Here, AdmissionError as Inadmissible,
+                PeerMembership as CallerStatus, RaftRequestKind as Kind, admit, should_disconnect as is_shut_out,
             };
         }
     }
 
     pub mod placement {
-        pub use image_cloud_core::placement::{Effect, Input, PlacementTable as Placement, Settings};
+        pub use image_cloud_core::placement::{
+            JobPlacementEffect as Effect, JobPlacementInput as Input, JobPlacementSettings as Settings,
+            NodeLoadTable as Placement,
+        };
     }
 
     pub mod presence {
         pub use image_cloud_core::presence::{
-            ClusterView as Seen, PRESENCE_WINDOW as PRESENT, PresenceTracker as Presence,
+            MemberPresenceView as Seen, NodeAbsenceTracker as Presence, PRESENCE_WINDOW as PRESENT,
         };
     }
 
     pub mod recovery {
-        pub use image_cloud_core::recovery::{Effect, Input, Recovery, Settings};
+        pub use image_cloud_core::recovery::{
+            NodeRecovery as Recovery, NodeRecoveryEffect as Effect, NodeRecoveryInput as Input,
+            NodeRecoverySettings as Settings,
+        };
     }
 
     pub mod redirect {
-        pub use image_cloud_core::redirect::LeaderView as LeaderKnowledge;
+        pub use image_cloud_core::redirect::KnownLeader as LeaderKnowledge;
     }
 }
 
@@ -220,7 +252,7 @@ pub mod daemon {
     };
 
     pub mod raft_logs {
-        pub use image_cloud_node::daemon::log_position::RaftLogSource as RaftLogs;
+        pub use image_cloud_node::daemon::log_position::WeakRaftHandle as RaftLogs;
     }
 }
 
@@ -236,60 +268,67 @@ pub mod demo {
 
     pub mod clients {
         pub use image_cloud_demo::clients::{
-            Counters, LoadClient as Client, LoadContext as Load, LoadModel as Model,
-            MAX_IN_FLIGHT_PER_CLIENT as IN_FLIGHT_PER_CLIENT, MAX_SEND_DELAY as NOT_SENT_AFTER, SendAll, Service,
+            LoadTestClient as Client, LoadTestContext as Load, LoadTestCounters as Counters, LoadTestTarget as Service,
+            MAX_IN_FLIGHT_PER_CLIENT as IN_FLIGHT_PER_CLIENT, MAX_SEND_DELAY as NOT_SENT_AFTER,
+            RequestArrivalModel as Model, SendAllRequests as SendAll,
         };
     }
 
     pub mod cluster {
         pub use image_cloud_demo::cluster::{
-            ClusterError, ClusterPlan, Echo, LocalCluster as OwnCluster, NODE_ARGUMENT, SharedCluster, run_as_node,
+            LocalCluster as OwnCluster, LocalClusterError as ClusterError, LocalClusterSettings as ClusterPlan,
+            NODE_ARGUMENT, NodeLogEcho as Echo, SharedLocalCluster as SharedCluster, run_as_node,
         };
     }
 
     pub mod compare {
         pub use image_cloud_demo::compare::{
-            Arguments, RunSummary as Run, format_comparison as table, read_report as read, run,
+            CompareArguments as Arguments, ComparedRunReport as Run, format_comparison as table, read_report as read,
+            run,
         };
     }
 
     pub mod driver {
         pub use image_cloud_demo::driver::{
-            POLL_INTERVAL as LOOK_EVERY, ScenarioDriver as Driver, build_observation as observation,
+            FailureScenarioDriver as Driver, POLL_INTERVAL as LOOK_EVERY, build_observation as observation,
             execute_command as perform, watch_nodes,
         };
     }
 
     pub mod interrupt {
-        pub use image_cloud_demo::interrupt::{ShutdownSignal as Interrupt, Signals, listen};
+        pub use image_cloud_demo::interrupt::{ShutdownSignal as Interrupt, ShutdownSignalWatcher as Signals, listen};
     }
 
     pub mod lesson {
-        pub use image_cloud_demo::lesson::{Arguments, run};
+        pub use image_cloud_demo::lesson::{LessonArguments as Arguments, run};
     }
 
     pub mod load {
-        pub use image_cloud_demo::load::{LoadResult, LoadResult as Loaded, run_load as load};
+        pub use image_cloud_demo::load::{LoadTestResult as LoadResult, LoadTestResult as Loaded, run_load as load};
     }
 
     pub mod machine {
-        pub use image_cloud_demo::host_info::{UsageMeter as OwnUsage, host_info as host};
+        pub use image_cloud_demo::host_info::{ProcessUsageMeter as OwnUsage, host_info as host};
     }
 
     pub mod observer {
-        pub use image_cloud_demo::observer::{ClusterSnapshot as Snapshot, Observer, format_event as narrate};
+        pub use image_cloud_demo::observer::{
+            DemoClusterObserver as Observer, PolledClusterState as Snapshot, format_event as narrate,
+        };
     }
 
     pub mod options {
         pub use image_cloud_demo::options::{
-            Arguments, ClusterTarget as Target, Command, FailureMode, RunOptions as Options, UsageError,
+            CliUsageError as UsageError, ClusterTarget as Target, DemoArguments as Arguments,
+            DemoRunOptions as Options, DemoSubcommand as Command, FailureInjectionMode as FailureMode,
         };
     }
 
     pub mod outages {
         pub use image_cloud_demo::outages::{
-            Election, Failure, FailureKind as Loss, Recovery, ResponseTimeline as AnswerTimes,
-            UnresponsivePeriod as Silence, extract_elections as elections, extract_failures as failures, seconds_since,
+            Election, NodeCatchUpStats as Recovery, NodeFailureReport as Failure, NodeUnavailabilityKind as Loss,
+            ResponseTimestamps as AnswerTimes, UnresponsivePeriod as Silence, extract_elections as elections,
+            extract_failures as failures, seconds_since,
         };
     }
 
@@ -298,7 +337,9 @@ pub mod demo {
     }
 
     pub mod periods {
-        pub use image_cloud_demo::failure_impact::{Period, WriteStats as Writes, compute_periods as periods};
+        pub use image_cloud_demo::failure_impact::{
+            FailurePeriodMetrics as Period, ProbeWriteStats as Writes, compute_periods as periods,
+        };
     }
 
     pub mod pictures {
@@ -308,21 +349,25 @@ pub mod demo {
     }
 
     pub mod plan {
-        pub use image_cloud_demo::request_plan::{LoadPlan as Plan, PlannedRequest as Planned, WorkMix};
+        pub use image_cloud_demo::request_plan::{
+            LoadTestPlan as Plan, OperationMix as WorkMix, PlannedRequest as Planned,
+        };
     }
 
     pub mod preparation {
-        pub use image_cloud_demo::setup::{PreparedRun as Prepared, SetupError as Refusal, prepare};
+        pub use image_cloud_demo::setup::{PreparedLoadTest as Prepared, SetupError as Refusal, prepare};
     }
 
     pub mod progress {
-        pub use image_cloud_demo::progress::{BarVisibility as Bar, MovingRate, Progress};
+        pub use image_cloud_demo::progress::{
+            ProgressBarVisibility as Bar, ProgressDisplay as Progress, RequestRateMeter as MovingRate,
+        };
     }
 
     pub mod record {
         pub use image_cloud_demo::record::{
-            AttemptRecord, RequestError as Refused, RequestKind as Kind, RequestOutcome as Outcome,
-            RequestRecord as Record,
+            FailedRequestError as Refused, LoadRequestKind as Kind, LoadRequestOutcome as Outcome,
+            LoadRequestRecord as Record, RequestAttemptRecord as AttemptRecord,
         };
     }
 
@@ -332,9 +377,11 @@ pub mod demo {
 
     pub mod report {
         pub use image_cloud_demo::report::{
-            AttemptStats as Attempts, HostInfo as Host, ImageRow as PictureRow, LoadBalancing, NodeRow, Report,
-            ReportInputs, ReportInputs as Surroundings, ResourceUsage as Usage, RunSettings as Run, SCHEMA_VERSION,
-            ThresholdRow, ToolInfo as Tool, Totals, VerificationStats as Verification,
+            AttemptStats as Attempts, HostMachineSpecs as Host, InputImageStats as PictureRow,
+            LoadBalancingStats as LoadBalancing, LoadTestReport as Report, LoadTestSettings as Run,
+            LoadTestTotals as Totals, NodeReportRow as NodeRow, ReportInputs, ReportInputs as Surroundings,
+            ResourceUsage as Usage, SCHEMA_VERSION, ThresholdResult as ThresholdRow, ToolVersion as Tool,
+            VerificationStats as Verification,
         };
 
         pub mod hdr {
@@ -373,7 +420,7 @@ pub mod demo {
                 format_threshold_value as value, render_body as body, render_header as header, render_text as page,
                 wrap_text as wrapped,
             };
-            pub use image_cloud_demo::terminal::{ColorMode as Colour, Style, paint};
+            pub use image_cloud_demo::terminal::{ColorMode as Colour, TerminalTextStyle as Style, paint};
         }
     }
 
@@ -389,43 +436,49 @@ pub mod demo {
 
     pub mod scenario {
         pub use image_cloud_demo::failure_scenario::{
-            FailureCommand as Command, MAX_FAILURE_DURATION as LONGEST, MIN_FAILURE_DURATION as SHORTEST, Observation,
-            RandomFailures, RecoveryMode as Ending, Scenario, ScenarioSettings as Settings,
+            FailureCommand as Command, FailureEndTrigger as Ending, FailureScenario as Scenario,
+            FailureScenarioSettings as Settings, MAX_FAILURE_DURATION as LONGEST, MIN_FAILURE_DURATION as SHORTEST,
+            RandomFailureScheduler as RandomFailures, ScenarioObservation as Observation,
         };
     }
 
     pub mod share {
         pub use image_cloud_demo::share::{
-            REQUESTS_IN_FLIGHT_PER_CLIENT as LANES, ShareOperation as Next, ShareWorkload as Share,
-            VerificationInput as ToCheck, WorkloadResponse as Answered,
+            REQUESTS_IN_FLIGHT_PER_CLIENT as LANES, SealedImageCheck as ToCheck, ShareOperation as Next,
+            ShareWorkload as Share, WorkloadResponse as Answered,
         };
 
         pub mod plan {
-            pub use image_cloud_demo::share::plan::{ImageSelector as Shelf, SharePlan};
+            pub use image_cloud_demo::share::plan::{ShareWorkloadPlan as SharePlan, ViewTargetSelector as Shelf};
         }
 
         pub mod proof {
             pub use image_cloud_demo::share::reconcile::{
-                ImageAccounting as Account, RightsProof, ViewOutcomes as Asked,
+                ImageViewAccounting as Account, ViewOutcomes as Asked, ViewReconciliationTotals as RightsProof,
             };
         }
     }
 
     pub mod statistics {
         pub use image_cloud_demo::statistics::{
-            LatencyDistribution as Distribution, LatencyMs, LatencySummary as Latencies, Metrics,
-            PlacementCounts as Decisions, Statistics, TimelineBucket as Second,
+            LatencyDistribution as Distribution, LatencyPercentilesMs as LatencyMs, LatencySummary as Latencies,
+            LoadTestMetrics as Metrics, PlacementCounts as Decisions, RequestStatistics as Statistics,
+            TimelineBucket as Second,
         };
     }
 
     pub mod terminal {
         pub use image_cloud_demo::terminal::{
-            ColorMode as Colour, Style, columns, detect_color_mode as colour, is_terminal as is_watched, paint, print,
+            ColorMode as Colour, TerminalTextStyle as Style, columns, detect_color_mode as colour,
+            is_terminal as is_watched, paint, print,
         };
     }
 
     pub mod threshold {
-        pub use image_cloud_demo::threshold::{Comparison, LatencyStatistic as LatencyFigure, Metric, Threshold};
+        pub use image_cloud_demo::threshold::{
+            ComparisonOperator as Comparison, LatencyStatistic as LatencyFigure, MetricThreshold as Threshold,
+            ThresholdMetric as Metric,
+        };
     }
 
     pub mod tour {
@@ -434,43 +487,45 @@ pub mod demo {
 
     pub mod verify {
         pub use image_cloud_demo::verifier::{
-            ResponseChecker as Checker, VerificationJob as Check, VerificationQueue as Queue,
-            VerificationResults as Findings, VerificationWorkers as Workers, VerifyMode as Verify,
+            ResponseChecker as Checker, ResponseVerifyMode as Verify, VerificationJob as Check,
+            VerificationQueue as Queue, VerificationResults as Findings, VerificationWorkers as Workers,
             compare_bytes as same_bytes, spawn_workers as start,
         };
     }
 
     pub mod writes {
-        pub use image_cloud_demo::write_probe::{WriteProbe as Writer, WriteSample as Write};
+        pub use image_cloud_demo::write_probe::{WriteProbe as Writer, WriteProbeSample as Write};
     }
 }
 
 pub mod http {
     pub use image_cloud_node::http::{
-        AccessPolicy as Access, HttpListener as Door, MemoryGuard as Sending, Server, ServerCertificate as Certificate,
-        ServerSettings, StandbyState as Standby, TokenFile, openapi_json, serve, serve_share_links as serve_links,
-        serve_standby as stand_by, server_config,
+        AdminTokenFile as TokenFile, HttpAccessPolicy as Access, HttpListener as Door,
+        HttpServerSettings as ServerSettings, MemoryReservationGuard as Sending, RunningHttpServer as Server,
+        ServerCertificate as Certificate, StandbyState as Standby, openapi_json, serve,
+        serve_share_links as serve_links, serve_standby as stand_by, server_config,
     };
-    pub use image_cloud_node::jobs::{JobRequest as JobOrder, Reservation};
+    pub use image_cloud_node::jobs::{JobAdmissionRequest as JobOrder, JobAdmissionResult as Reservation};
     pub use image_cloud_node::services::backup::BackupStream as Backup;
     pub use image_cloud_node::services::{
         AuthenticatedUser as Authenticated, KvQuery as Question, KvQueryResult as Found, RequestLimits as Limits,
-        SignatureClaim as Claim, SignedHeader, UserFilter as WhichUsers,
+        SignedImageHeader as SignedHeader, UnverifiedSignature as Claim, UserFilter as WhichUsers,
     };
 }
 
 pub mod id {
     pub use image_cloud_base::id::{
-        ClusterId, ImageId, ImageNonce, Incarnation, KeyId, Load, LogPosition, MemberId, NodeId, RequestId, Term,
-        UserId, UserKeyId,
+        ClusterId, ImageId, ImageNonce, Incarnation, KeyId, LogPosition, MemberId, NodeId, NodeLoad as Load, RequestId,
+        Term, UserId, UserKeyId,
     };
 }
 
 pub mod identity {
     pub use image_cloud_base::identity::{
-        AUTH_SCHEME as SCHEME, Authorization, AuthorizationError, BlobKey as SecondKey,
-        ClusterKeyPair as ClusterReader, LinkSecret, SIGNATURE_BYTES, SealContext as SealedFor, Signature,
-        SignedRequest, UserSecret, ViewKey as Released, open, seal,
+        AUTH_SCHEME as SCHEME, AuthorizationHeader as Authorization, AuthorizationHeaderError as AuthorizationError,
+        BlobKey as SecondKey, ClusterKeyPair as ClusterReader, HpkeContext as SealedFor, SIGNATURE_BYTES,
+        ShareLinkSecret as LinkSecret, Signature, SignedRequestFields as SignedRequest, UserPrivateKeys as UserSecret,
+        ViewKey as Released, open, seal,
     };
 }
 
@@ -481,18 +536,19 @@ pub mod image {
     pub use image_cloud_image::seal::seal;
     pub use image_cloud_image::unseal::unseal;
     pub use image_cloud_image::{
-        AccessTerms as Terms, BufferPool as Scratch, ClusterId, ClusterKey, Cover, DataKey, Format, Header, ImageError,
-        ImageInfo as Probe, ImageNonce, ImageTask as Task, ImageTask as Work, KeyId, KeyRing,
-        LabelCapacity as Capacity, Limits, PreviewKind as Preview, PublicHeader as PublicPart, SealKeys, SealOptions,
-        SealedImageInfo as Inspection, UnsealedImage as Unsealed, UserId, Wrap, capacity,
-        check_integrity as check_whole, decrypt_image, detect_corruption as damage, encrypt_image,
-        estimate_label_memory as decoded_bytes, estimate_seal_memory as sealing_bytes,
-        has_sealed_prefix as begins_locked, inspect, preview, read_header as header_of, read_label, safe_file_name,
-        seal_with_header as seal_under, unseal_with_data_key as unseal_with, unseal_with_key_ring as unseal_under,
+        BufferPool as Scratch, ClusterId, ClusterKey, CoverImage as Cover, DataKey, ImageAccessTerms as Terms,
+        ImageError, ImageFileFormat as Format, ImageInfo as Probe, ImageKeyWrap as Wrap, ImageNonce,
+        ImageSizeLimits as Limits, ImageTask as Task, ImageTask as Work, KeyId, KeyRing, LabelCapacity as Capacity,
+        PreviewKind as Preview, PublicSealHeader as PublicPart, SealKeys, SealOptions, SealedImageHeader as Header,
+        SealedImageInfo as Inspection, UnsealedImage as Unsealed, UserId, capacity, check_integrity as check_whole,
+        decrypt_image, detect_corruption as damage, encrypt_image, estimate_label_memory as decoded_bytes,
+        estimate_seal_memory as sealing_bytes, has_sealed_prefix as begins_locked, inspect, preview,
+        read_header as header_of, read_label, safe_file_name, seal_with_header as seal_under,
+        unseal_with_data_key as unseal_with, unseal_with_key_ring as unseal_under,
     };
 
     pub mod cover {
-        pub use image_cloud_image::cover::Cover;
+        pub use image_cloud_image::cover::CoverImage as Cover;
     }
 
     pub mod encrypt {
@@ -508,13 +564,14 @@ pub mod image {
     }
 
     pub mod format {
-        pub use image_cloud_image::format::Format;
+        pub use image_cloud_image::format::ImageFileFormat as Format;
     }
 
     pub mod header {
         pub use image_cloud_image::header::{
-            AccessTerms as Terms, DataKey, FORMAT_VERSION as VERSION, Header, MAX_NAME_BYTES as LONGEST_NAME,
-            MAX_RIGHTS as MOST_RIGHTS, PublicHeader as PublicPart, Wrap,
+            DataKey, FORMAT_VERSION as VERSION, ImageAccessTerms as Terms, ImageKeyWrap as Wrap,
+            MAX_NAME_BYTES as LONGEST_NAME, MAX_RIGHTS as MOST_RIGHTS, PublicSealHeader as PublicPart,
+            SealedImageHeader as Header,
         };
     }
 
@@ -529,7 +586,7 @@ pub mod image {
     }
 
     pub mod limits {
-        pub use image_cloud_image::limits::Limits;
+        pub use image_cloud_image::limits::ImageSizeLimits as Limits;
     }
 
     pub mod lsb {
@@ -576,23 +633,27 @@ pub mod node {
     pub use super::upkeep::{data_dir, init, key_command, reset};
     pub use image_cloud_node::actor::{
         ElectionMessageReceived as ElectionArrived, GetStatus as StatusAsked, GetSyncState as SyncAsked,
-        HeartbeatReceived as HeartbeatArrived, NodeActor, NodeComponents as Parts, PeerClosed,
-        StopNode as StopCommanded,
+        HeartbeatReceived as HeartbeatArrived, NodeActor, NodeActorComponents as Parts,
+        PeerConnectionClosed as PeerClosed, StopNode as StopCommanded,
     };
     pub use image_cloud_node::admin::NodeError;
     pub use image_cloud_node::daemon::{NodeOptions, init_logging, is_rust_log_set, run};
     pub use image_cloud_node::jobs::{
-        JobQueue as Desk, JobRequest as JobOrder, Reservation, WorkerContext as Tools, start_workers,
+        JobAdmissionRequest as JobOrder, JobAdmissionResult as Reservation, JobQueue as Desk, WorkerContext as Tools,
+        start_workers,
     };
     pub use image_cloud_node::services::{
         AuthenticatedUser as Authenticated, BlobService as KeptPictures, BlobStore as KeptStore,
-        BlobWriter as Arriving, HELD_REQUEST_PERMITS, KvQuery as Question, KvQueryResult as Found,
-        LedgerService as LedgerAccess, MembershipService, Node, Permit as Turn, ReadinessKind as Need,
-        RequestLimits as Limits, RightsService as RightsDesk, ShareLinkBaseUrl as LinkPlace, SignatureClaim as Claim,
-        SignedHeader, UserFilter as WhichUsers, health_warnings as warnings, store_problem as refused,
+        BlobTransferPermit as Turn, BlobWriter as Arriving, HELD_REQUEST_PERMITS, KvQuery as Question,
+        KvQueryResult as Found, LedgerService as LedgerAccess, MembershipService, Node, ReadinessKind as Need,
+        RequestLimits as Limits, RightsService as RightsDesk, ShareLinkBaseUrl as LinkPlace,
+        SignedImageHeader as SignedHeader, UnverifiedSignature as Claim, UserFilter as WhichUsers,
+        health_warnings as warnings, store_problem as refused,
     };
     pub use image_cloud_node::state::quorum::{NO_QUORUM_TIMEOUT as NO_QUORUM_AFTER, lost_majority};
-    pub use image_cloud_node::state::{KEY_CACHE_TTL as LOOK_EVERY, KeyCache as Keys, SharedState as Shared};
+    pub use image_cloud_node::state::{
+        ClusterKeyCache as Keys, KEY_CACHE_TTL as LOOK_EVERY, SharedNodeState as Shared,
+    };
 
     pub mod backup {
         pub use image_cloud_node::services::backup::{BackupStream as Backup, start_backup as make};
@@ -600,7 +661,8 @@ pub mod node {
 
     pub mod cores {
         pub use image_cloud_node::actor::node_core::{
-            CoreEffect as Effect, CoreInput, CoreSettings as Settings, NodeCore as Cores, Peers, TickSample as Measured,
+            KnownPeers as Peers, NodeCore as Cores, NodeCoreEffect as Effect, NodeCoreInput as CoreInput,
+            NodeCoreSettings as Settings, NodeTickMeasurements as Measured,
         };
     }
 
@@ -609,7 +671,7 @@ pub mod node {
     }
 
     pub mod logs {
-        pub use image_cloud_node::daemon::log_position::RaftLogSource as RaftLogs;
+        pub use image_cloud_node::daemon::log_position::WeakRaftHandle as RaftLogs;
     }
 
     pub mod resources {
@@ -617,7 +679,7 @@ pub mod node {
     }
 
     pub mod sole_member {
-        pub use image_cloud_node::admin::restore::RecoveryPlan as SoleMember;
+        pub use image_cloud_node::admin::restore::DisasterRecoveryPlan as SoleMember;
     }
 
     pub mod sole_member_error {
@@ -626,50 +688,53 @@ pub mod node {
 }
 
 pub mod pages {
-    pub use image_cloud_client::web::{PageAssets as Files, PageServer as Page};
+    pub use image_cloud_client::web::{PageAssets as Files, WebPageServer as Page};
 
     pub mod gallery {
-        pub use image_cloud_client::web::gallery::Gallery;
+        pub use image_cloud_client::web::gallery::GalleryAppState as Gallery;
     }
 
     pub mod live {
         pub use image_cloud_client::web::dashboard::{
-            DEFAULT_PORT as PORT, LivePage, LivePageError as LiveError, open, open_recorded,
+            DEFAULT_PORT as PORT, DashboardError as LiveError, DashboardServer as LivePage, open, open_recorded,
             with_report_path as told_of,
         };
 
         pub mod answers {
-            pub use image_cloud_client::web::dashboard::request_stats::ResponseStats as Answers;
+            pub use image_cloud_client::web::dashboard::request_stats::SharedRequestStats as Answers;
         }
 
         pub mod board {
             pub use image_cloud_client::web::dashboard::lesson_panel::{
-                BoardState as Shown, END_LABEL as END, LessonBoard as Board,
+                END_LABEL as END, LessonPanel as Board, LessonPanelState as Shown,
             };
         }
 
         pub mod buttons {
             pub use image_cloud_client::web::dashboard::actions::{
-                ButtonAction as What, ButtonOutcome as Outcome, ButtonPress as Press, Buttons, KillFn as Kill,
+                ButtonAction as What, DashboardButtonSet as Buttons, FaultButtonOutcome as Outcome,
+                FaultButtonPress as Press, KillNodeFn as Kill,
             };
         }
 
         pub mod frame {
             pub use image_cloud_client::web::dashboard::frame::{
-                Availability as Verdict, ClusterObservation as Scene, Frame, LinkDisplay as LinkShown,
+                ClusterObservation as Scene, DashboardFrame as Frame, FaultyLinkDisplay as LinkShown,
                 LiveMetrics as Figures, NodeDisplay as NodeShown, NodeDisplayKind as Kind, NodeObservation as Seen,
+                ServiceAvailability as Verdict,
             };
         }
 
         pub mod recent {
             pub use image_cloud_client::web::dashboard::history::{
-                FrameBatch as News, FrameHistory as Recent, TimelineEvent as Sentence, TimelineEvent as Told,
+                DashboardHistory as Recent, DashboardUpdate as News, TimelineEvent as Sentence, TimelineEvent as Told,
             };
         }
 
         pub mod recorded {
             pub use image_cloud_client::web::dashboard::replay::{
-                RecordedRun as Recorded, RecordingError as RunError, RunReport as Report, build_frames as play,
+                RecordedRun as Recorded, RecordedRunError as RunError, RecordedRunReport as Report,
+                build_frames as play,
             };
         }
 
@@ -681,8 +746,8 @@ pub mod pages {
 
 pub mod peers {
     pub use image_cloud_client::p2p::{
-        IncomingOffer as Offered, P2pServer as HandOut, PeerClients as Connections, ProgressFn as Progress,
-        TransferError as PeerError, fetch,
+        DownloadProgressFn as Progress, IncomingOffer as Offered, P2pHttpClients as Connections, P2pServer as HandOut,
+        P2pTransferError as PeerError, fetch,
     };
 
     pub mod tls {
@@ -693,7 +758,7 @@ pub mod peers {
 pub mod protocol {
 
     pub mod address {
-        pub use image_cloud_base::protocol::address::{Address, AddressError};
+        pub use image_cloud_base::protocol::address::{HostAndPort as Address, ParseAddressError as AddressError};
     }
 
     pub mod backup {
@@ -721,39 +786,42 @@ pub mod protocol {
     pub mod election {
         pub use image_cloud_base::protocol::election::{
             CampaignKind as Campaign, CandidateStatus as Standing, ElectionCause as Cause, ElectionMessage,
-            ElectionResult, Heartbeat, ProbeVerdict as Finding, RoundId,
+            ElectionResult, ElectionRoundId as RoundId, Heartbeat, ProbeVerdict as Finding,
         };
     }
 
     pub mod event {
-        pub use image_cloud_base::protocol::event::{Event, EventKind};
+        pub use image_cloud_base::protocol::event::{NodeEvent as Event, NodeEventKind as EventKind};
     }
 
     pub mod fault {
         pub use image_cloud_base::protocol::network_faults::{
-            FaultError, LinkFault, find_partitions as sides, format_faults as in_words,
+            InvalidLinkFaultError as FaultError, NetworkLinkFault as LinkFault, find_partitions as sides,
+            format_faults as in_words,
         };
     }
 
     pub mod frame {
         pub use image_cloud_base::protocol::frame::{
-            ConnectionKind as Purpose, HandshakeRejection as Refusal, Hello, HelloResponse as Welcome, MAGIC,
-            MAX_HANDSHAKE_BYTES as HELLO_LIMIT_BYTES, NodeFrame, OpaqueBytes as Opaque, PREAMBLE_BYTES,
-            RaftLane as Lane, UnknownProtocolError as ForeignProtocol, VersionMismatchError as OtherLevel,
+            HandshakeRejection as Refusal, MAGIC, MAX_HANDSHAKE_BYTES as HELLO_LIMIT_BYTES, OpaqueBytes as Opaque,
+            PREAMBLE_BYTES, PeerHandshakeRequest as Hello, PeerHandshakeResponse as Welcome,
+            PeerTrafficClass as Purpose, PeerWireFrame as NodeFrame, RaftConnectionKind as Lane,
+            UnknownProtocolError as ForeignProtocol, VersionMismatchError as OtherLevel,
             max_transfer_time as time_on_the_way, parse_preamble as level_of, preamble,
         };
     }
 
     pub mod invitation {
         pub use image_cloud_base::protocol::invitation::{
-            CODE_PREFIX as BEGINNING, Fingerprint, InvitationCode as InvitationLine,
+            CODE_PREFIX as BEGINNING, CertificateFingerprint as Fingerprint, InvitationCode as InvitationLine,
             ParseInvitationError as NoInvitation, SECRET_BYTES, encode_secret as secret_text,
         };
     }
 
     pub mod job {
         pub use image_cloud_base::protocol::job::{
-            Announcement, EncryptionRequest, EncryptionResponse, Label, Operation, SealFormat as SealForm,
+            EncryptionRequest, EncryptionResponse, ImageJobKind as Operation, ImageLabel as Label,
+            JobAnnouncementBatch as Announcement, SealedImageEncoding as SealForm,
         };
 
         pub mod route {
@@ -782,12 +850,13 @@ pub mod protocol {
 
     pub mod kv {
         pub use image_cloud_base::protocol::kv::{
-            Batch, BatchOperation, BulkBody as Bulk, BulkRequest, BulkResponse as BulkAnswers,
-            BulkResult as BulkAnswer, DEFAULT_MAX_KEY_BYTES as KEY_LIMIT_BYTES,
-            DEFAULT_MAX_VALUE_BYTES as VALUE_LIMIT_BYTES, KvItem as Item, ListResponse as Listed,
+            DEFAULT_MAX_KEY_BYTES as KEY_LIMIT_BYTES, DEFAULT_MAX_VALUE_BYTES as VALUE_LIMIT_BYTES,
+            KvAtomicBatch as Batch, KvBatchOperation as BatchOperation, KvBulkItemResult as BulkAnswer,
+            KvBulkRequest as Bulk, KvBulkRequestItem as BulkRequest, KvBulkResponse as BulkAnswers, KvItem as Item,
+            KvListResponse as Listed, KvWatchEvent as Changed, KvWriteResponse as Written,
             MAX_KEY_BYTES as MOST_KEY_BYTES, MAX_OPERATIONS as OPERATIONS_LIMIT,
-            MAX_REQUEST_OVERHEAD_BYTES as BESIDE_VALUE_BYTES, MAX_VALUE_BYTES as MOST_VALUE_BYTES, StateHash,
-            WatchEvent as Changed, WriteResponse as Written, as_printable_text as text_of, text_or_base64,
+            MAX_REQUEST_OVERHEAD_BYTES as BESIDE_VALUE_BYTES, MAX_VALUE_BYTES as MOST_VALUE_BYTES,
+            StateHashResponse as StateHash, as_printable_text as text_of, text_or_base64,
         };
 
         pub mod route {
@@ -800,9 +869,10 @@ pub mod protocol {
 
     pub mod ledger {
         pub use image_cloud_base::protocol::ledger::{
-            Caller, CommandOutput as Done, CommandRejection as Refused, CommandResult as Answer, Expectation, KeyValue,
-            KvChange as Change, KvOperation, KvResult, LedgerError as RefusedWhy, LedgerRequest as Request,
-            LedgerTime as Stamp, WriteCommand as Write,
+            CommandCaller as Caller, CommandOutput as Done, CommandResult as Answer, KvChange as Change, KvOperation,
+            KvOperationResult as KvResult, KvPrecondition as Expectation, LedgerCommandRejection as Refused,
+            LedgerError as RefusedWhy, LedgerRequest as Request, LedgerTime as Stamp, LedgerWriteCommand as Write,
+            VersionedKeyValue as KeyValue,
         };
     }
 
@@ -813,7 +883,7 @@ pub mod protocol {
             InboxPage as Letters, InboxRequest as LetterRequest, InboxResponse as LetterAnswer,
             MAX_INBOX_PAGE_SIZE as LETTERS_LIMIT, MAX_OPEN_OFFERS as OPEN_OFFERS, MAX_OPEN_REQUESTS as OPEN_REQUESTS,
             MAX_PRESENCE_ADDRESSES as MOST_ADDRESSES, NewInboxItem as NewLetter, PRESENCE_TTL_MS as PRESENT_MS,
-            Presence, RELAY_WAIT_TIMEOUT_MS as WAITING_MS,
+            RELAY_WAIT_TIMEOUT_MS as WAITING_MS, UserPresence as Presence,
         };
 
         pub mod route {
@@ -841,16 +911,19 @@ pub mod protocol {
     }
 
     pub mod log {
-        pub use image_cloud_base::protocol::log_tail::{LogEntry, LogTail as LogEnd, MAX_ENTRIES as ENTRIES_LIMIT};
+        pub use image_cloud_base::protocol::log_tail::{
+            LogTail as LogEnd, LogTailEntry as LogEntry, MAX_ENTRIES as ENTRIES_LIMIT,
+        };
     }
 
     pub mod membership {
         pub use image_cloud_base::protocol::membership::{
-            DEFAULT_CATCH_UP_TIMEOUT_MS as WAIT_MS, MAX_CATCH_UP_LAG as NEARLY_CAUGHT_UP,
-            MAX_CATCH_UP_TIMEOUT_MS as LONGEST_WAIT_MS, MAX_MEMBERS as MEMBERS_LIMIT, MemberAddresses as Place,
-            MemberList as Members, MemberRole, MemberStatus, MembershipChangeKind as Change,
-            MembershipChangeRequest as ChangeRequest, MembershipChangeResponse as Changed, NodeInfo as Introduction,
-            PEER_PORT_OFFSET as PEER_PORT_DISTANCE, cluster_size_warning as warning_of_size, majority,
+            DEFAULT_CATCH_UP_TIMEOUT_MS as WAIT_MS, HandshakeNodeStatus as Introduction,
+            MAX_CATCH_UP_LAG as NEARLY_CAUGHT_UP, MAX_CATCH_UP_TIMEOUT_MS as LONGEST_WAIT_MS,
+            MAX_MEMBERS as MEMBERS_LIMIT, MemberAddresses as Place, MemberList as Members, MemberRole, MemberStatus,
+            MembershipChangeKind as Change, MembershipChangeRequest as ChangeRequest,
+            MembershipChangeResponse as Changed, PEER_PORT_OFFSET as PEER_PORT_DISTANCE,
+            cluster_size_warning as warning_of_size, majority,
         };
 
         pub mod route {
@@ -859,7 +932,7 @@ pub mod protocol {
     }
 
     pub mod problem {
-        pub use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+        pub use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails as Problem};
     }
 
     pub mod refused {
@@ -871,17 +944,20 @@ pub mod protocol {
 
     pub mod rights {
         pub use image_cloud_base::protocol::rights::{
-            AuditEntry, ImageAction, ImageCommand, ImageOutcome as ImageDone, ImageRecord, Link,
-            MAX_RIGHTS as MOST_RIGHTS, MAX_VIEWS as MOST_VIEWS, Right, WrapTerms, check_rights,
+            ImageAuditEntry as AuditEntry, ImageRightsAction as ImageAction, ImageRightsCommand as ImageCommand,
+            ImageRightsOutcome as ImageDone, ImageRightsRecord as ImageRecord, Link, MAX_RIGHTS as MOST_RIGHTS,
+            MAX_VIEWS as MOST_VIEWS, UnwrappedAccessTerms as WrapTerms, ViewBalance as Right, check_rights,
             genesis_link as first_link,
         };
     }
 
     pub mod sharing {
         pub use image_cloud_base::protocol::sharing::{
-            ClusterIdentity, HeaderRequest, HeaderResponse as HeaderAnswer, ImageList as Images, Invitation,
-            InvitationRequest, KeyRotation as Rotation, OwnedImage, OwnerDetails as OwnersLook, Registration,
-            RightsInfo as Look, RightsInfoRequest as LookRequest, RightsRequest, RightsResponse as RightsAnswer,
+            ClusterIdentityResponse as ClusterIdentity, ImageRightsActionRequest as RightsRequest,
+            ImageRightsActionResponse as RightsAnswer, ImageRightsLookupRequest as LookRequest, InvitationRequest,
+            InvitationResponse as Invitation, OwnedImage, OwnedImageList as Images, OwnerDetails as OwnersLook,
+            RegisterUserRequest as Registration, RightsInfo as Look, RotateUserKeysRequest as Rotation,
+            SealedImageHeaderRequest as HeaderRequest, SealedImageHeaderResponse as HeaderAnswer,
             UserChangeResponse as UserChanged, UserList as Users, parse_rights,
         };
 
@@ -894,15 +970,16 @@ pub mod protocol {
 
     pub mod status {
         pub use image_cloud_base::protocol::status::{
-            ClockSkew as WrongClock, Leadership, NodeResources as Resources, NodeState, NodeStatus, PeerStatus,
-            RaftRole, StaleData as OldCopy, StandbyResponse as StandbyAnswer, UpgradeResponse as Upgraded, Warning,
-            WarningKind as WarningAbout,
+            ClockSkew as WrongClock, ClusterUpgradeResponse as Upgraded, ElectedCoordinator as Leadership,
+            NodeControlResponse as StandbyAnswer, NodeResourceWarning as Warning, NodeResources as Resources,
+            NodeState, NodeStatus, PeerStatus, RaftRole, ResourceWarningKind as WarningAbout, StaleData as OldCopy,
         };
     }
 
     pub mod sync {
         pub use image_cloud_base::protocol::state_sync::{
-            FailCommand, PlacementEntry, RECOVER_COMMAND as END_OF_FAILURE, StateSync, StateSyncResponse,
+            PlacementLoadEntry as PlacementEntry, RECOVER_COMMAND as END_OF_FAILURE,
+            SimulateFailureRequest as FailCommand, StateSync, StateSyncResponse,
         };
     }
 
@@ -914,9 +991,9 @@ pub mod protocol {
 
     pub mod user {
         pub use image_cloud_base::protocol::user::{
-            Admission, BodyHash, InvitationId, MAX_NAME_BYTES as NAME_LIMIT, MAX_SIGNATURE_SKEW_MS as SIGNED_WITHIN_MS,
-            PublicKey, SignatureInfo as Signed, UnixMillis as Date, User, UserCommand, UserKeys, check_name,
-            resolve_recipient as reader,
+            BodyHash, InvitationId, MAX_NAME_BYTES as NAME_LIMIT, MAX_SIGNATURE_SKEW_MS as SIGNED_WITHIN_MS, PublicKey,
+            RegistrationAuthorization as Admission, SignatureKeyAndTime as Signed, UnixMillis as Date, User,
+            UserAccountCommand as UserCommand, UserPublicKeys as UserKeys, check_name, resolve_recipient as reader,
         };
     }
 
@@ -929,15 +1006,17 @@ pub mod protocol {
 
 pub mod raft {
     pub use image_cloud_node::raft::{
-        AppliedCommand as Applied, AppliedWrite as Written, CampaignError, Command, CommandOutcome as Outcome,
-        HashError, LeadershipTransferError as HandOverError, MembershipError, ProposeError, RaftConfig as RaftSettings,
-        RaftError, RaftNode, RaftTransport, Replica, RevisionCompacted as Forgotten, TransportError,
+        AppliedCommand as Applied, AppliedWrite as Written, ElectionCampaignError as CampaignError,
+        ExportedState as Replica, LeadershipTransferError as HandOverError, MembershipError, ProposeError,
+        RaftCommand as Command, RaftCommandOutcome as Outcome, RaftConfig as RaftSettings, RaftError, RaftNode,
+        RaftTransport, RevisionCompacted as Forgotten, StateHashError as HashError, TransportError,
         reserved_bytes as reserved,
     };
 
     pub mod error {
         pub use image_cloud_node::raft::error::{
-            CampaignError, HashError, LeadershipTransferError as HandOverError, ProposeError, RaftError,
+            ElectionCampaignError as CampaignError, LeadershipTransferError as HandOverError, ProposeError, RaftError,
+            StateHashError as HashError,
         };
     }
 
@@ -964,9 +1043,10 @@ pub mod raft {
 
     pub mod messages {
         pub use image_cloud_node::raft::messages::{
-            AppendRequest as Append, AppendResponse as Appended, Envelope, Request, RequestVoteRequest as AskForVote,
-            RequestVoteResponse as Voted, Response, SnapshotChunk as Chunk, TransferError as NotTransferred,
-            TransferRequest as Transfer,
+            AppendRequest as Append, AppendResponse as Appended, LeaderTransferRejection as NotTransferred,
+            LeaderTransferRequest as Transfer, RaftRequestEnvelope as Envelope, RaftRpcRequest as Request,
+            RaftRpcResponse as Response, RequestVoteRequest as AskForVote, RequestVoteResponse as Voted,
+            SnapshotChunk as Chunk,
         };
     }
 
@@ -986,8 +1066,8 @@ pub mod raft {
 
     pub mod types {
         pub use image_cloud_node::raft::types::{
-            Command, CommandOutcome as Outcome, CommittedTerm, Entry, LeaderId, LogId, Payload, Snapshot, SnapshotMeta,
-            StoredMembership, Tokio, TypeConfig as Types, Vote, log_position as position,
+            CommittedTerm, Entry, LeaderId, LogId, Payload, RaftCommand as Command, RaftCommandOutcome as Outcome,
+            Snapshot, SnapshotMeta, StoredMembership, Tokio, TypeConfig as Types, Vote, log_position as position,
         };
     }
 
@@ -998,14 +1078,14 @@ pub mod raft {
 
 pub mod runner {
     pub use image_cloud_client::runner::{
-        CombinedLog as Log, NodeProcesses as Processes, ProgressSender as Say, RotatingFile as BoundedFile, Runner,
-        RunnerConfig as Plan, RunnerError, SelectedCluster as Chosen, StdinHandles as Inputs,
-        find_free_addresses as free_place, is_listening as listens,
+        CombinedNodeLog as Log, NodeProcesses as Processes, NodeRunner as Runner, NodeRunnerConfig as Plan,
+        NodeRunnerError as RunnerError, ProgressSender as Say, RotatingLogFile as BoundedFile,
+        SelectedCluster as Chosen, StdinHandles as Inputs, find_free_addresses as free_place, is_listening as listens,
     };
 
     pub mod control {
         pub use image_cloud_client::runner::control_socket::{
-            ControlRequest as Request, ControlServer as Control, send_request as ask, wait_for_exit as ended,
+            ControlServer as Control, RunnerControlRequest as Request, send_request as ask, wait_for_exit as ended,
         };
     }
 }
@@ -1017,7 +1097,7 @@ pub mod scheduling {
 }
 
 pub mod signals {
-    pub use image_cloud_base::signals::{ShutdownListener as StopSignals, ShutdownSignal as Interrupt};
+    pub use image_cloud_base::signals::{ShutdownSignal as Interrupt, ShutdownSignalListener as StopSignals};
 }
 
 pub mod time {
@@ -1029,12 +1109,15 @@ pub mod time {
 
 pub mod transport {
     pub use image_cloud_node::transport::{
-        CONNECT_TIMEOUT, DialError, MembershipStatus as OwnStatus, NetworkFaults as Faults, NetworkGate as Gate,
-        NodeTls, PeerPool as Links, RpcError as CallError, TransportConfig as LinkSettings, probe,
+        CONNECT_TIMEOUT, DialError, FailureGate as Gate, NetworkFaults as Faults, NodeTlsConfig as NodeTls,
+        OwnMembershipStatus as OwnStatus, PeerPool as Links, RpcError as CallError, TransportConfig as LinkSettings,
+        probe,
     };
 
     pub mod dial {
-        pub use image_cloud_node::transport::dial::{Connection, DialError, DialTarget as Target, dial, probe};
+        pub use image_cloud_node::transport::dial::{
+            DialError, DialTarget as Target, OutboundPeerConnection as Connection, dial, probe,
+        };
     }
 
     pub mod faults {
@@ -1042,34 +1125,36 @@ pub mod transport {
     }
 
     pub mod gate {
-        pub use image_cloud_node::transport::failure_gate::NetworkGate as Gate;
+        pub use image_cloud_node::transport::failure_gate::FailureGate as Gate;
     }
 
     pub mod listener {
         pub use image_cloud_node::transport::listener::{
-            ListenerConfig as ListenerSettings, PeerMessageHandler as Inbound, serve,
+            PeerListenerConfig as ListenerSettings, PeerMessageHandler as Inbound, serve,
         };
     }
 
     pub mod logs {
-        pub use image_cloud_node::transport::log_position::LogStatus as Logs;
+        pub use image_cloud_node::transport::log_position::LogPositionSource as Logs;
     }
 
     pub mod names {
         pub use image_cloud_node::transport::dns::{
-            ResolveError as NoAddress, pending_lookup_error as unanswered, resolve, resolve_blocking as look_up,
+            DnsLookupError as NoAddress, pending_lookup_error as unanswered, resolve, resolve_blocking as look_up,
         };
     }
 
     pub mod tls {
         pub use image_cloud_node::transport::tls::{
-            AuthenticatedStream as Accepted, HandshakeError, NodeTls, PeerStream, RejectedStream as Refused, TlsFault,
+            AuthenticatedStream as Accepted, FailedTlsConnection as Refused, NodeTlsConfig as NodeTls,
+            PeerTlsFailure as TlsFault, PeerTlsStream as PeerStream, TlsHandshakeError as HandshakeError,
         };
     }
 
     pub mod wire {
         pub use image_cloud_node::transport::framing::{
-            FRAME_TIMEOUT, FrameReader, WireError, encode_frame, write_with_timeout as write_within,
+            FRAME_TIMEOUT, FrameReader, PeerProtocolError as WireError, encode_frame,
+            write_with_timeout as write_within,
         };
     }
 }
@@ -1087,7 +1172,7 @@ pub mod upkeep {
 
     pub mod key_command {
         pub use image_cloud_node::admin::key_command::{
-            KeyLocation as KeyPlace, list, retire, rotate, rotate_admin_token as new_token,
+            ClusterKeyLocation as KeyPlace, list, retire, rotate, rotate_admin_token as new_token,
         };
     }
 
@@ -1096,7 +1181,7 @@ pub mod upkeep {
     }
 
     pub mod restore {
-        pub use image_cloud_node::admin::restore::{RecoveryPlan as SoleMember, verify_backup as rehearse};
+        pub use image_cloud_node::admin::restore::{DisasterRecoveryPlan as SoleMember, verify_backup as rehearse};
     }
 
     pub mod restore_error {

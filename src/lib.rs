@@ -6,7 +6,7 @@
 //! | Connect to a cluster | [`Cluster::new`], [`ClientSettings`] |
 //! | Encrypt or label an image on the cluster | [`Cluster::run`], [`Job`] |
 //! | Read and write keys | [`Cluster::get_key`], [`Cluster::write`] |
-//! | Follow elections and node states | [`Observer`] |
+//! | Follow elections and node states | [`ClusterObserver`] |
 //! | Share images with view quotas | [`register`], [`UserSession`], [`fetch`] |
 //! | Encrypt and decrypt without a cluster | [`encrypt_image`], [`decrypt_image`] |
 //!
@@ -27,31 +27,31 @@ pub use compat::*;
 
 // Cluster access and jobs.
 pub use image_cloud_base::id::{NodeId, RequestId};
-pub use image_cloud_base::protocol::job::{Label, SealFormat};
+pub use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 pub use image_cloud_client::api::new_request_id;
 pub use image_cloud_client::{
-    AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, Job, JobError, JobOutput, JobSpec,
-    NodeAddress,
+    ClientCredentials, ClientError, ClientSettings, Cluster, Job, JobError, JobOutput, JobSpec, NodeAddress,
+    NodeRequestError,
 };
 
 // The key-value store.
-pub use image_cloud_base::protocol::kv::{Batch, BatchOperation, WriteResponse};
-pub use image_cloud_client::{Consistency, VersionedValue, Watch};
+pub use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, KvWriteResponse};
+pub use image_cloud_client::{KvWatchStream, ReadConsistency, VersionedValue};
 
 // Monitoring.
-pub use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
-pub use image_cloud_client::NodeReport;
-pub use image_cloud_client::observe::{Observer, Overview, PollResult};
+pub use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
+pub use image_cloud_client::NodeStatusResult;
+pub use image_cloud_client::observe::{ClusterObserver, ClusterOverview, ClusterPollResult};
 
 // Sharing.
 pub use image_cloud_client::keystore::KeyStore;
-pub use image_cloud_client::p2p::{IncomingOffer, PeerClients, fetch};
+pub use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, fetch};
 pub use image_cloud_client::sharing::{
-    OpenedImage, RegistrationOptions, SealedFile, ShareOptions, SharingError, UserSession, register,
+    OpenedImage, RegistrationOptions, SealedImageFile, ShareOptions, SharingError, UserSession, register,
 };
 
 // Local image processing.
 pub use image_cloud_image::{
-    ClusterId, ClusterKey, DataKey, ImageError, ImageNonce, Limits, SealKeys, UnsealedImage, decrypt_image,
+    ClusterId, ClusterKey, DataKey, ImageError, ImageNonce, ImageSizeLimits, SealKeys, UnsealedImage, decrypt_image,
     encrypt_image, read_label,
 };

@@ -9,36 +9,36 @@ use tokio::net::TcpStream;
 
 /// An HTTP/2 connection, shared by all clones.
 #[derive(Clone)]
-pub struct Channel {
+pub struct GrpcChannel {
     sender: SendRequest<Bytes>,
     authority: String,
 }
 
 /// A key's value and modification revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VersionedValue {
+pub struct EtcdVersionedValue {
     pub value: Bytes,
     pub mod_revision: u64,
 }
 
-impl Channel {
-    pub async fn open(address: &str) -> io::Result<Channel> {
+impl GrpcChannel {
+    pub async fn open(address: &str) -> io::Result<GrpcChannel> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
         // The connection task exits when the last clone of the channel is dropped.
         drop(tokio::spawn(connection));
-        Ok(Channel { sender, authority: address.to_owned() })
+        Ok(GrpcChannel { sender, authority: address.to_owned() })
     }
 
     /// Returns the responding member's ID and the ID of its known leader.
     pub async fn status(&mut self) -> io::Result<(u64, u64)> {
         let reply = self.call("/etcdserverpb.Maintenance/Status", BytesMut::new()).await?;
         let (mut member, mut leader) = (0, 0);
-        for (field, value) in FieldIter(&reply) {
+        for (field, value) in ProtobufFieldIter(&reply) {
             match (field, value) {
-                (1, FieldValue::Bytes(header)) => member = read_varint_field(header, 2),
-                (4, FieldValue::Varint(id)) => leader = id,
+                (1, ProtobufFieldValue::Bytes(header)) => member = read_varint_field(header, 2),
+                (4, ProtobufFieldValue::Varint(id)) => leader = id,
                 _ => {}
             }
         }
@@ -50,7 +50,7 @@ impl Channel {
     }
 
     /// Reads a key, returning an empty value if it is absent. The read is linearizable unless `allow_stale` is set.
-    pub async fn get(&mut self, key: &str, allow_stale: bool) -> io::Result<VersionedValue> {
+    pub async fn get(&mut self, key: &str, allow_stale: bool) -> io::Result<EtcdVersionedValue> {
         let mut request = encode_range_request(key);
         if allow_stale {
             put_varint_field(&mut request, 7, 1); // serializable
@@ -66,7 +66,7 @@ impl Channel {
         key: &str,
         mod_revision: u64,
         value: &[u8],
-    ) -> io::Result<Result<u64, Option<VersionedValue>>> {
+    ) -> io::Result<Result<u64, Option<EtcdVersionedValue>>> {
         let mut compare = BytesMut::new();
         put_varint_field(&mut compare, 2, 2); // target: MOD; result defaults to EQUAL
         put_bytes_field(&mut compare, 3, key.as_bytes());
@@ -80,14 +80,14 @@ impl Channel {
         put_bytes_field(&mut request, 3, &failure);
         let reply = self.call("/etcdserverpb.KV/Txn", request).await?;
         let (mut revision, mut succeeded, mut current) = (0, false, None);
-        for (field, value) in FieldIter(&reply) {
+        for (field, value) in ProtobufFieldIter(&reply) {
             match (field, value) {
-                (1, FieldValue::Bytes(header)) => revision = read_varint_field(header, 3),
-                (2, FieldValue::Varint(flag)) => succeeded = flag == 1,
-                (3, FieldValue::Bytes(response)) => {
-                    current = FieldIter(response).find_map(|(_, value)| match value {
-                        FieldValue::Bytes(range) => parse_first_kv(range),
-                        FieldValue::Varint(_) => None,
+                (1, ProtobufFieldValue::Bytes(header)) => revision = read_varint_field(header, 3),
+                (2, ProtobufFieldValue::Varint(flag)) => succeeded = flag == 1,
+                (3, ProtobufFieldValue::Bytes(response)) => {
+                    current = ProtobufFieldIter(response).find_map(|(_, value)| match value {
+                        ProtobufFieldValue::Bytes(range) => parse_first_kv(range),
+                        ProtobufFieldValue::Varint(_) => None,
                     });
                 }
                 _ => {}
@@ -137,16 +137,16 @@ fn encode_range_request(key: &str) -> BytesMut {
     message
 }
 
-fn parse_first_kv(range: &[u8]) -> Option<VersionedValue> {
-    let pair = FieldIter(range).find_map(|(field, value)| match (field, value) {
-        (2, FieldValue::Bytes(pair)) => Some(pair),
+fn parse_first_kv(range: &[u8]) -> Option<EtcdVersionedValue> {
+    let pair = ProtobufFieldIter(range).find_map(|(field, value)| match (field, value) {
+        (2, ProtobufFieldValue::Bytes(pair)) => Some(pair),
         _ => None,
     })?;
-    let mut current = VersionedValue::default();
-    for (field, value) in FieldIter(pair) {
+    let mut current = EtcdVersionedValue::default();
+    for (field, value) in ProtobufFieldIter(pair) {
         match (field, value) {
-            (3, FieldValue::Varint(revision)) => current.mod_revision = revision,
-            (5, FieldValue::Bytes(value)) => current.value = Bytes::copy_from_slice(value),
+            (3, ProtobufFieldValue::Varint(revision)) => current.mod_revision = revision,
+            (5, ProtobufFieldValue::Bytes(value)) => current.value = Bytes::copy_from_slice(value),
             _ => {}
         }
     }
@@ -155,9 +155,9 @@ fn parse_first_kv(range: &[u8]) -> Option<VersionedValue> {
 
 /// Returns the value of a varint field, or 0 if the field is absent.
 fn read_varint_field(message: &[u8], field_number: u64) -> u64 {
-    FieldIter(message)
+    ProtobufFieldIter(message)
         .find_map(|(field, value)| match value {
-            FieldValue::Varint(number) if field == field_number => Some(number),
+            ProtobufFieldValue::Varint(number) if field == field_number => Some(number),
             _ => None,
         })
         .unwrap_or(0)
@@ -182,15 +182,15 @@ fn put_bytes_field(message: &mut BytesMut, field: u64, bytes: &[u8]) {
     message.extend_from_slice(bytes);
 }
 
-enum FieldValue<'a> {
+enum ProtobufFieldValue<'a> {
     Varint(u64),
     Bytes(&'a [u8]),
 }
 
 /// Iterates over a protobuf message that contains only varint and length-delimited fields.
-struct FieldIter<'a>(&'a [u8]);
+struct ProtobufFieldIter<'a>(&'a [u8]);
 
-impl<'a> FieldIter<'a> {
+impl<'a> ProtobufFieldIter<'a> {
     fn read_varint(&mut self) -> Option<u64> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
@@ -205,18 +205,18 @@ impl<'a> FieldIter<'a> {
     }
 }
 
-impl<'a> Iterator for FieldIter<'a> {
-    type Item = (u64, FieldValue<'a>);
+impl<'a> Iterator for ProtobufFieldIter<'a> {
+    type Item = (u64, ProtobufFieldValue<'a>);
 
     fn next(&mut self) -> Option<Self::Item> {
         let tag = self.read_varint()?;
         let value = match tag & 7 {
-            0 => FieldValue::Varint(self.read_varint()?),
+            0 => ProtobufFieldValue::Varint(self.read_varint()?),
             2 => {
                 let length = self.read_varint()? as usize;
                 let (bytes, rest) = self.0.split_at_checked(length)?;
                 self.0 = rest;
-                FieldValue::Bytes(bytes)
+                ProtobufFieldValue::Bytes(bytes)
             }
             _ => return None,
         };

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
-use testkit::namespaces::{self, NODES, NamespaceCluster, address, command_on};
+use testkit::namespaces::{self, NODES, NetworkNamespaceCluster, address, command_on};
 use testkit::users::unique_request_id;
 use testkit::wait_for;
 
@@ -30,7 +30,7 @@ const LARGE_BYTES: usize = 1 << 20;
 const LONG_LOG_CONFIG: &str = "[log]\nsnapshot_mib = 1000\n";
 
 /// Results for one build in one round.
-struct RoundResult {
+struct HighLatencyBenchResult {
     /// Median write latency with one client, in round trips.
     write_rtts: f64,
     /// Write throughput of 64 clients relative to one client.
@@ -41,9 +41,9 @@ struct RoundResult {
 }
 
 /// A report row: label, metric accessor, target text and target predicate.
-type ReportRow = (&'static str, fn(&RoundResult) -> f64, &'static str, fn(f64) -> bool);
+type HighLatencyReportRow = (&'static str, fn(&HighLatencyBenchResult) -> f64, &'static str, fn(f64) -> bool);
 
-const REPORT_ROWS: [ReportRow; 4] = [
+const REPORT_ROWS: [HighLatencyReportRow; 4] = [
     ("write latency, 1 client (round trips)", |result| result.write_rtts, "<= 1.3", |value| value <= 1.3),
     ("write throughput, 64 clients vs 1", |result| result.speedup, ">= 40", |value| value >= 40.0),
     ("100 MiB catch-up time vs plain TCP copy", |result| result.catch_up_ratio, "<= 3", |value| value <= 3.0),
@@ -77,7 +77,7 @@ pub fn run() {
         describe_machine(),
         LINK_DELAY.as_millis()
     );
-    let mut results: Vec<Vec<RoundResult>> = binaries.iter().map(|_| Vec::new()).collect();
+    let mut results: Vec<Vec<HighLatencyBenchResult>> = binaries.iter().map(|_| Vec::new()).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     for _ in 0..rounds {
         for (binary, results) in binaries.iter().zip(&mut results) {
@@ -94,8 +94,8 @@ pub fn run() {
     }
 }
 
-async fn run_round(binary: &Path, duration: Duration) -> RoundResult {
-    let mut cluster = NamespaceCluster::start(LINK_DELAY, binary, LONG_LOG_CONFIG);
+async fn run_round(binary: &Path, duration: Duration) -> HighLatencyBenchResult {
+    let mut cluster = NetworkNamespaceCluster::start(LINK_DELAY, binary, LONG_LOG_CONFIG);
     let before = cluster.wait_until_stable().await;
     // The client connects only to the leader, over a link with no added latency.
     let db = cluster.library_client(&[before.node.0]);
@@ -127,7 +127,7 @@ async fn run_round(binary: &Path, duration: Duration) -> RoundResult {
         throughput(1, &single),
         throughput(CLIENTS, &concurrent),
     );
-    RoundResult {
+    HighLatencyBenchResult {
         write_rtts: quantile(&single, 0.5) / (2.0 * LINK_DELAY.as_secs_f64()),
         speedup: throughput(CLIENTS, &concurrent) / throughput(1, &single),
         catch_up_ratio: catch_up_secs / copy_secs,
@@ -157,8 +157,8 @@ fn throughput(clients: usize, latencies: &[f64]) -> f64 {
 
 async fn put(db: &Cluster, key: String, bytes: usize) {
     let value = Some("v".repeat(bytes));
-    let put = BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
-    db.write(unique_request_id(), &Batch { operations: vec![put] }).await.unwrap();
+    let put = KvBatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
+    db.write(unique_request_id(), &KvAtomicBatch { operations: vec![put] }).await.unwrap();
 }
 
 /// Returns the seconds needed to copy the large values between two machines over plain TCP.

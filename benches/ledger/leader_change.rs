@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::{ClientSettings, Cluster};
 use rustix::process::Signal;
@@ -27,14 +27,14 @@ const OBSERVATION_WINDOW: Duration = Duration::from_millis(300);
 
 /// The cause of a leader change.
 #[derive(Clone, Copy)]
-pub enum LeaderChange {
+pub enum LeaderChangeCause {
     Transfer,
     Kill,
 }
 
 /// Client-side statistics for one trial.
 #[derive(Default)]
-pub struct TrialStats {
+pub struct LeaderChangeTrialStats {
     acknowledged: RefCell<Vec<MonotonicTime>>,
     max_latency_ms: Cell<f64>,
     failed: Cell<usize>,
@@ -51,7 +51,7 @@ pub fn run() {
     LocalSet::new().block_on(&runtime, async {
         let mut cluster = TestCluster::start(NODES, "").await;
         for (change, name, target_ms) in
-            [(LeaderChange::Transfer, "leadership transfer", 10.0), (LeaderChange::Kill, "kill -9", 60.0)]
+            [(LeaderChangeCause::Transfer, "leadership transfer", 10.0), (LeaderChangeCause::Kill, "kill -9", 60.0)]
         {
             let (mut gaps, mut max_latencies, mut failed) = (Vec::new(), Vec::new(), 0);
             for writers in [1, WRITERS] {
@@ -83,7 +83,7 @@ pub fn run() {
                 format_verdict(&format!("median <= {target_ms} ms"), || quantile(&gaps, 0.5) <= target_ms)
             );
             println!("{name}, {WRITERS} closed-loop writers, max latency: {}", summarize(&max_latencies));
-            if matches!(change, LeaderChange::Transfer) {
+            if matches!(change, LeaderChangeCause::Transfer) {
                 println!("  {}", format_verdict("median <= 25 ms", || quantile(&max_latencies, 0.5) <= 25.0));
             }
             println!("  {failed} calls failed, {}", format_verdict("0", || failed == 0));
@@ -92,22 +92,29 @@ pub fn run() {
 }
 
 /// Triggers one leader change while clients are writing.
-pub async fn run_trial(cluster: &mut TestCluster, change: LeaderChange, writers: usize) -> Rc<TrialStats> {
+pub async fn run_trial(
+    cluster: &mut TestCluster,
+    change: LeaderChangeCause,
+    writers: usize,
+) -> Rc<LeaderChangeTrialStats> {
     let before = cluster.wait_until_stable().await;
     let leader = before.node.0;
     let addresses = (1..=NODES).map(|node| cluster.url(node).parse().unwrap()).collect();
     let client = Cluster::new(ClientSettings::new(addresses, before.term.0)).unwrap();
-    let stats = Rc::new(TrialStats { sequence: Cell::new(u128::from(before.term.0) << 64), ..TrialStats::default() });
+    let stats = Rc::new(LeaderChangeTrialStats {
+        sequence: Cell::new(u128::from(before.term.0) << 64),
+        ..LeaderChangeTrialStats::default()
+    });
     let tasks: Vec<_> = (0..writers)
         .map(|_| tokio::task::spawn_local(run_writer(client.clone(), stats.clone(), writers == 1)))
         .collect();
     tokio::time::sleep(OBSERVATION_WINDOW).await;
     match change {
-        LeaderChange::Transfer => {
+        LeaderChangeCause::Transfer => {
             cluster.signal(leader, Signal::TERM);
             cluster.wait_for_exit(leader).await;
         }
-        LeaderChange::Kill => cluster.kill(leader),
+        LeaderChangeCause::Kill => cluster.kill(leader),
     }
     tokio::time::sleep(OBSERVATION_WINDOW).await;
     stats.should_stop.set(true);
@@ -120,7 +127,7 @@ pub async fn run_trial(cluster: &mut TestCluster, change: LeaderChange, writers:
 }
 
 /// Writes until told to stop. The probe is open-loop and starts a write every [`PROBE_INTERVAL`]. Other writers are closed-loop.
-async fn run_writer(client: Cluster, stats: Rc<TrialStats>, is_probe: bool) {
+async fn run_writer(client: Cluster, stats: Rc<LeaderChangeTrialStats>, is_probe: bool) {
     let mut next = now();
     let mut in_flight = Vec::new();
     while !stats.should_stop.get() {
@@ -137,13 +144,13 @@ async fn run_writer(client: Cluster, stats: Rc<TrialStats>, is_probe: bool) {
     }
 }
 
-async fn timed_write(client: Cluster, stats: Rc<TrialStats>) {
+async fn timed_write(client: Cluster, stats: Rc<LeaderChangeTrialStats>) {
     let sequence = stats.sequence.get() + 1;
     stats.sequence.set(sequence);
     let (key, value) = (format!("k{}", sequence % 1000), Some("v".repeat(VALUE_BYTES)));
-    let put = BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
+    let put = KvBatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
     let start = now();
-    match client.write(RequestId(sequence.to_be_bytes()), &Batch { operations: vec![put] }).await {
+    match client.write(RequestId(sequence.to_be_bytes()), &KvAtomicBatch { operations: vec![put] }).await {
         Ok(_) => stats.acknowledged.borrow_mut().push(now()),
         Err(error) => {
             eprintln!("write failed: {error}");
@@ -154,7 +161,7 @@ async fn timed_write(client: Cluster, stats: Rc<TrialStats>) {
 }
 
 /// Returns the longest gap between consecutive acknowledgments, in milliseconds.
-pub fn max_gap_ms(stats: &TrialStats) -> f64 {
+pub fn max_gap_ms(stats: &LeaderChangeTrialStats) -> f64 {
     let acknowledged = stats.acknowledged.borrow();
     let gaps = acknowledged.windows(2).map(|pair| pair[1].since(pair[0]).as_secs_f64() * 1000.0);
     gaps.fold(0.0, f64::max)

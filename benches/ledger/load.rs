@@ -5,15 +5,15 @@ use std::{fmt, io};
 
 use futures::future::join_all;
 use image_cloud_base::id::{ClusterId, ImageId};
-use image_cloud_base::identity::{self, SealContext, UserSecret};
-use image_cloud_base::protocol::rights::{ImageAction, MAX_VIEWS};
+use image_cloud_base::identity::{self, HpkeContext, UserPrivateKeys};
+use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::time::now;
 use testkit::users::{TestUser, read_header, rights_request, unique_request_id};
 use testkit::{TestCluster, test_png, wait_for};
 
 use crate::http1;
-use crate::servers::{Servers, client_cpu_seconds};
-use crate::session::{self, Session};
+use crate::servers::{BenchmarkedCluster, client_cpu_seconds};
+use crate::session::{self, KvBenchClient};
 use crate::support::quantile;
 
 /// Default value size.
@@ -29,7 +29,7 @@ const INITIAL_COUNTER: i64 = 1_000_000_000;
 const FLOOR_TEST_EXTRA: i64 = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub enum KvBenchOperation {
     /// A durable write to a random key, with a value of this many bytes.
     Put(usize),
     /// A linearizable read of a random key.
@@ -49,7 +49,7 @@ pub enum Operation {
 
 /// Results of one scenario on one system in one round.
 #[derive(Clone, Debug, Default)]
-pub struct Measurement {
+pub struct KvBenchMeasurement {
     pub throughput: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
@@ -61,7 +61,7 @@ pub struct Measurement {
     pub memory_mib: f64,
 }
 
-impl Measurement {
+impl KvBenchMeasurement {
     pub fn cpu_per_10k(&self) -> f64 {
         self.server_cpu / self.operations.max(1) as f64 * 10_000.0
     }
@@ -72,7 +72,7 @@ impl Measurement {
     }
 }
 
-impl fmt::Display for Measurement {
+impl fmt::Display for KvBenchMeasurement {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             formatter,
@@ -90,41 +90,41 @@ impl fmt::Display for Measurement {
 }
 
 /// A set of connected clients that all run one operation.
-pub struct LoadGenerator {
-    pub operation: Operation,
-    sessions: Vec<Session>,
+pub struct KvLoadGenerator {
+    pub operation: KvBenchOperation,
+    sessions: Vec<KvBenchClient>,
     /// Number of acknowledged decrements.
     decrements: i64,
 }
 
 /// One client's measurements.
 #[derive(Default)]
-struct ClientStats {
+struct BenchClientStats {
     latencies_ms: Vec<f64>,
     attempts: u64,
 }
 
-impl LoadGenerator {
+impl KvLoadGenerator {
     pub async fn connect(
-        servers: &Servers,
-        operation: Operation,
+        servers: &BenchmarkedCluster,
+        operation: KvBenchOperation,
         clients: usize,
         clients_per_connection: usize,
-    ) -> LoadGenerator {
+    ) -> KvLoadGenerator {
         let sessions = match (operation, servers) {
-            (Operation::View, Servers::Ours { cluster, .. }) => {
+            (KvBenchOperation::View, BenchmarkedCluster::Ours { cluster, .. }) => {
                 connect_viewers(cluster, &servers.leader_address(), clients).await
             }
             _ => session::connect(servers, clients, clients_per_connection).await.unwrap(),
         };
-        let mut load = LoadGenerator { operation, sessions, decrements: 0 };
+        let mut load = KvLoadGenerator { operation, sessions, decrements: 0 };
         match operation {
-            Operation::Put(_) => {}
-            Operation::View if matches!(servers, Servers::Ours { .. }) => {}
-            Operation::View | Operation::Decrement | Operation::Add => {
+            KvBenchOperation::Put(_) => {}
+            KvBenchOperation::View if matches!(servers, BenchmarkedCluster::Ours { .. }) => {}
+            KvBenchOperation::View | KvBenchOperation::Decrement | KvBenchOperation::Add => {
                 load.sessions[0].set_counter(INITIAL_COUNTER).await.unwrap()
             }
-            Operation::Read | Operation::StaleRead | Operation::Mixed => load.preload().await,
+            KvBenchOperation::Read | KvBenchOperation::StaleRead | KvBenchOperation::Mixed => load.preload().await,
         }
         load
     }
@@ -142,14 +142,14 @@ impl LoadGenerator {
     }
 
     /// Runs all clients in a closed loop for the given duration.
-    pub async fn run(&mut self, duration: Duration) -> Measurement {
+    pub async fn run(&mut self, duration: Duration) -> KvBenchMeasurement {
         let operation = self.operation;
         let start = now();
         let deadline = start + duration;
         let stats = self
             .for_each_session(move |index, mut session| async move {
                 let mut rng_state = (index + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ start.0;
-                let mut stats = ClientStats::default();
+                let mut stats = BenchClientStats::default();
                 loop {
                     let call_start = now();
                     if call_start >= deadline {
@@ -160,18 +160,18 @@ impl LoadGenerator {
                     rng_state ^= rng_state << 17;
                     let key = key_name(rng_state % KEY_COUNT);
                     stats.attempts += match operation {
-                        Operation::Put(bytes) => session.put(&key, &vec![b'v'; bytes]).await.map(|()| 1)?,
-                        Operation::Mixed if rng_state >> 32 & 0xffff < 0x10000 / 10 => {
+                        KvBenchOperation::Put(bytes) => session.put(&key, &vec![b'v'; bytes]).await.map(|()| 1)?,
+                        KvBenchOperation::Mixed if rng_state >> 32 & 0xffff < 0x10000 / 10 => {
                             session.put(&key, &[b'v'; VALUE_BYTES]).await.map(|()| 1)?
                         }
-                        Operation::Read | Operation::StaleRead | Operation::Mixed => {
-                            let length = session.read(&key, operation == Operation::StaleRead).await?;
+                        KvBenchOperation::Read | KvBenchOperation::StaleRead | KvBenchOperation::Mixed => {
+                            let length = session.read(&key, operation == KvBenchOperation::StaleRead).await?;
                             assert_eq!(length, VALUE_BYTES, "{key}");
                             1
                         }
-                        Operation::Add => session.add().await?,
-                        Operation::View => session.view().await?,
-                        Operation::Decrement => {
+                        KvBenchOperation::Add => session.add().await?,
+                        KvBenchOperation::View => session.view().await?,
+                        KvBenchOperation::Decrement => {
                             let (decremented, attempts) = session.decrement().await?;
                             assert!(decremented, "the counter reached its floor");
                             attempts
@@ -185,22 +185,22 @@ impl LoadGenerator {
         let attempts: u64 = stats.iter().map(|stats| stats.attempts).sum();
         let latencies: Vec<f64> = stats.into_iter().flat_map(|stats| stats.latencies_ms).collect();
         let operations = latencies.len() as u64;
-        if operation == Operation::Decrement {
+        if operation == KvBenchOperation::Decrement {
             self.decrements += operations as i64;
         }
-        Measurement {
+        KvBenchMeasurement {
             throughput: operations as f64 / seconds,
             p50_ms: quantile(&latencies, 0.5),
             p99_ms: quantile(&latencies, 0.99),
             operations,
             attempts: attempts as f64 / operations as f64,
-            ..Measurement::default()
+            ..KvBenchMeasurement::default()
         }
     }
 
     /// Verifies that each acknowledged decrement subtracted exactly one. Then drains a small counter concurrently: the
     /// number of successful decrements must equal its initial value, and it must stop at zero.
-    pub async fn check_floor(&mut self, servers: &Servers) {
+    pub async fn check_floor(&mut self, servers: &BenchmarkedCluster) {
         self.wait_for_counter(INITIAL_COUNTER - self.decrements).await;
         let initial = self.sessions.len() as i64 + FLOOR_TEST_EXTRA;
         self.sessions[0].set_counter(initial).await.unwrap();
@@ -232,10 +232,10 @@ impl LoadGenerator {
     }
 
     /// Runs `work` concurrently on every session.
-    async fn for_each_session<T, F>(&mut self, work: impl Fn(u64, Session) -> F) -> Vec<T>
+    async fn for_each_session<T, F>(&mut self, work: impl Fn(u64, KvBenchClient) -> F) -> Vec<T>
     where
         T: Send + 'static,
-        F: Future<Output = io::Result<(Session, T)>> + 'static,
+        F: Future<Output = io::Result<(KvBenchClient, T)>> + 'static,
     {
         let local = tokio::task::LocalSet::new();
         let sessions = std::mem::take(&mut self.sessions);
@@ -259,15 +259,15 @@ impl LoadGenerator {
 }
 
 /// Seals one image and opens `clients` sessions for a single recipient with the maximum view quota.
-async fn connect_viewers(cluster: &TestCluster, address: &str, clients: usize) -> Vec<Session> {
+async fn connect_viewers(cluster: &TestCluster, address: &str, clients: usize) -> Vec<KvBenchClient> {
     let alice = TestUser::register(cluster, "alice", 1).await;
     let bob = TestUser::register(cluster, "bob", 2).await;
     let url = cluster.url(cluster.running()[0]);
     let sealed = alice.seal(&url, &test_png(1), &format!("&to=bob%3D{MAX_VIEWS}")).await.unwrap();
-    let body = serde_json::to_vec(&rights_request(&read_header(&sealed), ImageAction::View)).unwrap();
+    let body = serde_json::to_vec(&rights_request(&read_header(&sealed), ImageRightsAction::View)).unwrap();
     let connect_viewer = async |_| {
-        let connection = http1::Connection::open(address).await.unwrap();
-        Session::Viewer { connection, user: Box::new(bob.clone()), body: body.clone() }
+        let connection = http1::Http1Connection::open(address).await.unwrap();
+        KvBenchClient::Viewer { connection, user: Box::new(bob.clone()), body: body.clone() }
     };
     join_all((0..clients).map(connect_viewer)).await
 }
@@ -276,11 +276,11 @@ async fn connect_viewers(cluster: &TestCluster, address: &str, clients: usize) -
 /// key.
 pub fn view_crypto_cpu() -> f64 {
     const ITERATIONS: u32 = 2_000;
-    let secret = UserSecret::from_bytes(&[1; 64]);
+    let secret = UserPrivateKeys::from_bytes(&[1; 64]);
     let (keys, message) = (secret.public(), [7; 300]);
     let signature = secret.sign(&message);
     let (cluster, image, user, id) = (ClusterId([1; 32]), ImageId([2; 32]), keys.user(), unique_request_id());
-    let purpose = SealContext::Release { cluster, image, user, id };
+    let purpose = HpkeContext::Release { cluster, image, user, id };
     let before = client_cpu_seconds();
     for _ in 0..ITERATIONS {
         assert!(keys.signing.verify(&message, &signature));

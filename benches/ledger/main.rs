@@ -35,11 +35,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use load::{LoadGenerator, Measurement, Operation, VALUE_BYTES};
-use servers::{Servers, System};
+use load::{KvBenchMeasurement, KvBenchOperation, KvLoadGenerator, VALUE_BYTES};
+use servers::{BenchmarkedCluster, BenchmarkedSystem};
 use session::CLIENTS_PER_CONNECTION;
 use support::{arg_or, describe_machine, print_help_if_requested};
-use table::ResultTable;
+use table::BenchResultTable;
 
 const HELP: &str = "Benchmark the ledger against etcd and NATS JetStream: durable writes, counters, reads, views of one image, \
      throughput with a node down,\nCPU time and memory.\n\ncargo bench --bench ledger [-- OPTIONS]\ncargo bench \
@@ -59,24 +59,24 @@ const HELP: &str = "Benchmark the ledger against etcd and NATS JetStream: durabl
 /// Scenarios as (name, operation, clients). In `alone…` scenarios, each client has its own connection. A follower is
 /// killed before the first `dead…` scenario. The matching all-nodes scenarios run immediately before those, because a
 /// cluster slows down as it fills.
-const SCENARIOS: [(&str, Operation, usize); 17] = [
-    ("put-1", Operation::Put(VALUE_BYTES), 1),
-    ("put-16", Operation::Put(VALUE_BYTES), 16),
-    ("put-256", Operation::Put(VALUE_BYTES), 256),
-    ("large-64", Operation::Put(10 << 10), 64),
-    ("sum-64", Operation::Add, 64),
-    ("hot-16", Operation::Decrement, 16),
-    ("hot-64", Operation::Decrement, 64),
-    ("read-256", Operation::Read, 256),
-    ("old-64", Operation::StaleRead, 64),
-    ("mixed-64", Operation::Mixed, 64),
-    ("view-64", Operation::View, 64),
-    ("alone-put-64", Operation::Put(VALUE_BYTES), 64),
-    ("alone-read-64", Operation::Read, 64),
-    ("put-64", Operation::Put(VALUE_BYTES), 64),
-    ("read-64", Operation::Read, 64),
-    ("dead-put-64", Operation::Put(VALUE_BYTES), 64),
-    ("dead-read-64", Operation::Read, 64),
+const SCENARIOS: [(&str, KvBenchOperation, usize); 17] = [
+    ("put-1", KvBenchOperation::Put(VALUE_BYTES), 1),
+    ("put-16", KvBenchOperation::Put(VALUE_BYTES), 16),
+    ("put-256", KvBenchOperation::Put(VALUE_BYTES), 256),
+    ("large-64", KvBenchOperation::Put(10 << 10), 64),
+    ("sum-64", KvBenchOperation::Add, 64),
+    ("hot-16", KvBenchOperation::Decrement, 16),
+    ("hot-64", KvBenchOperation::Decrement, 64),
+    ("read-256", KvBenchOperation::Read, 256),
+    ("old-64", KvBenchOperation::StaleRead, 64),
+    ("mixed-64", KvBenchOperation::Mixed, 64),
+    ("view-64", KvBenchOperation::View, 64),
+    ("alone-put-64", KvBenchOperation::Put(VALUE_BYTES), 64),
+    ("alone-read-64", KvBenchOperation::Read, 64),
+    ("put-64", KvBenchOperation::Put(VALUE_BYTES), 64),
+    ("read-64", KvBenchOperation::Read, 64),
+    ("dead-put-64", KvBenchOperation::Put(VALUE_BYTES), 64),
+    ("dead-read-64", KvBenchOperation::Read, 64),
 ];
 
 /// Time allowed per scenario beyond its measurement time, for preloading the keys and warming up.
@@ -100,7 +100,7 @@ fn main() {
     }
     let binary: PathBuf = arg_or("--program", env!("CARGO_BIN_EXE_cloud-node").into());
     if std::env::args().any(|arg| arg == "growth") {
-        return growth::run(&System::Ours { name: "ours", binary });
+        return growth::run(&BenchmarkedSystem::Ours { name: "ours", binary });
     }
     let duration = Duration::from_secs_f64(arg_or("--seconds", 3.0));
     let scenarios: String = arg_or("--rows", SCENARIOS.map(|scenario| scenario.0).join(","));
@@ -113,15 +113,15 @@ fn main() {
         println!("{}: {}", system.name(), system.describe());
     }
 
-    let mut table = ResultTable::new(&systems);
+    let mut table = BenchResultTable::new(&systems);
     for round in 0..arg_or("--rounds", 3) {
         for offset in 0..systems.len() {
             let system_index = (round + offset) % systems.len();
             runtime.block_on(async {
-                let mut servers = Servers::start(&systems[system_index]).await;
+                let mut servers = BenchmarkedCluster::start(&systems[system_index]).await;
                 let mut all_running = true;
                 for &(name, operation, clients) in &scenarios {
-                    if operation == Operation::Read && matches!(servers, Servers::JetStream(_)) {
+                    if operation == KvBenchOperation::Read && matches!(servers, BenchmarkedCluster::JetStream(_)) {
                         // JetStream does not support linearizable reads.
                         continue;
                     }
@@ -134,7 +134,7 @@ fn main() {
                         let clients_per_connection = if name.starts_with("alone") { 1 } else { CLIENTS_PER_CONNECTION };
                         run_scenario(
                             &servers,
-                            LoadGenerator::connect(&servers, operation, clients, clients_per_connection).await,
+                            KvLoadGenerator::connect(&servers, operation, clients, clients_per_connection).await,
                             duration,
                         )
                         .await
@@ -158,15 +158,15 @@ fn main() {
     table.print_view_overhead(load::view_crypto_cpu());
 }
 
-fn select_systems(binary: PathBuf) -> Vec<System> {
-    let ours = System::Ours { name: "ours", binary };
+fn select_systems(binary: PathBuf) -> Vec<BenchmarkedSystem> {
+    let ours = BenchmarkedSystem::Ours { name: "ours", binary };
     let against: String = arg_or("--against", "peers".to_owned());
     let competitors = match against.as_str() {
         "nothing" => vec![],
-        "etcd" => vec![System::Etcd],
-        "jetstream" => vec![System::JetStream],
-        "peers" => vec![System::Etcd, System::JetStream],
-        path => return vec![ours, System::Ours { name: servers::OTHER_BUILD, binary: path.into() }],
+        "etcd" => vec![BenchmarkedSystem::Etcd],
+        "jetstream" => vec![BenchmarkedSystem::JetStream],
+        "peers" => vec![BenchmarkedSystem::Etcd, BenchmarkedSystem::JetStream],
+        path => return vec![ours, BenchmarkedSystem::Ours { name: servers::OTHER_BUILD, binary: path.into() }],
     };
     let (installed, missing): (Vec<_>, Vec<_>) =
         competitors.into_iter().partition(|competitor| competitor.version().is_some());
@@ -177,14 +177,18 @@ fn select_systems(binary: PathBuf) -> Vec<System> {
 }
 
 /// Measures one scenario on one system, after a warm-up.
-async fn run_scenario(servers: &Servers, mut load: LoadGenerator, duration: Duration) -> Measurement {
+async fn run_scenario(
+    servers: &BenchmarkedCluster,
+    mut load: KvLoadGenerator,
+    duration: Duration,
+) -> KvBenchMeasurement {
     load.run(WARM_UP_DURATION).await;
     let (server_cpu_before, client_cpu_before) = (servers.cpu_seconds(), servers::client_cpu_seconds());
     let mut measurement = load.run(duration).await;
     measurement.server_cpu = servers.cpu_seconds() - server_cpu_before;
     measurement.client_cpu = servers::client_cpu_seconds() - client_cpu_before;
     measurement.memory_mib = servers.memory_mib();
-    if load.operation == Operation::Decrement {
+    if load.operation == KvBenchOperation::Decrement {
         load.check_floor(servers).await;
     }
     measurement

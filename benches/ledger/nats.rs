@@ -15,39 +15,39 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
-use crate::grpc::VersionedValue;
+use crate::grpc::EtcdVersionedValue;
 
 /// A NATS connection. Clones share it, and queued requests are written together.
 #[derive(Clone)]
-pub struct Channel {
-    queue: Arc<SharedQueue>,
+pub struct NatsConnection {
+    queue: Arc<NatsRequestQueue>,
     _tasks: Arc<JoinSet<io::Result<()>>>,
 }
 
 #[derive(Default)]
-struct SharedQueue {
+struct NatsRequestQueue {
     /// Prefix of this connection's reply subjects.
     reply_prefix: String,
-    state: Mutex<QueueState>,
+    state: Mutex<NatsQueueState>,
     has_work: Notify,
 }
 
 #[derive(Default)]
-struct QueueState {
+struct NatsQueueState {
     outgoing: BytesMut,
-    pending: HashMap<u64, oneshot::Sender<Message>>,
+    pending: HashMap<u64, oneshot::Sender<NatsReply>>,
     last_id: u64,
 }
 
 /// A reply. `head` holds the headers and is empty if there are none.
-struct Message {
+struct NatsReply {
     head: Bytes,
     body: Bytes,
 }
 
 /// JetStream's acknowledgment of a published message.
 #[derive(Deserialize)]
-struct PublishAck {
+struct JetStreamPublishAck {
     #[serde(default)]
     seq: u64,
     /// The new counter value, if the message was an increment.
@@ -55,19 +55,19 @@ struct PublishAck {
     error: Option<Value>,
 }
 
-impl Channel {
-    pub async fn open(address: &str) -> io::Result<Channel> {
+impl NatsConnection {
+    pub async fn open(address: &str) -> io::Result<NatsConnection> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let (reader, mut writer) = stream.into_split();
         let reply_prefix = format!("answer.{}", rand::random::<u64>());
         let options = json!({ "verbose": false, "headers": true, "no_responders": true });
         writer.write_all(format!("CONNECT {options}\r\nSUB {reply_prefix}.* 1\r\n").as_bytes()).await?;
-        let queue = Arc::new(SharedQueue { reply_prefix, ..SharedQueue::default() });
+        let queue = Arc::new(NatsRequestQueue { reply_prefix, ..NatsRequestQueue::default() });
         let mut tasks = JoinSet::new();
         tasks.spawn(write_loop(writer, queue.clone()));
         tasks.spawn(read_loop(reader, queue.clone()));
-        Ok(Channel { queue, _tasks: Arc::new(tasks) })
+        Ok(NatsConnection { queue, _tasks: Arc::new(tasks) })
     }
 
     /// Creates the key-value store and the counter stream if they do not exist. Returns the name of the store's leader.
@@ -102,36 +102,38 @@ impl Channel {
 
     pub async fn put(&self, key: &str, value: &[u8]) -> io::Result<()> {
         let response = self.call(&format!("$KV.bench.{key}"), "", value).await?;
-        let PublishAck { error, .. } = serde_json::from_slice(&response.body)?;
+        let JetStreamPublishAck { error, .. } = serde_json::from_slice(&response.body)?;
         error.map_or(Ok(()), |error| Err(io::Error::other(format!("JetStream rejected the write: {error}"))))
     }
 
     /// Increments a native JetStream counter, which has no floor.
     pub async fn add(&self) -> io::Result<()> {
         let response = self.call("sum.bench", "Nats-Incr: 1\r\n", b"").await?;
-        let PublishAck { val, error, .. } = serde_json::from_slice(&response.body)?;
+        let JetStreamPublishAck { val, error, .. } = serde_json::from_slice(&response.body)?;
         val.map(drop).ok_or_else(|| io::Error::other(format!("JetStream rejected the increment: {error:?}")))
     }
 
     /// Reads a key, returning an empty value if it is absent. The read is served by a single node and may be stale.
-    pub async fn get(&self, key: &str) -> io::Result<VersionedValue> {
+    pub async fn get(&self, key: &str) -> io::Result<EtcdVersionedValue> {
         let response = self.call(&format!("$JS.API.DIRECT.GET.KV_bench.$KV.bench.{key}"), "", b"").await?;
         let head = std::str::from_utf8(&response.head).map_err(io::Error::other)?;
         let sequence = head.lines().find_map(|line| line.strip_prefix("Nats-Sequence: "));
         let mod_revision = sequence.and_then(|number| number.trim_end().parse().ok());
-        Ok(mod_revision
-            .map_or_else(VersionedValue::default, |mod_revision| VersionedValue { value: response.body, mod_revision }))
+        Ok(mod_revision.map_or_else(EtcdVersionedValue::default, |mod_revision| EtcdVersionedValue {
+            value: response.body,
+            mod_revision,
+        }))
     }
 
     /// Writes `value` if the key's modification revision equals `mod_revision`, and returns the new revision.
     pub async fn compare_and_swap(&self, key: &str, mod_revision: u64, value: &[u8]) -> io::Result<Option<u64>> {
         let head = format!("Nats-Expected-Last-Subject-Sequence: {mod_revision}\r\n");
         let response = self.call(&format!("$KV.bench.{key}"), &head, value).await?;
-        let PublishAck { seq, error, .. } = serde_json::from_slice(&response.body)?;
+        let JetStreamPublishAck { seq, error, .. } = serde_json::from_slice(&response.body)?;
         Ok(error.is_none().then_some(seq))
     }
 
-    async fn call(&self, subject: &str, headers: &str, body: &[u8]) -> io::Result<Message> {
+    async fn call(&self, subject: &str, headers: &str, body: &[u8]) -> io::Result<NatsReply> {
         let (sender, receiver) = oneshot::channel();
         {
             let mut state = self.queue.state.lock();
@@ -154,7 +156,7 @@ impl Channel {
     }
 }
 
-async fn write_loop(mut writer: OwnedWriteHalf, queue: Arc<SharedQueue>) -> io::Result<()> {
+async fn write_loop(mut writer: OwnedWriteHalf, queue: Arc<NatsRequestQueue>) -> io::Result<()> {
     loop {
         queue.has_work.notified().await;
         let outgoing = queue.state.lock().outgoing.split();
@@ -162,7 +164,7 @@ async fn write_loop(mut writer: OwnedWriteHalf, queue: Arc<SharedQueue>) -> io::
     }
 }
 
-async fn read_loop(mut reader: OwnedReadHalf, queue: Arc<SharedQueue>) -> io::Result<()> {
+async fn read_loop(mut reader: OwnedReadHalf, queue: Arc<NatsRequestQueue>) -> io::Result<()> {
     let mut buffer = BytesMut::with_capacity(64 << 10);
     while reader.read_buf(&mut buffer).await? > 0 {
         while let Some((subject, message)) = parse_message(&mut buffer)? {
@@ -185,7 +187,7 @@ async fn read_loop(mut reader: OwnedReadHalf, queue: Arc<SharedQueue>) -> io::Re
 
 /// Removes the next complete message from the buffer and returns it with its subject. For a control line, the operation
 /// name replaces the subject.
-fn parse_message(buffer: &mut BytesMut) -> io::Result<Option<(String, Message)>> {
+fn parse_message(buffer: &mut BytesMut) -> io::Result<Option<(String, NatsReply)>> {
     let Some(end) = buffer.windows(2).position(|window| window == b"\r\n") else { return Ok(None) };
     let line = std::str::from_utf8(&buffer[..end]).map_err(io::Error::other)?;
     let words: Vec<&str> = line.split(' ').collect();
@@ -197,7 +199,7 @@ fn parse_message(buffer: &mut BytesMut) -> io::Result<Option<(String, Message)>>
         _ => {
             let word = words[0].to_owned();
             buffer.advance(end + 2);
-            return Ok(Some((word, Message { head: Bytes::new(), body: Bytes::new() })));
+            return Ok(Some((word, NatsReply { head: Bytes::new(), body: Bytes::new() })));
         }
     };
     if buffer.len() < end + 2 + total_len + 2 {
@@ -208,5 +210,5 @@ fn parse_message(buffer: &mut BytesMut) -> io::Result<Option<(String, Message)>>
     let mut body = buffer.split_to(total_len).freeze();
     buffer.advance(2);
     let head = body.split_to(head);
-    Ok(Some((subject, Message { head, body })))
+    Ok(Some((subject, NatsReply { head, body })))
 }

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::kv::route;
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time;
 use image_cloud_node::admin::data_dir::DataDir;
-use image_cloud_node::raft::{Command, RaftConfig, RaftNode};
+use image_cloud_node::raft::{RaftCommand, RaftConfig, RaftNode};
 use testkit::single_raft::{NullTransport, unused_addresses};
 use testkit::{TestCluster, wait_for};
 
@@ -100,9 +100,9 @@ async fn write(raft: &RaftNode, round: u8, key: u64) {
     let operations =
         vec![KvOperation::Put { key: Bytes::from(key.to_string()), value: value(round), expires_in_ms: None }];
     let id = RequestId((u128::from(round) << 64 | u128::from(key)).to_be_bytes());
-    let writes = [WriteCommand::kv(id, operations)].into();
+    let writes = [LedgerWriteCommand::kv(id, operations)].into();
     raft.group()
-        .propose(Command::Ledger {
+        .propose(RaftCommand::Ledger {
             stamp: LedgerTime(time::unix_millis()),
             date: UnixMillis(time::unix_millis()),
             writes,

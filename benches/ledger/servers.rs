@@ -16,31 +16,31 @@ use crate::{grpc, nats};
 pub const OTHER_BUILD: &str = "other";
 
 /// A system under test.
-pub enum System {
+pub enum BenchmarkedSystem {
     Ours { name: &'static str, binary: PathBuf },
     Etcd,
     JetStream,
 }
 
-impl System {
+impl BenchmarkedSystem {
     pub fn name(&self) -> &'static str {
         match self {
-            System::Ours { name, .. } => name,
-            System::Etcd => "etcd",
-            System::JetStream => "JetStream",
+            BenchmarkedSystem::Ours { name, .. } => name,
+            BenchmarkedSystem::Etcd => "etcd",
+            BenchmarkedSystem::JetStream => "JetStream",
         }
     }
 
     pub fn describe(&self) -> String {
         match self {
-            System::Ours { binary, .. } => {
+            BenchmarkedSystem::Ours { binary, .. } => {
                 format!("{}, HTTP/1.1; plaintext client connections, TLS 1.3 between nodes", binary.display())
             }
-            System::Etcd => {
+            BenchmarkedSystem::Etcd => {
                 let version = self.version().unwrap_or_default();
                 format!("{version}; gRPC over HTTP/2, no TLS")
             }
-            System::JetStream => {
+            BenchmarkedSystem::JetStream => {
                 let version = self.version().unwrap_or_default();
                 format!("{version}, fsync on every write; no TLS")
             }
@@ -50,9 +50,9 @@ impl System {
     /// Returns an external system's version string, or `None` if it is not installed.
     pub fn version(&self) -> Option<String> {
         let binary = match self {
-            System::Ours { .. } => return None,
-            System::Etcd => "etcd",
-            System::JetStream => "nats-server",
+            BenchmarkedSystem::Ours { .. } => return None,
+            BenchmarkedSystem::Etcd => "etcd",
+            BenchmarkedSystem::JetStream => "nats-server",
         };
         let output = Command::new(binary).arg("--version").output().ok()?;
         Some(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned())
@@ -60,46 +60,50 @@ impl System {
 }
 
 /// A running three-node cluster, stopped on drop.
-pub enum Servers {
+pub enum BenchmarkedCluster {
     Ours { cluster: TestCluster, leader: u16 },
-    Etcd(ExternalCluster),
-    JetStream(ExternalCluster),
+    Etcd(EtcdOrNatsCluster),
+    JetStream(EtcdOrNatsCluster),
 }
 
 /// The three processes of an external system, in port order, and the index of the leader.
-pub struct ExternalCluster {
+pub struct EtcdOrNatsCluster {
     processes: Vec<Child>,
     ports: [u16; 3],
     leader: usize,
     _directory: tempfile::TempDir,
 }
 
-impl Servers {
-    pub async fn start(system: &System) -> Servers {
+impl BenchmarkedCluster {
+    pub async fn start(system: &BenchmarkedSystem) -> BenchmarkedCluster {
         match system {
-            System::Ours { binary, .. } => {
+            BenchmarkedSystem::Ours { binary, .. } => {
                 let mut cluster = TestCluster::configure(3, "");
                 cluster.binary = binary.clone();
                 (1..=3).for_each(|id| cluster.spawn(id));
                 let leader = cluster.wait_until_stable().await.node.0;
-                Servers::Ours { cluster, leader }
+                BenchmarkedCluster::Ours { cluster, leader }
             }
-            System::Etcd => Servers::Etcd(start_etcd().await),
-            System::JetStream => Servers::JetStream(start_jetstream().await),
+            BenchmarkedSystem::Etcd => BenchmarkedCluster::Etcd(start_etcd().await),
+            BenchmarkedSystem::JetStream => BenchmarkedCluster::JetStream(start_jetstream().await),
         }
     }
 
     /// Returns the leader's client address.
     pub fn leader_address(&self) -> String {
         match self {
-            Servers::Ours { cluster, leader } => cluster.url(*leader).trim_start_matches("http://").to_owned(),
-            Servers::Etcd(external) | Servers::JetStream(external) => address(external.ports[external.leader]),
+            BenchmarkedCluster::Ours { cluster, leader } => {
+                cluster.url(*leader).trim_start_matches("http://").to_owned()
+            }
+            BenchmarkedCluster::Etcd(external) | BenchmarkedCluster::JetStream(external) => {
+                address(external.ports[external.leader])
+            }
         }
     }
 
     /// Rediscovers our cluster's leader, in case leadership was transferred.
     pub async fn refresh_leader(&mut self) {
-        if let Servers::Ours { cluster, leader } = self {
+        if let BenchmarkedCluster::Ours { cluster, leader } = self {
             *leader = cluster.wait_until_stable().await.node.0;
         }
     }
@@ -107,8 +111,8 @@ impl Servers {
     /// Kills one follower with SIGKILL.
     pub fn kill_follower(&mut self) {
         match self {
-            Servers::Ours { cluster, leader } => cluster.kill(*leader % 3 + 1),
-            Servers::Etcd(external) | Servers::JetStream(external) => {
+            BenchmarkedCluster::Ours { cluster, leader } => cluster.kill(*leader % 3 + 1),
+            BenchmarkedCluster::Etcd(external) | BenchmarkedCluster::JetStream(external) => {
                 let mut follower = external.processes.remove((external.leader + 1) % 3);
                 follower.kill().unwrap();
                 follower.wait().unwrap();
@@ -118,8 +122,8 @@ impl Servers {
 
     fn pids(&self) -> Vec<u32> {
         match self {
-            Servers::Ours { cluster, .. } => cluster.pids(),
-            Servers::Etcd(external) | Servers::JetStream(external) => {
+            BenchmarkedCluster::Ours { cluster, .. } => cluster.pids(),
+            BenchmarkedCluster::Etcd(external) | BenchmarkedCluster::JetStream(external) => {
                 external.processes.iter().map(Child::id).collect()
             }
         }
@@ -136,7 +140,7 @@ impl Servers {
     }
 }
 
-impl Drop for ExternalCluster {
+impl Drop for EtcdOrNatsCluster {
     fn drop(&mut self) {
         for process in &mut self.processes {
             let _ = process.kill();
@@ -160,7 +164,7 @@ fn spawn(mut command: Command, log: &Path) -> Child {
     command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
 }
 
-async fn start_etcd() -> ExternalCluster {
+async fn start_etcd() -> EtcdOrNatsCluster {
     let directory = tempfile::tempdir().unwrap();
     let ports = free_ports::<6>();
     let url = |port: u16| format!("http://127.0.0.1:{port}");
@@ -177,7 +181,7 @@ async fn start_etcd() -> ExternalCluster {
         spawn(etcd, &directory.path().join(format!("n{node}.log")))
     });
     let [first, second, third, ..] = ports;
-    let mut external = ExternalCluster {
+    let mut external = EtcdOrNatsCluster {
         processes: processes.collect(),
         ports: [first, second, third],
         leader: 0,
@@ -185,7 +189,7 @@ async fn start_etcd() -> ExternalCluster {
     };
     external.leader = wait_for("etcd has a leader", async || {
         for (index, port) in external.ports.iter().enumerate() {
-            let (member, leader) = grpc::Channel::open(&address(*port)).await.ok()?.status().await.ok()?;
+            let (member, leader) = grpc::GrpcChannel::open(&address(*port)).await.ok()?.status().await.ok()?;
             if member == leader {
                 return Some(index);
             }
@@ -197,7 +201,7 @@ async fn start_etcd() -> ExternalCluster {
 }
 
 /// Starts three nodes that fsync each write before acknowledging it, with a key-value store and a counter stream.
-async fn start_jetstream() -> ExternalCluster {
+async fn start_jetstream() -> EtcdOrNatsCluster {
     let directory = tempfile::tempdir().unwrap();
     let ports = free_ports::<6>();
     let routes: Vec<String> = ports[3..].iter().map(|port| format!("nats://{}", address(*port))).collect();
@@ -215,14 +219,14 @@ async fn start_jetstream() -> ExternalCluster {
         spawn(server, &directory.path().join(format!("n{node}.log")))
     });
     let [first, second, third, ..] = ports;
-    let mut external = ExternalCluster {
+    let mut external = EtcdOrNatsCluster {
         processes: processes.collect(),
         ports: [first, second, third],
         leader: 0,
         _directory: directory,
     };
     external.leader = wait_for("JetStream has a leader", async || {
-        let channel = nats::Channel::open(&address(first)).await.ok()?;
+        let channel = nats::NatsConnection::open(&address(first)).await.ok()?;
         // A request sent too early never gets a response.
         let leader = timeout(Duration::from_secs(2), channel.ensure_store()).await.ok()?.ok()?;
         leader.strip_prefix('n')?.parse().ok()

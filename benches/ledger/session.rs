@@ -6,8 +6,8 @@ use bytes::Bytes;
 use image_cloud_base::protocol::sharing::route;
 use testkit::users::{TestUser, unique_request_id};
 
-use crate::grpc::{self, VersionedValue};
-use crate::servers::Servers;
+use crate::grpc::{self, EtcdVersionedValue};
+use crate::servers::BenchmarkedCluster;
 use crate::{http1, nats};
 
 const COUNTER: &str = "counter";
@@ -15,58 +15,66 @@ const COUNTER: &str = "counter";
 /// Default number of clients per connection. Both higher and lower values slow down etcd and JetStream.
 pub const CLIENTS_PER_CONNECTION: usize = 16;
 
-pub enum Session {
-    Ours(http1::Channel),
+pub enum KvBenchClient {
+    Ours(http1::BatchingKvChannel),
     /// A session that views an image. Its requests are signed and never batched.
     Viewer {
-        connection: http1::Connection,
+        connection: http1::Http1Connection,
         user: Box<TestUser>,
         body: Vec<u8>,
     },
     /// A session with an external system, with this client's cached counter value.
     External {
-        store: ExternalStore,
-        counter: Option<VersionedValue>,
+        store: EtcdOrNatsClient,
+        counter: Option<EtcdVersionedValue>,
     },
 }
 
 /// An external key-value store with per-key revisions.
 #[derive(Clone)]
-pub enum ExternalStore {
-    Etcd(grpc::Channel),
-    JetStream(nats::Channel),
+pub enum EtcdOrNatsClient {
+    Etcd(grpc::GrpcChannel),
+    JetStream(nats::NatsConnection),
 }
 
 /// Connects `clients` sessions to the leader, with at most `clients_per_connection` per connection.
-pub async fn connect(servers: &Servers, clients: usize, clients_per_connection: usize) -> io::Result<Vec<Session>> {
+pub async fn connect(
+    servers: &BenchmarkedCluster,
+    clients: usize,
+    clients_per_connection: usize,
+) -> io::Result<Vec<KvBenchClient>> {
     let address = servers.leader_address();
     let connections = clients.div_ceil(clients_per_connection);
     let mut sessions = Vec::new();
     for connection in 0..connections {
         let assigned_clients = (connection..clients).step_by(connections);
         let store = match servers {
-            Servers::Ours { .. } => {
+            BenchmarkedCluster::Ours { .. } => {
                 // The timestamp keeps request IDs distinct from those of earlier scenarios.
                 let id = image_cloud_base::time::unix_millis() << 16 | connection as u64;
-                let channel = http1::Channel::open(&address, id).await?;
-                sessions.extend(assigned_clients.map(|_| Session::Ours(channel.clone())));
+                let channel = http1::BatchingKvChannel::open(&address, id).await?;
+                sessions.extend(assigned_clients.map(|_| KvBenchClient::Ours(channel.clone())));
                 continue;
             }
-            Servers::Etcd(_) => ExternalStore::Etcd(grpc::Channel::open(&address).await?),
-            Servers::JetStream(_) => ExternalStore::JetStream(nats::Channel::open(&address).await?),
+            BenchmarkedCluster::Etcd(_) => EtcdOrNatsClient::Etcd(grpc::GrpcChannel::open(&address).await?),
+            BenchmarkedCluster::JetStream(_) => {
+                EtcdOrNatsClient::JetStream(nats::NatsConnection::open(&address).await?)
+            }
         };
-        sessions.extend(assigned_clients.map(|_| Session::External { store: store.clone(), counter: None }));
+        sessions.extend(assigned_clients.map(|_| KvBenchClient::External { store: store.clone(), counter: None }));
     }
     Ok(sessions)
 }
 
-impl Session {
+impl KvBenchClient {
     pub async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<()> {
         match self {
-            Session::Ours(channel) => channel.put(key, value).await,
-            Session::External { store: ExternalStore::Etcd(channel), .. } => channel.put(key, value).await,
-            Session::External { store: ExternalStore::JetStream(channel), .. } => channel.put(key, value).await,
-            Session::Viewer { .. } => Err(unsupported_for_viewer()),
+            KvBenchClient::Ours(channel) => channel.put(key, value).await,
+            KvBenchClient::External { store: EtcdOrNatsClient::Etcd(channel), .. } => channel.put(key, value).await,
+            KvBenchClient::External { store: EtcdOrNatsClient::JetStream(channel), .. } => {
+                channel.put(key, value).await
+            }
+            KvBenchClient::Viewer { .. } => Err(unsupported_for_viewer()),
         }
     }
 
@@ -77,12 +85,12 @@ impl Session {
 
     async fn get(&mut self, key: &str, allow_stale: bool) -> io::Result<Bytes> {
         match self {
-            Session::Ours(channel) => {
+            KvBenchClient::Ours(channel) => {
                 let stored = channel.get(key, allow_stale).await?;
                 Ok(stored.and_then(|item| item.value).unwrap_or_default().into())
             }
-            Session::External { store, .. } => Ok(store.get(key, allow_stale).await?.value),
-            Session::Viewer { .. } => Err(unsupported_for_viewer()),
+            KvBenchClient::External { store, .. } => Ok(store.get(key, allow_stale).await?.value),
+            KvBenchClient::Viewer { .. } => Err(unsupported_for_viewer()),
         }
     }
 
@@ -97,25 +105,27 @@ impl Session {
     /// Increments a counter with no floor and returns the number of attempts.
     pub async fn add(&mut self) -> io::Result<u64> {
         match self {
-            Session::Ours(channel) => channel.add(COUNTER, 1, None).await.map(|_| 1),
-            Session::External { store: ExternalStore::JetStream(channel), .. } => channel.add().await.map(|()| 1),
-            Session::External { store, counter } => Ok(store.add_with_cas(counter, 1).await?.1),
-            Session::Viewer { .. } => Err(unsupported_for_viewer()),
+            KvBenchClient::Ours(channel) => channel.add(COUNTER, 1, None).await.map(|_| 1),
+            KvBenchClient::External { store: EtcdOrNatsClient::JetStream(channel), .. } => {
+                channel.add().await.map(|()| 1)
+            }
+            KvBenchClient::External { store, counter } => Ok(store.add_with_cas(counter, 1).await?.1),
+            KvBenchClient::Viewer { .. } => Err(unsupported_for_viewer()),
         }
     }
 
     /// Decrements the counter unless it is zero. Returns whether it was decremented, and the number of attempts.
     pub async fn decrement(&mut self) -> io::Result<(bool, u64)> {
         match self {
-            Session::Ours(channel) => Ok((channel.add(COUNTER, -1, Some(0)).await?, 1)),
-            Session::External { store, counter } => store.add_with_cas(counter, -1).await,
-            Session::Viewer { .. } => Err(unsupported_for_viewer()),
+            KvBenchClient::Ours(channel) => Ok((channel.add(COUNTER, -1, Some(0)).await?, 1)),
+            KvBenchClient::External { store, counter } => store.add_with_cas(counter, -1).await,
+            KvBenchClient::Viewer { .. } => Err(unsupported_for_viewer()),
         }
     }
 
     /// Views the image, or decrements the counter on systems without views. Returns the number of attempts.
     pub async fn view(&mut self) -> io::Result<u64> {
-        let Session::Viewer { connection, user, body } = self else {
+        let KvBenchClient::Viewer { connection, user, body } = self else {
             let (decremented, attempts) = self.decrement().await?;
             assert!(decremented, "the counter reached its floor");
             return Ok(attempts);
@@ -125,18 +135,18 @@ impl Session {
     }
 }
 
-impl ExternalStore {
-    async fn get(&mut self, key: &str, allow_stale: bool) -> io::Result<VersionedValue> {
+impl EtcdOrNatsClient {
+    async fn get(&mut self, key: &str, allow_stale: bool) -> io::Result<EtcdVersionedValue> {
         match self {
-            ExternalStore::Etcd(channel) => channel.get(key, allow_stale).await,
+            EtcdOrNatsClient::Etcd(channel) => channel.get(key, allow_stale).await,
             // JetStream only supports single-node reads, which may be stale.
-            ExternalStore::JetStream(channel) => channel.get(key).await,
+            EtcdOrNatsClient::JetStream(channel) => channel.get(key).await,
         }
     }
 
     /// Adds to the counter with a compare-and-swap loop, unless the result would be negative. Returns whether it was
     /// updated, and the number of attempts.
-    async fn add_with_cas(&mut self, counter: &mut Option<VersionedValue>, delta: i64) -> io::Result<(bool, u64)> {
+    async fn add_with_cas(&mut self, counter: &mut Option<EtcdVersionedValue>, delta: i64) -> io::Result<(bool, u64)> {
         for attempts in 1.. {
             let (cached, is_fresh) = match counter.take() {
                 Some(cached) => (cached, false),
@@ -152,14 +162,16 @@ impl ExternalStore {
             }
             let next = Bytes::from(next.to_string());
             let swapped = match self {
-                ExternalStore::Etcd(channel) => channel.compare_and_swap(COUNTER, cached.mod_revision, &next).await?,
-                ExternalStore::JetStream(channel) => {
+                EtcdOrNatsClient::Etcd(channel) => {
+                    channel.compare_and_swap(COUNTER, cached.mod_revision, &next).await?
+                }
+                EtcdOrNatsClient::JetStream(channel) => {
                     channel.compare_and_swap(COUNTER, cached.mod_revision, &next).await?.ok_or(None)
                 }
             };
             match swapped {
                 Ok(mod_revision) => {
-                    *counter = Some(VersionedValue { value: next, mod_revision });
+                    *counter = Some(EtcdVersionedValue { value: next, mod_revision });
                     return Ok((true, attempts));
                 }
                 Err(current) => *counter = current,

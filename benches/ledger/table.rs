@@ -5,24 +5,24 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::load::Measurement;
-use crate::servers::{OTHER_BUILD, System};
+use crate::load::KvBenchMeasurement;
+use crate::servers::{BenchmarkedSystem, OTHER_BUILD};
 use crate::support::{format_verdict, quantile};
 
 /// A report row: scenario, label, metric accessor and the target ratio of our result to etcd's.
-type ReportRow = (&'static str, &'static str, fn(&Measurement) -> f64, Option<Target>);
+type EtcdComparisonRow = (&'static str, &'static str, fn(&KvBenchMeasurement) -> f64, Option<BenchTargetRatio>);
 
-enum Target {
+enum BenchTargetRatio {
     AtLeast(f64),
     AtMost(f64),
 }
 
-use Target::{AtLeast, AtMost};
+use BenchTargetRatio::{AtLeast, AtMost};
 
 /// Target ratio against systems other than etcd.
 const PARITY_RATIO: f64 = 1.0;
 
-const REPORT_ROWS: [ReportRow; 31] = [
+const REPORT_ROWS: [EtcdComparisonRow; 31] = [
     ("put-1", "durable puts/s, 1 client", throughput, Some(AtLeast(1.0))),
     ("put-16", "durable puts/s, 16 clients", throughput, Some(AtLeast(1.0))),
     ("put-64", "durable puts/s, 64 clients", throughput, Some(AtLeast(3.0))),
@@ -32,10 +32,10 @@ const REPORT_ROWS: [ReportRow; 31] = [
     ("put-16", "put latency p50 (ms), 16 clients", p50, None),
     ("put-64", "put latency p50 (ms), 64 clients", p50, None),
     ("put-256", "put latency p50 (ms), 256 clients", p50, None),
-    ("put-1", "server CPU s per 10,000 puts, 1 client", Measurement::cpu_per_10k, Some(AtMost(0.5))),
-    ("put-16", "server CPU s per 10,000 puts, 16 clients", Measurement::cpu_per_10k, Some(AtMost(0.5))),
-    ("put-64", "server CPU s per 10,000 puts, 64 clients", Measurement::cpu_per_10k, Some(AtMost(0.5))),
-    ("put-256", "server CPU s per 10,000 puts, 256 clients", Measurement::cpu_per_10k, Some(AtMost(0.5))),
+    ("put-1", "server CPU s per 10,000 puts, 1 client", KvBenchMeasurement::cpu_per_10k, Some(AtMost(0.5))),
+    ("put-16", "server CPU s per 10,000 puts, 16 clients", KvBenchMeasurement::cpu_per_10k, Some(AtMost(0.5))),
+    ("put-64", "server CPU s per 10,000 puts, 64 clients", KvBenchMeasurement::cpu_per_10k, Some(AtMost(0.5))),
+    ("put-256", "server CPU s per 10,000 puts, 256 clients", KvBenchMeasurement::cpu_per_10k, Some(AtMost(0.5))),
     ("put-256", "max node memory under load (MiB)", |measurement| measurement.memory_mib, Some(AtMost(1.0 / 3.0))),
     ("sum-64", "counter increments/s, 64 clients", throughput, Some(AtLeast(60.0))),
     ("hot-16", "decrements/s with a floor, 16 clients", throughput, Some(AtLeast(60.0))),
@@ -43,47 +43,47 @@ const REPORT_ROWS: [ReportRow; 31] = [
     ("hot-64", "attempts per decrement, 64 clients", |measurement| measurement.attempts, None),
     ("read-64", "linearizable reads/s, 64 clients", throughput, Some(AtLeast(2.5))),
     ("read-256", "linearizable reads/s, 256 clients", throughput, Some(AtLeast(2.5))),
-    ("read-64", "server CPU s per 10,000 reads, 64 clients", Measurement::cpu_per_10k, None),
+    ("read-64", "server CPU s per 10,000 reads, 64 clients", KvBenchMeasurement::cpu_per_10k, None),
     ("old-64", "stale reads/s, 64 clients", throughput, Some(AtLeast(1.0))),
     ("alone-put-64", "durable puts/s, 64 connections", throughput, Some(AtLeast(1.0))),
     ("alone-read-64", "linearizable reads/s, 64 connections", throughput, Some(AtLeast(1.0))),
     ("mixed-64", "mixed ops/s (90% reads), 64 clients", throughput, Some(AtLeast(1.0))),
     ("view-64", "views/s of one image, 64 clients", throughput, Some(AtLeast(20.0))),
-    ("view-64", "server CPU s per 10,000 views, 64 clients", Measurement::cpu_per_10k, None),
-    ("put-256", "client CPU share, puts, 256 clients", Measurement::client_cpu_share, None),
-    ("read-64", "client CPU share, reads", Measurement::client_cpu_share, None),
+    ("view-64", "server CPU s per 10,000 views, 64 clients", KvBenchMeasurement::cpu_per_10k, None),
+    ("put-256", "client CPU share, puts, 256 clients", KvBenchMeasurement::client_cpu_share, None),
+    ("read-64", "client CPU share, reads", KvBenchMeasurement::client_cpu_share, None),
     ("dead-put-64", "durable puts/s, 64 clients, one node down", throughput, Some(AtLeast(3.0))),
     ("dead-read-64", "linearizable reads/s, one node down", throughput, Some(AtLeast(2.5))),
 ];
 
-fn throughput(measurement: &Measurement) -> f64 {
+fn throughput(measurement: &KvBenchMeasurement) -> f64 {
     measurement.throughput
 }
 
-fn p50(measurement: &Measurement) -> f64 {
+fn p50(measurement: &KvBenchMeasurement) -> f64 {
     measurement.p50_ms
 }
 
 /// Measurements from all rounds.
-pub struct ResultTable {
+pub struct BenchResultTable {
     names: Vec<&'static str>,
     /// Keyed by system and scenario, then by round.
-    measurements: BTreeMap<(usize, &'static str), BTreeMap<usize, Measurement>>,
+    measurements: BTreeMap<(usize, &'static str), BTreeMap<usize, KvBenchMeasurement>>,
 }
 
-impl ResultTable {
-    pub fn new(systems: &[System]) -> ResultTable {
-        ResultTable { names: systems.iter().map(System::name).collect(), measurements: BTreeMap::new() }
+impl BenchResultTable {
+    pub fn new(systems: &[BenchmarkedSystem]) -> BenchResultTable {
+        BenchResultTable { names: systems.iter().map(BenchmarkedSystem::name).collect(), measurements: BTreeMap::new() }
     }
 
-    pub fn add(&mut self, round: usize, system: usize, scenario: &'static str, measurement: Measurement) {
+    pub fn add(&mut self, round: usize, system: usize, scenario: &'static str, measurement: KvBenchMeasurement) {
         self.measurements.entry((system, scenario)).or_default().insert(round, measurement);
     }
 
     /// Prints the CPU cost of a view relative to a plain write plus the view's public-key operations, if both scenarios
     /// were measured. `crypto_cpu` is the cost of those operations. It is measured only once, so this is a ratio of medians.
     pub fn print_view_overhead(&self, crypto_cpu: f64) {
-        let cost = |scenario| self.cell(0, scenario, Measurement::cpu_per_10k).map(|(median, _)| median);
+        let cost = |scenario| self.cell(0, scenario, KvBenchMeasurement::cpu_per_10k).map(|(median, _)| median);
         let (Some(view), Some(put)) = (cost("view-64"), cost("alone-put-64")) else { return };
         let ratio = view / (put + crypto_cpu);
         println!(
@@ -108,7 +108,12 @@ impl ResultTable {
     }
 
     /// Returns the median across rounds, and its display text in the form `median [min-max]`.
-    fn cell(&self, system: usize, scenario: &'static str, metric: fn(&Measurement) -> f64) -> Option<(f64, String)> {
+    fn cell(
+        &self,
+        system: usize,
+        scenario: &'static str,
+        metric: fn(&KvBenchMeasurement) -> f64,
+    ) -> Option<(f64, String)> {
         let rounds: Vec<f64> = self.measurements.get(&(system, scenario))?.values().map(metric).collect();
         let [min, median, max] = [0.0, 0.5, 1.0].map(|fraction| quantile(&rounds, fraction));
         let text = format!("{} [{}-{}]", format_compact(median), format_compact(min), format_compact(max));
@@ -116,7 +121,7 @@ impl ResultTable {
     }
 
     /// Returns our result divided by the other system's, as the median over the rounds that measured both.
-    fn ratio(&self, system: usize, scenario: &'static str, metric: fn(&Measurement) -> f64) -> Option<f64> {
+    fn ratio(&self, system: usize, scenario: &'static str, metric: fn(&KvBenchMeasurement) -> f64) -> Option<f64> {
         let (ours, theirs) = (self.measurements.get(&(0, scenario))?, self.measurements.get(&(system, scenario))?);
         let per_round = ours.iter().filter_map(|(round, ours)| Some(metric(ours) / metric(theirs.get(round)?)));
         let ratios: Vec<f64> = per_round.collect();
@@ -132,7 +137,7 @@ fn format_compact(number: f64) -> String {
     }
 }
 
-impl fmt::Display for ResultTable {
+impl fmt::Display for BenchResultTable {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{:<46} {:>24}", "", self.names[0])?;
         for name in &self.names[1..] {
@@ -161,9 +166,9 @@ impl fmt::Display for ResultTable {
     }
 }
 
-impl Target {
+impl BenchTargetRatio {
     /// Returns the target against `system`: this row's own target for etcd, and parity for any other system.
-    fn for_system(&self, system: &str) -> Target {
+    fn for_system(&self, system: &str) -> BenchTargetRatio {
         match *self {
             AtLeast(limit) => AtLeast(if system == "etcd" { limit } else { PARITY_RATIO }),
             AtMost(limit) => AtMost(if system == "etcd" { limit } else { PARITY_RATIO }),

@@ -6,17 +6,17 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::inbox::{InboxRequest, Presence};
-use image_cloud_base::protocol::sharing::Registration;
+use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
+use image_cloud_base::protocol::sharing::RegisterUserRequest;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
-use image_cloud_client::{ClientSettings, Cluster, Signer};
+use image_cloud_client::{ClientSettings, Cluster, UserRequestSigner};
 use testkit::TestCluster;
 use tokio::io::{AsyncReadExt, copy, repeat, sink};
 use tokio::time::sleep;
 
 use crate::support::{cpu_seconds, format_verdict, memory_mib};
-use crate::{TransferFixture, UNREACHABLE_ADDRESS, peak_mib};
+use crate::{P2pTransferFixture, UNREACHABLE_ADDRESS, peak_mib};
 
 /// How often each user's client announces its presence.
 const PRESENCE_INTERVAL: Duration = Duration::from_secs(60);
@@ -37,12 +37,12 @@ pub async fn bench_idle_users(users: usize) {
     let client = Cluster::new(ClientSettings::new(nodes, 1)).unwrap();
     let cluster_id = client.identity().await.unwrap().cluster_id;
     let registrations = stream::iter(0..users).map(async |number| {
-        let signer = Signer::generate(cluster_id).unwrap();
-        let registration = Registration { name: format!("peer{number}"), keys: signer.keys(), invitation: None };
+        let signer = UserRequestSigner::generate(cluster_id).unwrap();
+        let registration = RegisterUserRequest { name: format!("peer{number}"), keys: signer.keys(), invitation: None };
         client.register(&signer, new_request_id(), &registration).await.unwrap();
         signer
     });
-    let signers: Vec<Signer> = registrations.buffered(MAX_CONCURRENT_REGISTRATIONS).collect().await;
+    let signers: Vec<UserRequestSigner> = registrations.buffered(MAX_CONCURRENT_REGISTRATIONS).collect().await;
     client.status().await;
 
     let before = cpu_seconds(pid);
@@ -53,7 +53,7 @@ pub async fn bench_idle_users(users: usize) {
         // Spread the announcements over the interval in whole seconds, as real clients do.
         let offset = Duration::from_secs(PRESENCE_INTERVAL.as_secs() * number as u64 / users as u64);
         sleep(offset).await;
-        let presence = Presence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(leader) };
+        let presence = UserPresence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(leader) };
         client.send_inbox_request(signer, new_request_id(), &InboxRequest::Appear(presence)).await.unwrap();
         let _relay = client.open_relay(signer, leader, None).await.unwrap();
         sleep(PRESENCE_INTERVAL - offset).await;
@@ -66,13 +66,13 @@ pub async fn bench_idle_users(users: usize) {
 
 /// Measures a node's memory growth while it relays five concurrent transfers for each of two recipients.
 pub async fn bench_relayed_transfers() {
-    let fixture = TransferFixture::start(1, 100_000).await;
+    let fixture = P2pTransferFixture::start(1, 100_000).await;
     let [alice, bob, carol] =
         join_all(["alice", "bob", "carol"].map(|name| fixture.open_session(name))).await.try_into().ok().unwrap();
     let node = alice.cluster.pick_relay_node(alice.signer()).await.unwrap();
     alice.offer(&fixture.files[0], carol.identity.user()).await.unwrap();
     alice
-        .send_inbox_request(&InboxRequest::Appear(Presence { addresses: Vec::new(), node: Some(node) }))
+        .send_inbox_request(&InboxRequest::Appear(UserPresence { addresses: Vec::new(), node: Some(node) }))
         .await
         .unwrap();
     let open_relay = async |recipient: &UserSession| {

@@ -22,14 +22,14 @@ use std::time::Duration;
 use actix_web::{App, HttpResponse, HttpServer, web};
 use bytes::Bytes;
 use futures::stream;
-use image_cloud_base::config::secrets::{CertificateAuthority, Credentials, Validity};
+use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity, NodeTlsCredentials};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::inbox::{InboxRequest, Presence};
+use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_client::keystore::KeyStore;
 use image_cloud_client::sharing::UserSession;
-use image_cloud_client::{ClientSettings, Cluster, SealedFile};
-use image_cloud_image::Limits;
+use image_cloud_client::{ClientSettings, Cluster, SealedImageFile};
+use image_cloud_image::ImageSizeLimits;
 use image_cloud_node::http::{ServerCertificate, server_config};
 use testkit::{TestCluster, test_png, wait_for};
 use tokio::io::AsyncReadExt;
@@ -69,7 +69,7 @@ fn main() {
 }
 
 async fn compare(rounds: usize, files: usize, bytes: usize) {
-    let fixture = TransferFixture::start(files, bytes).await;
+    let fixture = P2pTransferFixture::start(files, bytes).await;
     let baseline_url = start_baseline_server(fixture.path("alice")).await;
     let mut alice = fixture.serve();
     let recipient = fixture.open_session("bob").await;
@@ -98,7 +98,7 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
         fixture.offer_all().await;
 
         let owner = fixture.open_session("alice").await;
-        let presence = Presence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(node) };
+        let presence = UserPresence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(node) };
         owner.send_inbox_request(&InboxRequest::Appear(presence)).await.unwrap();
         relayed = time_command(&mut fetch(&fixture.create_empty_dir("joined")), &mut memory).await.min(relayed);
         fixture.offer_all().await;
@@ -132,14 +132,14 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
 }
 
 /// A cluster and the sealed files that Alice offers to Bob.
-struct TransferFixture {
+struct P2pTransferFixture {
     cluster: TestCluster,
-    files: Vec<SealedFile>,
+    files: Vec<SealedImageFile>,
 }
 
-impl TransferFixture {
-    async fn start(files: usize, bytes: usize) -> TransferFixture {
-        let mut fixture = TransferFixture { cluster: TestCluster::start(3, "").await, files: Vec::new() };
+impl P2pTransferFixture {
+    async fn start(files: usize, bytes: usize) -> P2pTransferFixture {
+        let mut fixture = P2pTransferFixture { cluster: TestCluster::start(3, "").await, files: Vec::new() };
         for name in ["alice", "bob", "carol"] {
             assert!(
                 fixture
@@ -165,7 +165,7 @@ impl TransferFixture {
         assert!(fixture.client_command(&share).stderr(Stdio::null()).status().await.unwrap().success());
         for number in 1..=files {
             let path = fixture.path("alice").join(format!("locked_{number}.png"));
-            let mut file = SealedFile::parse(fs::read(&path).unwrap().into(), Limits::default()).unwrap();
+            let mut file = SealedImageFile::parse(fs::read(&path).unwrap().into(), ImageSizeLimits::default()).unwrap();
             // Transfers do not parse the file, so pad it to the target size with random bytes.
             let mut padded = file.bytes.to_vec();
             padded.resize_with(bytes, rand::random);
@@ -242,11 +242,12 @@ fn peak_mib(pid: u32) -> Option<f64> {
 
 /// Serves the sealed files in `directory` by number over TLS, and returns the base URL.
 async fn start_baseline_server(directory: PathBuf) -> String {
-    let validity = Validity::for_node(unix_millis() / 1000);
+    let validity = CertificateValidity::for_node(unix_millis() / 1000);
     let ca = CertificateAuthority::generate(validity).unwrap();
     let issued = ca.issue(NodeId(1), &[], validity).unwrap();
     let (certificate, key) = (&issued.certificate_pem, &issued.key_pem);
-    let credentials = Credentials::new(NodeId(1), ca.certificate_pem(), certificate, key, validity.from_s + 1).unwrap();
+    let credentials =
+        NodeTlsCredentials::new(NodeId(1), ca.certificate_pem(), certificate, key, validity.from_s + 1).unwrap();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = format!("https://{}", listener.local_addr().unwrap());
     let directory = web::Data::new(directory);

@@ -7,16 +7,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use image_cloud_base::config::secrets::{AdminToken, CertificateAuthority, Credentials, Validity, read_certificates};
+use image_cloud_base::config::secrets::{
+    AdminToken, CertificateAuthority, CertificateValidity, NodeTlsCredentials, read_certificates,
+};
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
-use image_cloud_base::identity::UserSecret;
+use image_cloud_base::identity::UserPrivateKeys;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::frame::ConnectionKind;
+use image_cloud_base::protocol::frame::PeerTrafficClass;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::sharing::{self, Invitation, Registration, UserChangeResponse};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::sharing::{self, InvitationResponse, RegisterUserRequest, UserChangeResponse};
 use image_cloud_base::time::unix_millis;
-use image_cloud_node::transport::NodeTls;
+use image_cloud_node::transport::NodeTlsConfig;
 use image_cloud_node::transport::dial::{DialTarget, dial};
 use testkit::users::TestUser;
 use testkit::{TestCluster, test_png, wait_for};
@@ -47,11 +49,11 @@ fn init(cluster: &TestCluster, name: &str) -> PathBuf {
 }
 
 /// Returns TLS credentials for node 2, signed by the given CA. The real node 2 is not running.
-fn node_2_tls(ca: &CertificateAuthority, validity: Validity) -> NodeTls {
+fn node_2_tls(ca: &CertificateAuthority, validity: CertificateValidity) -> NodeTlsConfig {
     let issued = ca.issue(NodeId(2), &[], validity).unwrap();
     let (certificate, key) = (&issued.certificate_pem, &issued.key_pem);
-    let credentials = Credentials::new(NodeId(2), ca.certificate_pem(), certificate, key, validity.from_s + 1);
-    NodeTls::new(&credentials.unwrap()).unwrap()
+    let credentials = NodeTlsCredentials::new(NodeId(2), ca.certificate_pem(), certificate, key, validity.from_s + 1);
+    NodeTlsConfig::new(&credentials.unwrap()).unwrap()
 }
 
 /// Returns the term and position of an empty log, for the handshake.
@@ -59,14 +61,14 @@ fn empty_log_position() -> std::future::Ready<(Term, LogPosition)> {
     std::future::ready(Default::default())
 }
 
-async fn expect_dial_error(tls: &NodeTls, cluster: &TestCluster) -> String {
+async fn expect_dial_error(tls: &NodeTlsConfig, cluster: &TestCluster) -> String {
     let member = MemberId { node: NodeId(2), incarnation: Incarnation(1) };
     let address = cluster.peer_address(1);
     let result = dial(
         tls,
         member,
         DialTarget { node: NodeId(1), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST },
-        ConnectionKind::Control,
+        PeerTrafficClass::Control,
         Duration::from_secs(10),
         empty_log_position(),
     )
@@ -137,28 +139,30 @@ async fn non_members_are_rejected_with_distinct_log_messages() {
     wait_for_log(&cluster, 1, "it does not speak TLS (its first bytes are \"GET \")").await;
 
     // A node of another cluster detects the mismatch on its own side.
-    let foreign_ca = CertificateAuthority::generate(Validity::for_ca(now)).unwrap();
-    let error = expect_dial_error(&node_2_tls(&foreign_ca, Validity::for_node(now)), &cluster).await;
+    let foreign_ca = CertificateAuthority::generate(CertificateValidity::for_ca(now)).unwrap();
+    let error = expect_dial_error(&node_2_tls(&foreign_ca, CertificateValidity::for_node(now)), &cluster).await;
     assert!(error.contains("a node of another cluster") && error.contains(foreign_ca.cluster()), "{error}");
     wait_for_log(&cluster, 1, "it refuses this node's certificate").await;
 
     // An expired certificate from this cluster's CA.
     let cluster_ca = CertificateAuthority::open(&cluster.directory().join("data/cluster")).unwrap();
-    let error =
-        expect_dial_error(&node_2_tls(&cluster_ca, Validity { from_s: now - 2000, until_s: now - 1000 }), &cluster)
-            .await;
+    let error = expect_dial_error(
+        &node_2_tls(&cluster_ca, CertificateValidity { from_s: now - 2000, until_s: now - 1000 }),
+        &cluster,
+    )
+    .await;
     assert!(error.contains("refuses this node's certificate (CertificateExpired)"), "{error}");
     wait_for_log(&cluster, 1, "its certificate has expired").await;
 
     // A member that impersonates another member.
     let member = MemberId { node: NodeId(3), incarnation: Incarnation(1) };
-    let tls = node_2_tls(&cluster_ca, Validity::for_node(now));
+    let tls = node_2_tls(&cluster_ca, CertificateValidity::for_node(now));
     let address = cluster.peer_address(1);
     let result = dial(
         &tls,
         member,
         DialTarget { node: NodeId(1), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST },
-        ConnectionKind::Control,
+        PeerTrafficClass::Control,
         Duration::from_secs(10),
         empty_log_position(),
     )
@@ -172,7 +176,7 @@ async fn non_members_are_rejected_with_distinct_log_messages() {
         &tls,
         member,
         DialTarget { node: NodeId(1), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST },
-        ConnectionKind::Control,
+        PeerTrafficClass::Control,
         Duration::from_secs(10),
         empty_log_position(),
     )
@@ -232,7 +236,7 @@ async fn admin_routes_require_token_on_loopback() {
         let response = request.send().await.unwrap();
         assert_eq!(response.headers()["content-type"], "application/problem+json");
         let has_challenge = response.headers().contains_key("www-authenticate");
-        let problem: Problem = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
+        let problem: ProblemDetails = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
         (problem, has_challenge)
     };
     let (missing, has_challenge) = send_expecting_problem(fail(route::FAIL)).await;
@@ -379,12 +383,12 @@ async fn invited_users_authenticate_by_signature() {
     assert!(identity.needs_invitation);
     let (url, http, token) = (cluster.url(1), reqwest::Client::new(), cluster.admin_token());
     let new_user = |seed: u8| {
-        let secret = UserSecret::from_bytes(&[seed; 64]);
+        let secret = UserPrivateKeys::from_bytes(&[seed; 64]);
         let user = secret.public().user();
         TestUser { name: format!("user{seed}"), secret, user, cluster: identity.cluster_id, http: http.clone() }
     };
     let register = async |user: &TestUser, invitation: Option<String>| {
-        let body = Registration { name: user.name.clone(), keys: user.secret.public(), invitation };
+        let body = RegisterUserRequest { name: user.name.clone(), keys: user.secret.public(), invitation };
         user.post_with_retries::<UserChangeResponse>(
             &cluster,
             sharing::route::USERS,
@@ -403,7 +407,7 @@ async fn invited_users_authenticate_by_signature() {
     let invitations = format!("{url}{}", sharing::route::INVITATIONS);
     assert_eq!(invite(http.post(&invitations)).send().await.unwrap().status(), 401);
     let response = invite(http.post(&invitations).bearer_auth(token.secret())).send().await.unwrap();
-    let invitation: Invitation = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
+    let invitation: InvitationResponse = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
     assert!(register(&alice, Some(invitation.invitation.clone())).await.is_ok());
     assert_eq!(
         register(&mallory, Some(invitation.invitation)).await.unwrap_err().code,

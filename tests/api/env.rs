@@ -47,7 +47,7 @@ async fn cluster_starts_from_env_vars_alone() {
     assert_eq!(cluster.log(3).matches("HEARTBEAT_MS=120").count(), 1, "each variable should be logged once");
 }
 
-/// Environment variables apply only where intended, and a variable overridden by a flag is reported.
+/// A node ID argument or a flag overrides the environment, and ignored variables are reported.
 #[test]
 fn node_id_argument_and_flags_override_env_vars() {
     let cluster = TestCluster::without_config_file(3);

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 /// An HTTP response as received on the wire.
 #[derive(Debug)]
-struct RawResponse {
+struct RawHttpResponse {
     status: String,
     headers: BTreeMap<String, String>,
     body: String,
@@ -21,7 +21,7 @@ struct RawResponse {
 
 /// Sends an HTTP/1.0 request without headers. Reads until the response contains `until` or the node closes the
 /// connection.
-async fn send_http_1_0(cluster: &TestCluster, request_line: &str, until: Option<&str>) -> RawResponse {
+async fn send_http_1_0(cluster: &TestCluster, request_line: &str, until: Option<&str>) -> RawHttpResponse {
     let mut stream = TcpStream::connect(cluster.http_address(1)).await.unwrap();
     stream.write_all(format!("{request_line} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
     let mut bytes = Vec::new();
@@ -38,7 +38,7 @@ async fn send_http_1_0(cluster: &TestCluster, request_line: &str, until: Option<
     let mut lines = head.lines();
     let status = lines.next().unwrap().to_owned();
     let headers = lines.map(|line| line.split_once(": ").unwrap()).map(|(name, value)| (name.into(), value.into()));
-    RawResponse { status, headers: headers.collect(), body: body.to_owned() }
+    RawHttpResponse { status, headers: headers.collect(), body: body.to_owned() }
 }
 
 async fn json_body(response: reqwest::Response) -> Value {
@@ -161,7 +161,7 @@ async fn matching_etag_returns_not_modified() {
     }
 }
 
-/// HTTP/1.0 clients such as load balancers and scripts work without a `HostInfo` header or chunked encoding. JSON is
+/// HTTP/1.0 clients such as load balancers and scripts work without a `HostMachineSpecs` header or chunked encoding. JSON is
 /// accepted with the form content type that `curl -d` sends.
 #[tokio::test(flavor = "multi_thread")]
 async fn http_1_0_and_form_content_type_are_accepted() {

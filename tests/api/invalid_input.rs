@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use testkit::{TestCluster, test_png};
 
 fn cloud_node(arguments: &[&str]) -> Output {
@@ -138,7 +138,7 @@ async fn invalid_images_and_requests_return_problem_codes() {
         let response = cluster.post(1, path, body).await.unwrap();
         assert_eq!(response.headers()["content-type"], "application/problem+json", "{path}");
         let status = response.status().as_u16();
-        let problem: Problem = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
+        let problem: ProblemDetails = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
         assert_eq!((problem.code, problem.status), (code, status), "{path}: {problem:?}");
         assert_eq!(problem.need.is_some(), matches!(code, ProblemCode::CarrierTooSmall | ProblemCode::TooLarge));
     }
@@ -224,7 +224,7 @@ async fn request_id_reuse_with_different_request_is_rejected() {
     let label_path = format!("{}?to=alice&quota=5", route::LABEL);
     for (path, image) in [(label_path.as_str(), test_png(1)), (route::SEAL, longer), (route::SEAL, modified)] {
         let response = send(path, image).await;
-        let problem: Problem = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
+        let problem: ProblemDetails = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
         assert_eq!(problem.code, ProblemCode::BadRequest, "{path}: {problem:?}");
     }
 }
@@ -236,7 +236,7 @@ async fn each_seal_uses_unique_nonce() {
     let mut nonces = std::collections::BTreeSet::new();
     for _ in 0..8 {
         let sealed = cluster.post(1, route::SEAL, test_png(1)).await.unwrap().bytes().await.unwrap();
-        let header = image_cloud_image::read_header(&sealed, &image_cloud_image::Limits::default()).unwrap();
+        let header = image_cloud_image::read_header(&sealed, &image_cloud_image::ImageSizeLimits::default()).unwrap();
         assert!(nonces.insert(header.public.image_nonce.0), "nonce was reused");
     }
     let path_with_nonce = format!("{}?image_nonce={}", route::SEAL, "00".repeat(32));

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use image_cloud_base::config::secrets::{CertificateAuthority, Validity, read_certificates};
-use image_cloud_base::protocol::invitation::{Fingerprint, InvitationCode};
+use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity, read_certificates};
+use image_cloud_base::protocol::invitation::{CertificateFingerprint, InvitationCode};
 use image_cloud_base::time::unix_millis;
 use testkit::empty_home::{create_dir, run_in_home};
 use testkit::{TestCluster, wait_for};
@@ -42,10 +42,10 @@ async fn invalid_invitation_fails_with_actionable_error() {
     let other_ca = bob_home.join("other.pem");
     fs::write(
         &other_ca,
-        CertificateAuthority::generate(Validity::for_ca(unix_millis() / 1000)).unwrap().certificate_pem(),
+        CertificateAuthority::generate(CertificateValidity::for_ca(unix_millis() / 1000)).unwrap().certificate_pem(),
     )
     .unwrap();
-    let authority = Fingerprint::from_certificate(&read_certificates(&other_ca).unwrap()[0]);
+    let authority = CertificateFingerprint::from_certificate(&read_certificates(&other_ca).unwrap()[0]);
     join(&InvitationCode { authority, ..invitation.clone() }.to_string())
         .expect_failure(4, "another cluster than that of the invitation");
     join(&InvitationCode { nodes: vec!["127.0.0.2:1".parse().unwrap()], ..invitation.clone() }.to_string())

@@ -4,7 +4,7 @@
 use std::process::{Command, Output, Stdio};
 
 use image_cloud_base::protocol::job::route;
-use image_cloud_image::{Limits, inspect};
+use image_cloud_image::{ImageSizeLimits, inspect};
 use testkit::{TestCluster, test_png};
 
 fn run(binary: &str, cluster: &TestCluster, arguments: &[&str]) -> (i32, String, String) {
@@ -30,7 +30,7 @@ async fn seal_to_file(cluster: &TestCluster, name: &str) -> String {
     assert_eq!(response.status(), 200);
     let file = response.bytes().await.unwrap();
     std::fs::write(cluster.directory().join(name), &file).unwrap();
-    inspect(&file, &Limits::default()).unwrap().public.key_id.to_string()
+    inspect(&file, &ImageSizeLimits::default()).unwrap().public.key_id.to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::status::WarningKind;
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::status::ResourceWarningKind;
 use rustix::process::Signal;
 use testkit::{SharingFixture, TestCluster, wait_for};
 
@@ -56,14 +56,14 @@ async fn events_include_timestamp_and_actor() {
     wait_for("the coordinator reports the node as unreachable", async || {
         let events = story.cluster.events(leader).await;
         let is_unreachable_event =
-            |kind: &EventKind| matches!(kind, EventKind::PeerSilent { peer, .. } if peer.0 == follower);
+            |kind: &NodeEventKind| matches!(kind, NodeEventKind::PeerSilent { peer, .. } if peer.0 == follower);
         events.iter().any(|event| is_unreachable_event(&event.what)).then_some(())
     })
     .await;
     story.cluster.signal(follower, Signal::CONT);
     wait_for("the coordinator reports the node as reachable again", async || {
         let events = story.cluster.events(leader).await;
-        events.iter().any(|event| matches!(event.what, EventKind::PeerBack { .. })).then_some(())
+        events.iter().any(|event| matches!(event.what, NodeEventKind::PeerBack { .. })).then_some(())
     })
     .await;
     let events = story.cluster.run_client("events").await.1;
@@ -86,7 +86,7 @@ async fn full_ledger_warns_and_still_allows_views() {
     }
     wait_for("the node reports a ledger size warning", async || {
         let warnings = story.cluster.status(1).await?.warnings;
-        warnings.iter().any(|warning| warning.about == WarningKind::Ledger).then_some(())
+        warnings.iter().any(|warning| warning.about == ResourceWarningKind::Ledger).then_some(())
     })
     .await;
     let status = story.cluster.run_client("status").await.1;

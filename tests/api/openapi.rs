@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use image_cloud_base::identity::UserSecret;
+use image_cloud_base::identity::UserPrivateKeys;
 use image_cloud_base::protocol::backup::route::BACKUP;
 use image_cloud_base::protocol::blobs::route::BLOBS;
 use image_cloud_base::protocol::inbox::route::{INBOX, RELAY};
@@ -22,30 +22,30 @@ use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 const JSON: &str = "application/json";
 
 /// The OpenAPI document served by a node, and the operations exercised so far.
-struct ContractChecker {
+struct OpenApiContractChecker {
     http: reqwest::Client,
     document: Value,
     covered: BTreeSet<(String, String)>,
 }
 
 /// A response that has been validated against the document.
-struct CheckedResponse {
+struct SchemaCheckedResponse {
     headers: HeaderMap,
     body: Vec<u8>,
 }
 
-impl CheckedResponse {
+impl SchemaCheckedResponse {
     fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap()
     }
 }
 
-impl ContractChecker {
-    async fn fetch(base_url: &str) -> ContractChecker {
+impl OpenApiContractChecker {
+    async fn fetch(base_url: &str) -> OpenApiContractChecker {
         let http = reqwest::Client::builder().redirect(Policy::none()).timeout(testkit::WAIT_TIMEOUT).build().unwrap();
         let response = http.get(format!("{base_url}{}", job::OPENAPI)).send().await.unwrap();
         let document = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
-        ContractChecker { http, document, covered: BTreeSet::new() }
+        OpenApiContractChecker { http, document, covered: BTreeSet::new() }
     }
 
     /// Validates `value` against a schema from the document and returns the violation, if any.
@@ -57,7 +57,7 @@ impl ContractChecker {
 
     /// Sends a request and asserts the expected status. The document must list that status for `path`, along with the
     /// response's content type and, for a problem response, its error code.
-    async fn check(&mut self, path: &str, request: reqwest::RequestBuilder, status: u16) -> CheckedResponse {
+    async fn check(&mut self, path: &str, request: reqwest::RequestBuilder, status: u16) -> SchemaCheckedResponse {
         let request = request.build().unwrap();
         let method = request.method().as_str().to_lowercase();
         let context = format!("{method} {} as {path}, {status}", request.url());
@@ -85,7 +85,7 @@ impl ContractChecker {
         }
         let Some(content_types) = spec["content"].as_object() else {
             assert!(body.is_empty(), "{context}: undocumented response body");
-            return CheckedResponse { headers, body };
+            return SchemaCheckedResponse { headers, body };
         };
         let content_type = content_type.unwrap_or_else(|| panic!("{context}: missing content type"));
         let schema =
@@ -99,7 +99,7 @@ impl ContractChecker {
                 assert_eq!(value["status"], status);
             }
         }
-        CheckedResponse { headers, body }
+        SchemaCheckedResponse { headers, body }
     }
 }
 
@@ -124,7 +124,7 @@ async fn responses_match_openapi_document() {
     let leader = cluster.wait_until_stable().await.node.0;
     let follower = (1..=3).find(|node| *node != leader).unwrap();
     let base_url = cluster.url(leader);
-    let mut contract = ContractChecker::fetch(&base_url).await;
+    let mut contract = OpenApiContractChecker::fetch(&base_url).await;
     let http = contract.http.clone();
     let token = cluster.admin_token();
     let get = |path: &str| http.get(format!("{base_url}{path}"));
@@ -253,7 +253,7 @@ async fn responses_match_openapi_document() {
 }
 
 /// Checks the user registration routes and the routes that require a user's signature.
-async fn check_sharing_routes(cluster: &TestCluster, base_url: &str, contract: &mut ContractChecker) {
+async fn check_sharing_routes(cluster: &TestCluster, base_url: &str, contract: &mut OpenApiContractChecker) {
     let (http, token) = (contract.http.clone(), cluster.admin_token());
     let alice = TestUser::register(cluster, "alice", 1).await;
     let bob = TestUser::register(cluster, "bob", 2).await;
@@ -338,7 +338,7 @@ async fn check_sharing_routes(cluster: &TestCluster, base_url: &str, contract: &
     contract.check(RELAY, with_upgrade(unsigned("GET", RELAY)), 401).await;
     contract.check(RELAY, with_upgrade(signed(&alice, "GET", &format!("{RELAY}?letter=2"), Vec::new())), 404).await;
 
-    let rotation = json(json!({"to": UserSecret::from_bytes(&[50; 64]).public()}));
+    let rotation = json(json!({"to": UserPrivateKeys::from_bytes(&[50; 64]).public()}));
     contract.check(sharing::KEYS, signed(&bob, "POST", sharing::KEYS, rotation.clone()), 200).await;
     contract.check(sharing::KEYS, signed(&bob, "POST", sharing::KEYS, rotation), 401).await;
     let expel = |user: &str| unsigned("DELETE", &sharing::USER.replace("{user}", user)).bearer_auth(token.secret());
@@ -356,7 +356,7 @@ async fn check_sharing_routes(cluster: &TestCluster, base_url: &str, contract: &
 async fn unroutable_requests_return_problem_details() {
     let cluster = TestCluster::single("[limits]\nwaiting_writes = 4\n").await;
     let base_url = cluster.url(1);
-    let contract = ContractChecker::fetch(&base_url).await;
+    let contract = OpenApiContractChecker::fetch(&base_url).await;
     let http = contract.http.clone();
     let build_request = |method: &str, path: &str| http.request(method.parse().unwrap(), format!("{base_url}{path}"));
     let oversized_body = vec![b' '; 3 << 20];

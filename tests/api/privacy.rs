@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use serde_json::json;
-use testkit::web::{ServedPage, assert_routes_require_code, path_variants, raw_status};
+use testkit::web::{PageServerProcess, assert_routes_require_code, path_variants, raw_status};
 use testkit::{SharingFixture, TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -14,9 +14,9 @@ use tokio::net::{TcpListener, TcpStream};
 async fn local_web_routes_require_access_code() {
     let story = SharingFixture::start(&["alice"]).await;
     let gallery = story.cluster.client_command(&story.expand_args("serve --user alice --page-port 0 --pictures @"));
-    let gallery = ServedPage::start(gallery).await;
+    let gallery = PageServerProcess::start(gallery).await;
     assert_routes_require_code(&gallery.address, include_str!("../../crates/client/src/web/gallery/mod.rs")).await;
-    let dashboard = ServedPage::start(story.cluster.client_command("dashboard --control --port 0")).await;
+    let dashboard = PageServerProcess::start(story.cluster.client_command("dashboard --control --port 0")).await;
     assert_routes_require_code(&dashboard.address, include_str!("../../crates/client/src/web/dashboard/mod.rs")).await;
 }
 
@@ -122,7 +122,7 @@ async fn sharing_sends_no_plaintext_to_the_cluster() {
     }
 
     let serve_args = story.expand_args(&via_recorder("serve --page-port 0 --pictures @"));
-    let gallery = ServedPage::start(story.cluster.client_command(&serve_args)).await;
+    let gallery = PageServerProcess::start(story.cluster.client_command(&serve_args)).await;
     gallery.post("lock?name=dropped.png&to=bob=1&preview=sharp", test_png(20)).await;
     assert!(!recorder.saw_image(UPLOAD_REQUEST), "gallery upload");
     let rendition_id: u64 = gallery.post("copy?name=linked.png", test_png(21)).await.json().await.unwrap();

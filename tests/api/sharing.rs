@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::time::now;
-use image_cloud_image::{Limits, read_header};
+use image_cloud_image::{ImageSizeLimits, read_header};
 use rustix::process::Signal;
 use testkit::{SharingFixture, TestCluster, WAIT_TIMEOUT, test_png};
 
@@ -34,7 +34,7 @@ fn simulate_interrupted_view(story: &SharingFixture, name: &str, view: RequestId
 }
 
 fn image_id(story: &SharingFixture) -> ImageId {
-    let header = read_header(&story.read("sealed.png"), &Limits::default()).unwrap();
+    let header = read_header(&story.read("sealed.png"), &ImageSizeLimits::default()).unwrap();
     ImageId(*blake3::hash(header.as_bytes()).as_bytes())
 }
 

@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::ClusterId;
-use image_cloud_base::identity::{self, SealContext, UserSecret};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::rights::{ImageAction, MAX_VIEWS};
+use image_cloud_base::identity::{self, HpkeContext, UserPrivateKeys};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::protocol::sharing::{
-    HeaderRequest, HeaderResponse, KeyRotation, Registration, RightsInfoRequest, RightsResponse, UserChangeResponse,
-    route,
+    ImageRightsActionResponse, ImageRightsLookupRequest, RegisterUserRequest, RotateUserKeysRequest,
+    SealedImageHeaderRequest, SealedImageHeaderResponse, UserChangeResponse, route,
 };
 use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use image_cloud_base::time;
 use image_cloud_image::{
-    AccessTerms, BufferPool, ClusterKey, DataKey, Header, ImageError, ImageNonce, Limits, SealOptions, Wrap,
+    BufferPool, ClusterKey, DataKey, ImageAccessTerms, ImageError, ImageKeyWrap, ImageNonce, ImageSizeLimits,
+    SealOptions, SealedImageHeader,
 };
 use testkit::users::{TestUser, cluster_identity, read_header, rights_request, unique_request_id};
 use testkit::{TestCluster, test_png};
@@ -22,7 +23,7 @@ use testkit::{TestCluster, test_png};
 const PUBLIC_HEADER_LEN: usize = 93;
 const KEY_ID_RANGE: std::ops::Range<usize> = 41..49;
 
-struct Fixture {
+struct AuthorizationFixture {
     cluster: TestCluster,
     alice: TestUser,
     bob: TestUser,
@@ -31,25 +32,28 @@ struct Fixture {
     header: Vec<u8>,
 }
 
-impl Fixture {
+impl AuthorizationFixture {
     /// Starts a node on which Alice has sealed an image and granted Bob two views.
-    async fn new() -> Fixture {
+    async fn new() -> AuthorizationFixture {
         let cluster = TestCluster::single("").await;
         let alice = TestUser::register(&cluster, "alice", 1).await;
         let bob = TestUser::register(&cluster, "bob", 2).await;
         let mallory = TestUser::register(&cluster, "mallory", 3).await;
         let sealed = alice.seal(&cluster.url(1), &test_png(1), "&to=bob%3D2").await.unwrap();
         let header = read_header(&sealed);
-        Fixture { cluster, alice, bob, mallory, sealed, header }
+        AuthorizationFixture { cluster, alice, bob, mallory, sealed, header }
     }
 
     fn url(&self) -> String {
         self.cluster.url(1)
     }
 
-    async fn view(&self, user: &TestUser, header: &[u8]) -> Result<RightsResponse, Problem> {
-        let request =
-            user.sign_json_request(route::RIGHTS, &rights_request(header, ImageAction::View), unique_request_id());
+    async fn view(&self, user: &TestUser, header: &[u8]) -> Result<ImageRightsActionResponse, ProblemDetails> {
+        let request = user.sign_json_request(
+            route::RIGHTS,
+            &rights_request(header, ImageRightsAction::View),
+            unique_request_id(),
+        );
         user.send(&self.url(), &request).await
     }
 
@@ -64,33 +68,33 @@ impl Fixture {
 }
 
 #[track_caller]
-fn assert_rejected<T: std::fmt::Debug>(result: Result<T, Problem>, code: ProblemCode, expected_detail: &str) {
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T, ProblemDetails>, code: ProblemCode, expected_detail: &str) {
     let problem = result.unwrap_err();
     assert!(problem.code == code && problem.detail.contains(expected_detail), "{problem:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn impersonation_is_rejected() {
-    let fixture = Fixture::new().await;
-    let Fixture { bob, mallory, .. } = &fixture;
-    let body = rights_request(&fixture.header, ImageAction::View);
+    let fixture = AuthorizationFixture::new().await;
+    let AuthorizationFixture { bob, mallory, .. } = &fixture;
+    let body = rights_request(&fixture.header, ImageRightsAction::View);
 
     let impersonator = TestUser { user: bob.user, ..mallory.clone() };
     let request = impersonator.sign_json_request(route::RIGHTS, &body, unique_request_id());
     assert_rejected(
-        mallory.send::<RightsResponse>(&fixture.url(), &request).await,
+        mallory.send::<ImageRightsActionResponse>(&fixture.url(), &request).await,
         ProblemCode::SignatureRefused,
         "replaced",
     );
     let mut request = impersonator.sign_json_request(route::RIGHTS, &body, unique_request_id());
     request.authorization.key = bob.secret.public().id();
     assert_rejected(
-        mallory.send::<RightsResponse>(&fixture.url(), &request).await,
+        mallory.send::<ImageRightsActionResponse>(&fixture.url(), &request).await,
         ProblemCode::SignatureRefused,
         "does not fit",
     );
 
-    let unregistered = TestUser { secret: UserSecret::from_bytes(&[9; 64]), ..mallory.clone() };
+    let unregistered = TestUser { secret: UserPrivateKeys::from_bytes(&[9; 64]), ..mallory.clone() };
     let unregistered = TestUser { user: unregistered.secret.public().user(), ..unregistered };
     assert_rejected(
         fixture.view(&unregistered, &fixture.header).await,
@@ -108,15 +112,15 @@ async fn impersonation_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn signature_is_bound_to_request_and_timestamp() {
-    let fixture = Fixture::new().await;
-    let Fixture { bob, mallory, .. } = &fixture;
-    let body = rights_request(&fixture.header, ImageAction::View);
+    let fixture = AuthorizationFixture::new().await;
+    let AuthorizationFixture { bob, mallory, .. } = &fixture;
+    let body = rights_request(&fixture.header, ImageRightsAction::View);
 
     // A replayed request returns the cached response without spending another view. An eavesdropper cannot decrypt the
     // key in it.
     let request = bob.sign_json_request(route::RIGHTS, &body, unique_request_id());
-    let first: RightsResponse = bob.send(&fixture.url(), &request).await.unwrap();
-    let replayed: RightsResponse = mallory.send(&fixture.url(), &request).await.unwrap();
+    let first: ImageRightsActionResponse = bob.send(&fixture.url(), &request).await.unwrap();
+    let replayed: ImageRightsActionResponse = mallory.send(&fixture.url(), &request).await.unwrap();
     assert_eq!((replayed.commit, replayed.right), (first.commit, first.right));
     assert!(mallory.extract_key(&replayed, request.id).is_none());
     assert_eq!(fixture.remaining_views().await, 1);
@@ -129,26 +133,26 @@ async fn signature_is_bound_to_request_and_timestamp() {
         let stale_request =
             bob.sign_request_at("POST", route::RIGHTS, serde_json::to_vec(&body).unwrap(), request.id, timestamp);
         assert_rejected(
-            bob.send::<RightsResponse>(&fixture.url(), &stale_request).await,
+            bob.send::<ImageRightsActionResponse>(&fixture.url(), &stale_request).await,
             ProblemCode::SignatureRefused,
             "clock",
         );
-        let query = RightsInfoRequest { header: body.header.clone(), after: 0 };
+        let query = ImageRightsLookupRequest { header: body.header.clone(), after: 0 };
         let stale_request =
             bob.sign_request_at("POST", route::RIGHTS_INFO, serde_json::to_vec(&query).unwrap(), request.id, timestamp);
         assert_rejected(
-            bob.send::<RightsResponse>(&fixture.url(), &stale_request).await,
+            bob.send::<ImageRightsActionResponse>(&fixture.url(), &stale_request).await,
             ProblemCode::SignatureRefused,
             "clock",
         );
     }
 
     // Changing the timestamp, request ID, body, path or cluster invalidates the signature.
-    let assert_tampering_rejected = async |tamper: &dyn Fn(&mut testkit::users::RawRequest)| {
+    let assert_tampering_rejected = async |tamper: &dyn Fn(&mut testkit::users::EditableSignedRequest)| {
         let mut request = bob.sign_json_request(route::RIGHTS, &body, unique_request_id());
         tamper(&mut request);
         assert_rejected(
-            bob.send::<RightsResponse>(&fixture.url(), &request).await,
+            bob.send::<ImageRightsActionResponse>(&fixture.url(), &request).await,
             ProblemCode::SignatureRefused,
             "sign",
         );
@@ -169,19 +173,21 @@ async fn signature_is_bound_to_request_and_timestamp() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_key_is_rejected_after_rotation() {
-    let fixture = Fixture::new().await;
-    let Fixture { cluster, bob, .. } = &fixture;
+    let fixture = AuthorizationFixture::new().await;
+    let AuthorizationFixture { cluster, bob, .. } = &fixture;
     let id = unique_request_id();
-    let body = rights_request(&fixture.header, ImageAction::View);
-    let first: RightsResponse = bob.post_with_retries(cluster, route::RIGHTS, &body, id).await.unwrap();
-    let secret = UserSecret::from_bytes(&[50; 64]);
-    let rotated: Result<UserChangeResponse, Problem> =
-        bob.post_with_retries(cluster, route::KEYS, &KeyRotation { to: secret.public() }, unique_request_id()).await;
+    let body = rights_request(&fixture.header, ImageRightsAction::View);
+    let first: ImageRightsActionResponse = bob.post_with_retries(cluster, route::RIGHTS, &body, id).await.unwrap();
+    let secret = UserPrivateKeys::from_bytes(&[50; 64]);
+    let rotated: Result<UserChangeResponse, ProblemDetails> = bob
+        .post_with_retries(cluster, route::KEYS, &RotateUserKeysRequest { to: secret.public() }, unique_request_id())
+        .await;
     assert_eq!(rotated.unwrap().user, bob.user);
     assert_rejected(fixture.view(bob, &fixture.header).await, ProblemCode::SignatureRefused, "replaced");
 
     let rotated_bob = TestUser { secret, ..bob.clone() };
-    let replayed: RightsResponse = rotated_bob.post_with_retries(cluster, route::RIGHTS, &body, id).await.unwrap();
+    let replayed: ImageRightsActionResponse =
+        rotated_bob.post_with_retries(cluster, route::RIGHTS, &body, id).await.unwrap();
     assert_eq!(
         (replayed.commit, replayed.right),
         (first.commit, first.right),
@@ -193,7 +199,7 @@ async fn old_key_is_rejected_after_rotation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tampered_header_is_rejected() {
-    let fixture = Fixture::new().await;
+    let fixture = AuthorizationFixture::new().await;
     let commit_before = fixture.commit_index().await;
     for byte in 0..fixture.header.len() {
         let mut corrupted = fixture.header.clone();
@@ -220,15 +226,20 @@ async fn tampered_header_is_rejected() {
 /// Anyone can forge any number of headers without the cluster key, so they must not create ledger state.
 #[tokio::test(flavor = "multi_thread")]
 async fn forged_header_does_not_reach_ledger() {
-    let fixture = Fixture::new().await;
+    let fixture = AuthorizationFixture::new().await;
     let identity = cluster_identity(&fixture.cluster).await;
     let commit_before = fixture.commit_index().await;
     for seed in 0..50 {
-        let terms =
-            AccessTerms { owner: Some(fixture.mallory.user), rights: BTreeMap::new(), ..AccessTerms::default() };
-        let wrap = Wrap { data_key: DataKey([1; 32]), terms, media_type: "image/png".into(), name: "x".into() };
+        let terms = ImageAccessTerms {
+            owner: Some(fixture.mallory.user),
+            rights: BTreeMap::new(),
+            ..ImageAccessTerms::default()
+        };
+        let wrap = ImageKeyWrap { data_key: DataKey([1; 32]), terms, media_type: "image/png".into(), name: "x".into() };
         let (key, nonce) = (ClusterKey::new([seed; 32]), ImageNonce([seed; 32]));
-        let forged = Header::create(&wrap, &key, identity.cluster_id, nonce, 100, &Limits::default()).unwrap();
+        let forged =
+            SealedImageHeader::create(&wrap, &key, identity.cluster_id, nonce, 100, &ImageSizeLimits::default())
+                .unwrap();
         let mut forged = forged.as_bytes().to_vec();
         forged[KEY_ID_RANGE].copy_from_slice(&fixture.header[KEY_ID_RANGE]);
         assert_rejected(fixture.view(&fixture.mallory, &forged).await, ProblemCode::BadImage, "header");
@@ -238,7 +249,7 @@ async fn forged_header_does_not_reach_ledger() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_and_ownerless_images_cannot_be_viewed() {
-    let (fixture, other) = (Fixture::new().await, Fixture::new().await);
+    let (fixture, other) = (AuthorizationFixture::new().await, AuthorizationFixture::new().await);
     assert_rejected(
         fixture.view(&fixture.bob, &other.header).await,
         ProblemCode::WrongCluster,
@@ -252,13 +263,14 @@ async fn foreign_and_ownerless_images_cannot_be_viewed() {
 /// The key released to Bob unseals only the image it was released for.
 #[tokio::test(flavor = "multi_thread")]
 async fn wrap_cannot_be_reused_for_another_payload() {
-    let fixture = Fixture::new().await;
+    let fixture = AuthorizationFixture::new().await;
     let id = unique_request_id();
-    let response = fixture.bob.send_action(&fixture.cluster, &fixture.header, ImageAction::View, id).await.unwrap();
+    let response =
+        fixture.bob.send_action(&fixture.cluster, &fixture.header, ImageRightsAction::View, id).await.unwrap();
     let key = DataKey(fixture.bob.extract_key(&response, id).unwrap().data_key);
-    let (limits, original) = (Limits::default(), test_png(1));
+    let (limits, original) = (ImageSizeLimits::default(), test_png(1));
     assert_eq!(image_cloud_image::unseal_with_data_key(&fixture.sealed, &key, &limits).unwrap(), original);
-    let header = Header::read(&fixture.header, &limits).unwrap();
+    let header = SealedImageHeader::read(&fixture.header, &limits).unwrap();
     let other_payload = image_cloud_image::seal_with_header(
         &original,
         &header,
@@ -274,8 +286,8 @@ async fn wrap_cannot_be_reused_for_another_payload() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_rights_and_user_names_are_rejected() {
-    let fixture = Fixture::new().await;
-    let Fixture { alice, .. } = &fixture;
+    let fixture = AuthorizationFixture::new().await;
+    let AuthorizationFixture { alice, .. } = &fixture;
     let seal = async |query: &str| {
         let request = alice.sign_request(
             "POST",
@@ -291,15 +303,19 @@ async fn invalid_rights_and_user_names_are_rejected() {
     let recipients: Vec<String> = (0..65).map(|index| format!("user{index}%3D1")).collect();
     assert_rejected(seal(&format!("&to={}", recipients.join(","))).await, ProblemCode::BadRequest, "at most 64");
     for views in [u64::MAX, MAX_VIEWS] {
-        let grant = ImageAction::Grant { user: fixture.bob.user, views };
+        let grant = ImageRightsAction::Grant { user: fixture.bob.user, views };
         let request =
             alice.sign_json_request(route::RIGHTS, &rights_request(&fixture.header, grant), unique_request_id());
-        assert_rejected(alice.send::<RightsResponse>(&fixture.url(), &request).await, ProblemCode::Conflict, "views");
+        assert_rejected(
+            alice.send::<ImageRightsActionResponse>(&fixture.url(), &request).await,
+            ProblemCode::Conflict,
+            "views",
+        );
     }
     for name in ["a\u{7}b", "a b", "", "\u{202e}ecila"] {
-        let secret = UserSecret::from_bytes(&[60; 64]);
+        let secret = UserPrivateKeys::from_bytes(&[60; 64]);
         let user = TestUser { user: secret.public().user(), secret, ..alice.clone() };
-        let body = Registration { name: name.to_owned(), keys: user.secret.public(), invitation: None };
+        let body = RegisterUserRequest { name: name.to_owned(), keys: user.secret.public(), invitation: None };
         let request = user.sign_json_request(route::USERS, &body, unique_request_id());
         assert_rejected(
             user.send::<UserChangeResponse>(&fixture.url(), &request).await,
@@ -307,7 +323,7 @@ async fn invalid_rights_and_user_names_are_rejected() {
             "name",
         );
     }
-    let duplicate = Registration { name: "ALICE".into(), keys: fixture.bob.secret.public(), invitation: None };
+    let duplicate = RegisterUserRequest { name: "ALICE".into(), keys: fixture.bob.secret.public(), invitation: None };
     let request = fixture.bob.sign_json_request(route::USERS, &duplicate, unique_request_id());
     assert_eq!(
         fixture.bob.send::<UserChangeResponse>(&fixture.url(), &request).await.unwrap_err().code,
@@ -318,39 +334,46 @@ async fn invalid_rights_and_user_names_are_rejected() {
 /// When a client seals locally, the node generates the header's nonce. The client cannot supply one.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_cannot_choose_nonce_when_sealing_locally() {
-    let fixture = Fixture::new().await;
-    let Fixture { alice, .. } = &fixture;
+    let fixture = AuthorizationFixture::new().await;
+    let AuthorizationFixture { alice, .. } = &fixture;
     let identity = cluster_identity(&fixture.cluster).await;
     let id = unique_request_id();
-    let purpose = SealContext::LocalSeal { cluster: alice.cluster, user: alice.user, id };
+    let purpose = HpkeContext::LocalSeal { cluster: alice.cluster, user: alice.user, id };
     let data_key = identity::seal(&[8; 32], &identity.public_key, &purpose).unwrap();
     let data_key = base64::Engine::encode(&base64::prelude::BASE64_STANDARD, data_key);
     let (media_type, name) = ("image/png".to_owned(), "local.png".to_owned());
     let rights = BTreeMap::from([(fixture.bob.user, 1)]);
     let original = test_png(2);
     let payload_bytes = original.len() as u64;
-    let body =
-        HeaderRequest { payload_bytes, media_type, name, rights, expires: None, leases_returnable: false, data_key };
+    let body = SealedImageHeaderRequest {
+        payload_bytes,
+        media_type,
+        name,
+        rights,
+        expires: None,
+        leases_returnable: false,
+        data_key,
+    };
 
     let mut with_nonce = serde_json::to_value(&body).unwrap();
     with_nonce["image_nonce"] = "00".repeat(32).into();
     let request = alice.sign_json_request(route::HEADER, &with_nonce, id);
     assert_rejected(
-        alice.send::<HeaderResponse>(&fixture.url(), &request).await,
+        alice.send::<SealedImageHeaderResponse>(&fixture.url(), &request).await,
         ProblemCode::BadRequest,
         "image_nonce",
     );
 
     let request_header = async || {
-        let response: HeaderResponse =
+        let response: SealedImageHeaderResponse =
             alice.send(&fixture.url(), &alice.sign_json_request(route::HEADER, &body, id)).await.unwrap();
         base64::Engine::decode(&base64::prelude::BASE64_STANDARD, response.header).unwrap()
     };
     let (header, second_header) = (request_header().await, request_header().await);
-    let limits = Limits::default();
-    let nonce = |header: &[u8]| Header::read(header, &limits).unwrap().public.image_nonce;
+    let limits = ImageSizeLimits::default();
+    let nonce = |header: &[u8]| SealedImageHeader::read(header, &limits).unwrap().public.image_nonce;
     assert_ne!(nonce(&header), nonce(&second_header), "each wrap should have a fresh nonce");
-    let header = Header::read(&header, &limits).unwrap();
+    let header = SealedImageHeader::read(&header, &limits).unwrap();
     let key = DataKey([8; 32]);
     let sealed = image_cloud_image::seal_with_header(
         &original,
@@ -366,7 +389,7 @@ async fn client_cannot_choose_nonce_when_sealing_locally() {
     let other_id = unique_request_id();
     let request = alice.sign_json_request(route::HEADER, &body, other_id);
     assert_rejected(
-        alice.send::<HeaderResponse>(&fixture.url(), &request).await,
+        alice.send::<SealedImageHeaderResponse>(&fixture.url(), &request).await,
         ProblemCode::BadRequest,
         "does not open",
     );
@@ -374,12 +397,12 @@ async fn client_cannot_choose_nonce_when_sealing_locally() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cross_origin_request_spends_no_view() {
-    let fixture = Fixture::new().await;
-    let body = rights_request(&fixture.header, ImageAction::View);
+    let fixture = AuthorizationFixture::new().await;
+    let body = rights_request(&fixture.header, ImageRightsAction::View);
     let mut request = fixture.bob.sign_json_request(route::RIGHTS, &body, unique_request_id());
     request.headers.push(("origin", "https://example.org".to_owned()));
     assert_rejected(
-        fixture.bob.send::<RightsResponse>(&fixture.url(), &request).await,
+        fixture.bob.send::<ImageRightsActionResponse>(&fixture.url(), &request).await,
         ProblemCode::Forbidden,
         "pages of",
     );

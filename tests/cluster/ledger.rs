@@ -5,16 +5,18 @@ use std::time::Duration;
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::job::route as job_route;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation, BulkRequest, BulkResult, route, text_or_base64};
-use image_cloud_base::protocol::ledger::KvResult;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_client::{ClientError, ClientSettings, Cluster, Consistency};
+use image_cloud_base::protocol::kv::{
+    KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, route, text_or_base64,
+};
+use image_cloud_base::protocol::ledger::KvOperationResult;
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_client::{ClientError, ClientSettings, Cluster, ReadConsistency};
 use image_cloud_node::raft::group::REQUEST_TIMEOUT;
 use rustix::process::Signal;
 use testkit::kv::{add, assert_output, connect, problem_code, put, request_id, run_client};
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for, write_with_retries};
 
-async fn parse_problem(response: reqwest::Response) -> Problem {
+async fn parse_problem(response: reqwest::Response) -> ProblemDetails {
     serde_json::from_slice(&response.bytes().await.unwrap()).unwrap()
 }
 
@@ -55,8 +57,8 @@ async fn bulk_requests_are_independent_and_idempotent() {
     let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     write_with_retries(&connect(&cluster, &[1]), request_id(1), &put("color", "blue")).await.unwrap();
     let write_request =
-        |index, batch: Batch| BulkRequest::Write { id: request_id(index), operations: batch.operations };
-    let read_request = |key: &str, stale| BulkRequest::Read { key: key.to_owned(), stale };
+        |index, batch: KvAtomicBatch| KvBulkRequestItem::Write { id: request_id(index), operations: batch.operations };
+    let read_request = |key: &str, stale| KvBulkRequestItem::Read { key: key.to_owned(), stale };
     let requests = vec![
         read_request("color", false),
         write_request(2, add("views", 3, 0)),
@@ -70,25 +72,24 @@ async fn bulk_requests_are_independent_and_idempotent() {
         let kv_client = connect(&cluster, &[node]);
         let responses = wait_for("no request is rejected with 503", async || {
             let responses = kv_client.bulk(requests.clone()).await.ok()?;
-            let is_busy =
-                |response: &BulkResult| matches!(response, BulkResult::Refused(problem) if problem.status == 503);
+            let is_busy = |response: &KvBulkItemResult| matches!(response, KvBulkItemResult::Refused(problem) if problem.status == 503);
             (!responses.iter().any(is_busy)).then_some(responses)
         });
         let [
-            BulkResult::Read { item: Some(color), .. },
-            BulkResult::Written(views),
-            BulkResult::Refused(not_a_number),
-            BulkResult::Read { item: None, .. },
-            BulkResult::Refused(empty_key),
-            BulkResult::Written(shape),
+            KvBulkItemResult::Read { item: Some(color), .. },
+            KvBulkItemResult::Written(views),
+            KvBulkItemResult::Refused(not_a_number),
+            KvBulkItemResult::Read { item: None, .. },
+            KvBulkItemResult::Refused(empty_key),
+            KvBulkItemResult::Written(shape),
         ] = &responses.await[..]
         else {
             panic!("unexpected bulk responses");
         };
         assert_eq!(color.value.as_deref(), Some("blue"));
-        assert_eq!(views.results, [KvResult::Sum(3)], "the increment should be applied once");
+        assert_eq!(views.results, [KvOperationResult::Sum(3)], "the increment should be applied once");
         assert_eq!((not_a_number.code, empty_key.code), (ProblemCode::Conflict, ProblemCode::BadRequest));
-        assert_eq!(shape.results, [KvResult::Put]);
+        assert_eq!(shape.results, [KvOperationResult::Put]);
         assert_eq!(views.commit, shape.commit, "the writes should share one log entry");
     }
     let too_many = connect(&cluster, &[1]).bulk(vec![read_request("color", false); 257]).await;
@@ -166,7 +167,7 @@ async fn writes_survive_leader_crash_and_retries_are_deduplicated() {
         cluster.spawn(leader.node.0);
     }
     cluster.wait_until_stable().await;
-    let views = kv_client.get_key("views", Consistency::Linearizable).await.unwrap().unwrap();
+    let views = kv_client.get_key("views", ReadConsistency::Linearizable).await.unwrap().unwrap();
     assert_eq!(&views.bytes[..], b"2");
     let error = write_with_retries(&kv_client, request_id(1), &add("views", 6, 0)).await.unwrap_err();
     assert_eq!(problem_code(&error), Some(ProblemCode::BadRequest), "{error}");
@@ -232,15 +233,15 @@ async fn partitioned_follower_reports_no_quorum() {
 async fn key_expires_on_idle_cluster() {
     let cluster = TestCluster::single("").await;
     let kv_client = connect(&cluster, &[1]);
-    let operations = vec![BatchOperation::Put {
+    let operations = vec![KvBatchOperation::Put {
         key: "session".into(),
         value: Some("alice".into()),
         value_base64: None,
         expires_in_ms: Some(300),
     }];
-    kv_client.write(request_id(1), &Batch { operations }).await.unwrap();
+    kv_client.write(request_id(1), &KvAtomicBatch { operations }).await.unwrap();
     testkit::wait_for("the key has expired", async || {
-        kv_client.get_key("session", Consistency::Linearizable).await.unwrap().is_none().then_some(())
+        kv_client.get_key("session", ReadConsistency::Linearizable).await.unwrap().is_none().then_some(())
     })
     .await;
 }
@@ -278,7 +279,7 @@ async fn excess_writes_are_shed_without_data_loss() {
     let kv_client = connect(&cluster, &[1, 2, 3]);
     let (mut stored, mut after) = (BTreeSet::new(), None);
     loop {
-        let page = kv_client.list_keys("", after.as_deref(), 1000, Consistency::Linearizable).await.unwrap();
+        let page = kv_client.list_keys("", after.as_deref(), 1000, ReadConsistency::Linearizable).await.unwrap();
         stored.extend(page.items.into_iter().map(|item| item.key));
         if !page.more {
             break;
@@ -300,7 +301,7 @@ async fn key_and_value_limits_are_configurable() {
     assert!(http.put(url("12345678")).body(value.clone()).send().await.unwrap().status().is_success());
     let kv_client = connect(&cluster, &[1, 2, 3]);
     assert_eq!(
-        kv_client.get_key("12345678", Consistency::Linearizable).await.unwrap().unwrap().bytes.len(),
+        kv_client.get_key("12345678", ReadConsistency::Linearizable).await.unwrap().unwrap().bytes.len(),
         value.len()
     );
     for (key, body, limit) in
@@ -334,7 +335,7 @@ async fn watch_fails_over_without_gaps() {
         assert_eq!((change.key, change.revision), (format!("seen/{index}"), write_result.revision));
     }
     kv_client
-        .write(request_id(1000), &Batch { operations: vec![BatchOperation::Delete { key: "seen/1".into() }] })
+        .write(request_id(1000), &KvAtomicBatch { operations: vec![KvBatchOperation::Delete { key: "seen/1".into() }] })
         .await
         .unwrap();
     assert_eq!(watch.next().await.unwrap().item, None);
@@ -353,11 +354,11 @@ async fn keys_with_url_special_characters_round_trip() {
         kv_client.write(request_id(index), &put(key, key)).await.unwrap();
     }
     for (index, key) in (100..).zip(keys) {
-        let item = kv_client.get_key(key, Consistency::Linearizable).await.unwrap();
+        let item = kv_client.get_key(key, ReadConsistency::Linearizable).await.unwrap();
         assert_eq!(item.expect(key).bytes, key.as_bytes(), "{key:?}");
-        let delete = Batch { operations: vec![BatchOperation::Delete { key: key.into() }] };
+        let delete = KvAtomicBatch { operations: vec![KvBatchOperation::Delete { key: key.into() }] };
         kv_client.write(request_id(index), &delete).await.unwrap();
-        assert_eq!(kv_client.get_key(key, Consistency::Linearizable).await.unwrap(), None, "{key:?}");
+        assert_eq!(kv_client.get_key(key, ReadConsistency::Linearizable).await.unwrap(), None, "{key:?}");
     }
 }
 
@@ -372,11 +373,12 @@ async fn max_size_values_can_be_listed_and_watched() {
     let mut revisions = Vec::new();
     for index in 1..=3u64 {
         let (value, value_base64) = (value.clone(), value_base64.clone());
-        let operation = BatchOperation::Put { key: format!("k{index}"), value, value_base64, expires_in_ms: None };
-        revisions
-            .push(kv_client.write(request_id(index), &Batch { operations: vec![operation] }).await.unwrap().revision);
+        let operation = KvBatchOperation::Put { key: format!("k{index}"), value, value_base64, expires_in_ms: None };
+        revisions.push(
+            kv_client.write(request_id(index), &KvAtomicBatch { operations: vec![operation] }).await.unwrap().revision,
+        );
     }
-    let page = kv_client.list_keys("k", None, 1000, Consistency::Linearizable).await.unwrap();
+    let page = kv_client.list_keys("k", None, 1000, ReadConsistency::Linearizable).await.unwrap();
     assert_eq!((page.items.len(), page.more), (1, true), "the page size should be bounded");
     assert_eq!(page.items[0].bytes().unwrap(), zeros);
     let mut watch = kv_client.watch("k", Some(revisions[0] - 1));
@@ -394,11 +396,11 @@ async fn full_store_rejects_only_growth() {
     let kv_client = Cluster::new(ClientSettings::new(vec![cluster.url(1).parse().unwrap()], 7)).unwrap();
     let put = async |index: u128| {
         let (key, value) = (index.to_string(), Some("v".repeat((1 << 20) * 6 / 10)));
-        let put = BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
-        kv_client.write(RequestId(index.to_be_bytes()), &Batch { operations: vec![put] }).await
+        let put = KvBatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
+        kv_client.write(RequestId(index.to_be_bytes()), &KvAtomicBatch { operations: vec![put] }).await
     };
     let is_full = |error: &ClientError| match error {
-        ClientError::Exchange { source: image_cloud_client::AttemptError::Refused(problem), .. } => {
+        ClientError::Exchange { source: image_cloud_client::NodeRequestError::Refused(problem), .. } => {
             problem.code == ProblemCode::StorageFull
         }
         _ => false,
@@ -407,7 +409,7 @@ async fn full_store_rejects_only_growth() {
     let error = put(2).await.unwrap_err();
     assert!(is_full(&error), "{error}");
     assert_eq!(put(1).await.unwrap(), first_result, "a retry should return the original result");
-    let delete = Batch { operations: vec![BatchOperation::Delete { key: "1".to_owned() }] };
+    let delete = KvAtomicBatch { operations: vec![KvBatchOperation::Delete { key: "1".to_owned() }] };
     kv_client.write(RequestId(99u128.to_be_bytes()), &delete).await.unwrap();
     put(2).await.unwrap();
 }

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::read_cluster_key;
-use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::route as kv;
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_image::{ClusterKey, Limits};
+use image_cloud_image::{ClusterKey, ImageSizeLimits};
 use rustix::process::Signal;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
@@ -19,7 +19,7 @@ async fn assert_can_seal(cluster: &TestCluster, id: u16) {
     let body = response.bytes().await.unwrap();
     assert!(status.is_success(), "{status}: {}", String::from_utf8_lossy(&body));
     let key = read_cluster_key(&cluster.directory().join("data/cluster/cluster.key")).unwrap();
-    let unsealed = image_cloud_image::unseal(&body, &ClusterKey::new(key.0), &Limits::default()).unwrap();
+    let unsealed = image_cloud_image::unseal(&body, &ClusterKey::new(key.0), &ImageSizeLimits::default()).unwrap();
     assert!(unsealed.original == original && unsealed.name == "p.png");
 }
 
@@ -140,14 +140,14 @@ async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
         .await
         .into_iter()
         .filter_map(|event| match event.what {
-            EventKind::StateChanged { from, to, .. } => Some((from, to)),
+            NodeEventKind::StateChanged { from, to, .. } => Some((from, to)),
             _ => None,
         })
         .collect();
     use NodeState::{Active, Failed, Recovering};
     assert_eq!(transitions[1..], [(Active, Failed), (Failed, Recovering), (Recovering, Active)]);
     let recovery = cluster.events(failed).await.into_iter().rev().find_map(|event| match event.what {
-        EventKind::Recovered { from, entries, .. } => Some((from, entries)),
+        NodeEventKind::Recovered { from, entries, .. } => Some((from, entries)),
         _ => None,
     });
     let (from, entries) = recovery.unwrap();

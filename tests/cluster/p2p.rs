@@ -6,8 +6,8 @@ use std::ops::ControlFlow;
 use std::process::Stdio;
 use std::time::Duration;
 
-use image_cloud_base::protocol::inbox::Presence;
-use image_cloud_client::p2p::{IncomingOffer, PeerClients, TransferError, fetch};
+use image_cloud_base::protocol::inbox::UserPresence;
+use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, P2pTransferError, fetch};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::io::Errno;
@@ -97,17 +97,21 @@ async fn node_relays_between_unreachable_peers() {
 
     let dead_address = UNREACHABLE_ADDRESS.parse().unwrap();
     let wrong_presence =
-        Presence { addresses: vec![dead_address, carol_presence.addresses[0].clone()], node: presence.node };
+        UserPresence { addresses: vec![dead_address, carol_presence.addresses[0].clone()], node: presence.node };
     announce_presence(&story, "alice", wrong_presence.clone()).await;
     story.run_ok("fetch 1 --user bob -o @bob/").await;
     assert_eq!(story.read("bob/locked_photo.png"), story.read("locked_photo.png"));
 
     // Without a relay node, Bob reaches only Carol.
-    announce_presence(&story, "alice", Presence { node: None, ..wrong_presence }).await;
+    announce_presence(&story, "alice", UserPresence { node: None, ..wrong_presence }).await;
     let output = story.run_expecting(5, "fetch 1 --user bob -o @other/").await;
     assert!(output.contains("does not have alice's key"), "{output}");
-    announce_presence(&story, "alice", Presence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: None })
-        .await;
+    announce_presence(
+        &story,
+        "alice",
+        UserPresence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: None },
+    )
+    .await;
     let output = story.run_expecting(4, "fetch 1 --user bob -o @other/").await;
     assert!(output.contains("alice was not reached") && output.contains("the offer stays until"), "{output}");
     assert_eq!(fs::read_dir(story.path("other")).unwrap().count(), 0);
@@ -176,13 +180,13 @@ async fn blob_fetch_resumes() {
     story.run_ok("share @large.png --to bob=1 --user alice").await;
     let bob = open_session(&story, "bob").await;
     let offer = IncomingOffer::from_inbox_item(&bob.inbox_item(1).await.unwrap(), bob.identity.user()).unwrap();
-    let (connections, directory) = (PeerClients::default(), story.path("bob"));
+    let (connections, directory) = (P2pHttpClients::default(), story.path("bob"));
     fs::create_dir(&directory).unwrap();
 
     let stop_halfway =
         |downloaded| if downloaded < offer.bytes / 2 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
     let error = fetch(&bob, &connections, &offer, &directory, &stop_halfway).await.unwrap_err();
-    let TransferError::Stopped { have: downloaded } = error else { panic!("{error}") };
+    let P2pTransferError::Stopped { have: downloaded } = error else { panic!("{error}") };
     assert!(downloaded < offer.bytes, "the transfer completed before it was stopped");
 
     let require_resumed = |progress| {
@@ -207,18 +211,18 @@ async fn peers_accept_only_current_keys() {
         carol.cluster.user(Some(carol.signer()), testkit::users::unique_request_id(), "carol").await.unwrap();
     fs::create_dir(story.path("bob")).unwrap();
     let offer = IncomingOffer::from_inbox_item(&forged_item, carol.identity.user()).unwrap();
-    let error = fetch(&carol, &PeerClients::default(), &offer, &story.path("bob"), &|_| ControlFlow::Continue(()))
+    let error = fetch(&carol, &P2pHttpClients::default(), &offer, &story.path("bob"), &|_| ControlFlow::Continue(()))
         .await
         .unwrap_err();
-    assert!(matches!(error, TransferError::Denied { .. }), "{error}");
+    assert!(matches!(error, P2pTransferError::Denied { .. }), "{error}");
 
     // Bob's key rotation takes effect immediately: the old keys are rejected and the new ones accepted.
     story.run_ok("keys rotate --user bob").await;
     let offer = IncomingOffer::from_inbox_item(&inbox_item, bob.identity.user()).unwrap();
-    let error = fetch(&bob, &PeerClients::default(), &offer, &story.path("bob"), &|_| ControlFlow::Continue(()))
+    let error = fetch(&bob, &P2pHttpClients::default(), &offer, &story.path("bob"), &|_| ControlFlow::Continue(()))
         .await
         .unwrap_err();
-    assert!(matches!(error, TransferError::Denied { .. }), "{error}");
+    assert!(matches!(error, P2pTransferError::Denied { .. }), "{error}");
     story.run_ok("fetch 1 --user bob -o @bob/").await;
 
     // Alice's running server still uses her old keys, so it no longer authenticates as Alice.

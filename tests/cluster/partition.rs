@@ -2,20 +2,24 @@
 //!
 //! Tests that assert long-term stability run in the simulator (`tests/model/stability.rs`).
 
-use image_cloud_base::protocol::event::{Event, EventKind};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv;
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
 /// Returns the coordinator and the two other nodes.
-fn split_roles(cluster: &TestCluster, coordinator: Leadership) -> (u16, [u16; 2]) {
+fn split_roles(cluster: &TestCluster, coordinator: ElectedCoordinator) -> (u16, [u16; 2]) {
     let others: Vec<u16> = cluster.running().into_iter().filter(|id| *id != coordinator.node.0).collect();
     (coordinator.node.0, others.try_into().unwrap())
 }
 
 /// Waits until both nodes report the same coordinator in a later term than `previous`, and returns it.
-async fn wait_for_new_coordinator(cluster: &TestCluster, previous: Leadership, nodes: [u16; 2]) -> Leadership {
+async fn wait_for_new_coordinator(
+    cluster: &TestCluster,
+    previous: ElectedCoordinator,
+    nodes: [u16; 2],
+) -> ElectedCoordinator {
     wait_for("the majority confirms a new coordinator", async || {
         let a = cluster.status(nodes[0]).await?.coordinator?;
         let b = cluster.status(nodes[1]).await?.coordinator?;
@@ -26,7 +30,7 @@ async fn wait_for_new_coordinator(cluster: &TestCluster, previous: Leadership, n
 
 /// Heals all network links and verifies convergence: all nodes agree on one coordinator in the latest term, all logs
 /// have the same length, and no term had two winners.
-async fn heal_and_verify(cluster: &TestCluster) -> Leadership {
+async fn heal_and_verify(cluster: &TestCluster) -> ElectedCoordinator {
     cluster.run_client_ok("heal").await;
     let coordinator = wait_for("all nodes have converged", async || {
         let mut views = Vec::new();
@@ -105,7 +109,8 @@ async fn failover_succeeds_with_ten_percent_message_loss() {
     let first = cluster.wait_until_stable().await;
     let (old_coordinator, others) = split_roles(&cluster, first);
     cluster.run_client_ok("slow 1/2/3 --delay 5ms --jitter 5ms --loss 10%").await;
-    let has_two_faults = |event: &Event| matches!(&event.what, EventKind::LinkFaults { faults } if faults.len() == 2);
+    let has_two_faults =
+        |event: &NodeEvent| matches!(&event.what, NodeEventKind::LinkFaults { faults } if faults.len() == 2);
     assert!(cluster.events(old_coordinator).await.iter().any(has_two_faults));
     cluster.kill(old_coordinator);
     wait_for_new_coordinator(&cluster, first, others).await;

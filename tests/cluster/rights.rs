@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, genesis_link};
-use image_cloud_base::protocol::sharing::{RightsInfo, RightsResponse, route};
+use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, genesis_link};
+use image_cloud_base::protocol::sharing::{ImageRightsActionResponse, RightsInfo, route};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use testkit::users::{TestUser, image_id, read_header, unique_request_id};
 use testkit::{RELAXED_TIMINGS, TestCluster, env_or, test_png};
 
 /// Asserts that every user's view counts balance and that the audit hash chain is intact. Returns the audit entries.
-fn verify_audit(info: &RightsInfo) -> &[AuditEntry] {
+fn verify_audit(info: &RightsInfo) -> &[ImageAuditEntry] {
     let details = info.owned.as_ref().expect("the owner should get the full details");
     for (user, right) in &details.rights {
         assert!(right.is_conserved(), "{user}: {right:?}");
@@ -50,10 +50,13 @@ async fn recipients_are_limited_to_their_quota() {
     assert_eq!(bob.view(&cluster, &sealed).await.unwrap_err().code, ProblemCode::Denied);
     assert_eq!(alice.view(&cluster, &sealed).await.unwrap(), original, "the owner's views should not be counted");
 
-    let grant = ImageAction::Grant { user: bob.user, views: 1 };
+    let grant = ImageRightsAction::Grant { user: bob.user, views: 1 };
     alice.send_action(&cluster, &header, grant, unique_request_id()).await.unwrap();
     assert_eq!(bob.view(&cluster, &sealed).await.unwrap(), original);
-    alice.send_action(&cluster, &header, ImageAction::Revoke { user: carol.user }, unique_request_id()).await.unwrap();
+    alice
+        .send_action(&cluster, &header, ImageRightsAction::Revoke { user: carol.user }, unique_request_id())
+        .await
+        .unwrap();
     let problem = carol.view(&cluster, &sealed).await.unwrap_err();
     assert!(problem.detail.contains("taken"), "{problem:?}");
 
@@ -72,9 +75,9 @@ async fn secrets_do_not_leak_to_logs_or_disk() {
         start_with_alice_and_bob(&format!("{RELAXED_TIMINGS}[log]\nsnapshot_entries = 4\n")).await;
     let sealed = alice.seal(&cluster.url(1), &test_png(1), "&to=bob%3D2").await.unwrap();
     let (header, id) = (read_header(&sealed), unique_request_id());
-    let response = bob.send_action(&cluster, &header, ImageAction::View, id).await.unwrap();
+    let response = bob.send_action(&cluster, &header, ImageRightsAction::View, id).await.unwrap();
     let data_key = bob.extract_key(&response, id).unwrap().data_key;
-    bob.send_action(&cluster, &header, ImageAction::Lease { views: 1, for_ms: 60_000 }, unique_request_id())
+    bob.send_action(&cluster, &header, ImageRightsAction::Lease { views: 1, for_ms: 60_000 }, unique_request_id())
         .await
         .unwrap();
     // Error responses are readable by anyone, so search them too.
@@ -82,7 +85,8 @@ async fn secrets_do_not_leak_to_logs_or_disk() {
     corrupted[header.len() - 1] ^= 1;
     let mut error_bodies = Vec::new();
     for (user, header) in [(&bob, &header), (&bob, &corrupted), (&alice, &corrupted)] {
-        let problem = user.send_action(&cluster, header, ImageAction::View, unique_request_id()).await.unwrap_err();
+        let problem =
+            user.send_action(&cluster, header, ImageRightsAction::View, unique_request_id()).await.unwrap_err();
         error_bodies.extend(serde_json::to_vec(&problem).unwrap());
     }
     let cluster_key = std::fs::read_to_string(cluster.directory().join("data/cluster/cluster.key")).unwrap();
@@ -152,10 +156,10 @@ async fn any_node_serves_view_requests() {
     let header = read_header(&sealed);
     for node in 1..=3 {
         let id = unique_request_id();
-        let body = testkit::users::rights_request(&header, ImageAction::View);
+        let body = testkit::users::rights_request(&header, ImageRightsAction::View);
         let response = testkit::wait_for("the node has applied Bob's registration", async || {
             let request = bob.sign_json_request(route::RIGHTS, &body, id);
-            match bob.send::<RightsResponse>(&cluster.url(node), &request).await {
+            match bob.send::<ImageRightsActionResponse>(&cluster.url(node), &request).await {
                 // The node has not applied the registration yet.
                 Err(problem) if problem.code == ProblemCode::NotLeader => None,
                 response => Some(response),
@@ -184,8 +188,8 @@ async fn racing_views_do_not_exceed_quota() {
         let send_view = async |index: usize| {
             let (mut urls, id) = (urls.clone(), unique_request_id());
             urls.rotate_left(index % 3);
-            let body = testkit::users::rights_request(&header, ImageAction::View);
-            (id, bob.post_with_retries_to::<RightsResponse>(&urls, route::RIGHTS, &body, id).await)
+            let body = testkit::users::rights_request(&header, ImageRightsAction::View);
+            (id, bob.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &body, id).await)
         };
         let kill = async {
             // Vary the time of the kill between races.
@@ -222,16 +226,17 @@ async fn racing_views_do_not_exceed_quota() {
 async fn revocation_is_ordered_with_concurrent_views() {
     let (cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
     let revocations = [
-        ImageAction::Revoke { user: bob.user },
-        ImageAction::SetQuota { user: bob.user, left: 0 },
-        ImageAction::Expire { at: Some(UnixMillis(1)) },
+        ImageRightsAction::Revoke { user: bob.user },
+        ImageRightsAction::SetQuota { user: bob.user, left: 0 },
+        ImageRightsAction::Expire { at: Some(UnixMillis(1)) },
     ];
     for action in revocations.into_iter().cycle().take(6) {
         let sealed = alice.seal(&cluster.url(1), &test_png(1), "&to=bob%3D64").await.unwrap();
         let header = read_header(&sealed);
-        let body = testkit::users::rights_request(&header, ImageAction::View);
+        let body = testkit::users::rights_request(&header, ImageRightsAction::View);
         let send_view = async |_| {
-            bob.post_with_retries::<RightsResponse>(&cluster, route::RIGHTS, &body, unique_request_id()).await
+            bob.post_with_retries::<ImageRightsActionResponse>(&cluster, route::RIGHTS, &body, unique_request_id())
+                .await
         };
         let revoke = alice.send_action(&cluster, &header, action, unique_request_id());
         let (results, revocation) = tokio::join!(join_all((0..32).map(send_view)), revoke);
@@ -257,12 +262,14 @@ async fn concurrent_grants_and_views_are_conserved() {
     let sealed = alice.seal(&cluster.url(leader), &test_png(1), "&to=bob%3D5").await.unwrap();
     let header = read_header(&sealed);
     let urls = cluster.urls();
-    let view = testkit::users::rights_request(&header, ImageAction::View);
-    let grant = testkit::users::rights_request(&header, ImageAction::Grant { user: bob.user, views: 1 });
-    let send_view =
-        async |_| bob.post_with_retries_to::<RightsResponse>(&urls, route::RIGHTS, &view, unique_request_id()).await;
-    let send_grant =
-        async |_| alice.post_with_retries_to::<RightsResponse>(&urls, route::RIGHTS, &grant, unique_request_id()).await;
+    let view = testkit::users::rights_request(&header, ImageRightsAction::View);
+    let grant = testkit::users::rights_request(&header, ImageRightsAction::Grant { user: bob.user, views: 1 });
+    let send_view = async |_| {
+        bob.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &view, unique_request_id()).await
+    };
+    let send_grant = async |_| {
+        alice.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &grant, unique_request_id()).await
+    };
     let kill = async {
         tokio::time::sleep(Duration::from_millis(10)).await;
         cluster.kill(leader);
@@ -290,14 +297,17 @@ async fn expiry_is_enforced_by_entry_timestamp() {
     let sealed = alice.seal(&cluster.url(leader), &test_png(1), "&to=bob%3D1000000").await.unwrap();
     let header = read_header(&sealed);
     let expiry = UnixMillis(unix_millis() + 600);
-    alice.send_action(&cluster, &header, ImageAction::Expire { at: Some(expiry) }, unique_request_id()).await.unwrap();
+    alice
+        .send_action(&cluster, &header, ImageRightsAction::Expire { at: Some(expiry) }, unique_request_id())
+        .await
+        .unwrap();
     let urls = cluster.urls();
-    let body = testkit::users::rights_request(&header, ImageAction::View);
+    let body = testkit::users::rights_request(&header, ImageRightsAction::View);
     let view_until_denied = async |_| {
         let mut granted = BTreeSet::new();
         loop {
             let id = unique_request_id();
-            match bob.post_with_retries_to::<RightsResponse>(&urls, route::RIGHTS, &body, id).await {
+            match bob.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &body, id).await {
                 Ok(_) => granted.insert(id),
                 Err(problem) => break (granted, problem),
             };
@@ -314,10 +324,10 @@ async fn expiry_is_enforced_by_entry_timestamp() {
         granted.extend(request_ids);
     }
     let info = alice.query_rights(&cluster, &header).await.unwrap();
-    let views: Vec<_> = verify_audit(&info).iter().filter(|entry| entry.action == ImageAction::View).collect();
+    let views: Vec<_> = verify_audit(&info).iter().filter(|entry| entry.action == ImageRightsAction::View).collect();
     assert!(views.iter().all(|entry| entry.at < expiry), "a view succeeded after the expiry");
     assert_eq!(views.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(), granted);
-    alice.send_action(&cluster, &header, ImageAction::Expire { at: None }, unique_request_id()).await.unwrap();
+    alice.send_action(&cluster, &header, ImageRightsAction::Expire { at: None }, unique_request_id()).await.unwrap();
     bob.view(&cluster, &sealed).await.unwrap();
 }
 
@@ -333,18 +343,20 @@ async fn replicated_view_is_served_by_next_leader() {
             (1..=3).filter(|node| *node != leader).map(|node| node.to_string()).collect::<Vec<_>>().join(",");
         let sealed = alice.seal(&cluster.url(leader), &test_png(1), "&to=bob%3D2").await.unwrap();
         let (header, id) = (read_header(&sealed), unique_request_id());
-        let body = testkit::users::rights_request(&header, ImageAction::View);
+        let body = testkit::users::rights_request(&header, ImageRightsAction::View);
         cluster.run_client_ok(&format!("slow {leader}/{followers} --delay 80ms")).await;
         let url = cluster.url(leader);
         let request = bob.sign_json_request(route::RIGHTS, &body, id);
-        let first_attempt = bob.send::<RightsResponse>(&url, &request);
+        let first_attempt = bob.send::<ImageRightsActionResponse>(&url, &request);
         let kill = async {
             tokio::time::sleep(Duration::from_millis(120)).await;
             cluster.kill(leader);
         };
         let (first_result, ()) = tokio::join!(first_attempt, kill);
-        let response =
-            bob.post_with_retries_to::<RightsResponse>(&cluster.urls(), route::RIGHTS, &body, id).await.unwrap();
+        let response = bob
+            .post_with_retries_to::<ImageRightsActionResponse>(&cluster.urls(), route::RIGHTS, &body, id)
+            .await
+            .unwrap();
         assert!(bob.extract_key(&response, id).is_some());
         let right = response.right.unwrap();
         assert_eq!((right.spent, right.left), (1, 1));

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use image_cloud_base::time::now;
 use image_cloud_client::runner::NodeProcesses;
-use testkit::runner::{ShutdownGuard, cloud_node, cloud_node_async, is_listening, log_output};
+use testkit::runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening, log_output};
 use testkit::{TestCluster, wait_for};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 #[tokio::test]
 async fn down_aborts_rolling_restart() {
     let cluster = TestCluster::configure(3, "");
-    let _guard = ShutdownGuard(&cluster);
+    let _guard = ClusterShutdownGuard(&cluster);
     assert_eq!(cloud_node(&cluster, "up --detach").0, 0);
     let run_down = async {
         let read_log = || std::fs::read_to_string(cluster.directory().join("data/run/nodes.log")).unwrap();
@@ -48,7 +48,7 @@ async fn killing_runner_stops_its_nodes() {
 #[tokio::test]
 async fn job_before_bootstrap_reports_missing_nodes() {
     let cluster = TestCluster::configure(3, "");
-    let _guard = ShutdownGuard(&cluster);
+    let _guard = ClusterShutdownGuard(&cluster);
     assert_eq!(cloud_node(&cluster, "up --nodes 1 --detach").0, 0);
     let mut client = cluster.client_command("1 5").stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut stderr_lines = BufReader::new(client.stderr.take().unwrap()).lines();
@@ -69,7 +69,7 @@ async fn externally_started_nodes_are_not_managed() {
     })
     .await;
     {
-        let _guard = ShutdownGuard(&cluster);
+        let _guard = ClusterShutdownGuard(&cluster);
         let (code, output) = cloud_node(&cluster, "up --detach");
         assert!(code == 0 && output.contains("node 1 runs already on"), "{output}");
         assert!(output.contains("node 3 ready on"), "{output}");

@@ -9,15 +9,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::status::Leadership;
-use image_cloud_node::raft::messages::{RequestVoteResponse, Response};
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_node::raft::messages::{RaftRpcResponse, RequestVoteResponse};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use sim::disk::FsyncMode;
 use sim::node_cluster::{SimCluster, now};
-use sim::raft_cluster::{MessageBody, NODES, NetworkModel, SimMessage, World};
+use sim::raft_cluster::{NODES, NetworkModel, SimMessage, SimMessageBody, SimWorld};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval between Raft invariant checks, which are more expensive than polls.
@@ -59,7 +59,7 @@ impl LeaderFault {
 }
 
 /// A network with at most 2 ms of base latency.
-struct Network {
+struct LowLatencyNetworkModel {
     rng: std::sync::Mutex<SmallRng>,
     /// When set, the next granted vote is dropped.
     drop_next_vote: AtomicBool,
@@ -67,7 +67,7 @@ struct Network {
     has_packet_loss: AtomicBool,
 }
 
-impl NetworkModel for Network {
+impl NetworkModel for LowLatencyNetworkModel {
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
         let mut rng = self.rng.lock().unwrap();
         let is_lost = is_granted_vote(&message.body) && self.drop_next_vote.swap(false, Ordering::Relaxed);
@@ -80,17 +80,20 @@ impl NetworkModel for Network {
 }
 
 /// Returns whether the message grants a vote or a pre-vote.
-fn is_granted_vote(content: &MessageBody) -> bool {
-    let MessageBody::Response(_, response) = content else { return false };
-    matches!(codec::decode(response), Ok(Response::Vote(RequestVoteResponse { is_granted: true, .. })))
+fn is_granted_vote(content: &SimMessageBody) -> bool {
+    let SimMessageBody::Response(_, response) = content else { return false };
+    matches!(codec::decode(response), Ok(RaftRpcResponse::Vote(RequestVoteResponse { is_granted: true, .. })))
 }
 
 /// Runs one election and returns the failover time.
 fn run_election(seed: u64, fault: LeaderFault) -> Result<Duration, String> {
     let rng = std::sync::Mutex::new(SmallRng::seed_from_u64(seed));
-    let network =
-        Arc::new(Network { rng, drop_next_vote: AtomicBool::default(), has_packet_loss: AtomicBool::default() });
-    let world = World::new(seed, FsyncMode::Durable).with_network(network.clone());
+    let network = Arc::new(LowLatencyNetworkModel {
+        rng,
+        drop_next_vote: AtomicBool::default(),
+        has_packet_loss: AtomicBool::default(),
+    });
+    let world = SimWorld::new(seed, FsyncMode::Durable).with_network(network.clone());
     let stage = SimCluster::new(world, Vec::new(), None);
     SimRuntime::with_seed(seed).block_on(async {
         for index in 0..NODES {
@@ -153,16 +156,16 @@ fn run_election(seed: u64, fault: LeaderFault) -> Result<Duration, String> {
     })
 }
 
-pub fn known_coordinator(stage: &SimCluster, index: usize) -> Option<Leadership> {
+pub fn known_coordinator(stage: &SimCluster, index: usize) -> Option<ElectedCoordinator> {
     stage.inspect(index, |cores| cores.election.coordinator()).flatten()
 }
 
 /// Waits until a majority reports a running coordinator in a later term than `previous`.
 pub async fn wait_for_coordinator(
     stage: &SimCluster,
-    previous: Option<Leadership>,
+    previous: Option<ElectedCoordinator>,
     timeout: Duration,
-) -> Result<Leadership, String> {
+) -> Result<ElectedCoordinator, String> {
     let deadline = now() + timeout;
     loop {
         if let Some(leader) = stage.coordinator().filter(|leader| leader.is_later_than(previous)) {

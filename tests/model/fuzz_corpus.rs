@@ -7,12 +7,12 @@ use std::fs;
 use std::panic::catch_unwind;
 use std::path::PathBuf;
 
-use image_cloud_base::id::{ClusterId, Incarnation, Load, LogPosition, MemberId, NodeId, RequestId};
-use image_cloud_base::identity::{SignedRequest, UserSecret};
+use image_cloud_base::id::{ClusterId, Incarnation, LogPosition, MemberId, NodeId, NodeLoad, RequestId};
+use image_cloud_base::identity::{SignedRequestFields, UserPrivateKeys};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::frame::{NodeFrame, OpaqueBytes};
-use image_cloud_base::protocol::job::{Label, SealFormat};
+use image_cloud_base::protocol::frame::{OpaqueBytes, PeerWireFrame};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use image_cloud_image::*;
@@ -100,15 +100,15 @@ fn seeds_are_valid_inputs() {
         assert!(unseal(&read("image", name), &cluster_key(), &limits()).is_ok(), "{name}");
     }
     // Files sealed by an earlier version use the same direct read path as new ones.
-    for (name, form) in [("compact.png", SealFormat::Compact), ("stored.png", SealFormat::Stored)] {
+    for (name, form) in [("compact.png", SealedImageEncoding::Compact), ("stored.png", SealedImageEncoding::Stored)] {
         assert_eq!(inspect(&read("image", name), &limits()).unwrap().form, Some(form), "{name}");
     }
-    let header = Header::read(&read("header", "rights"), &limits()).unwrap();
+    let header = SealedImageHeader::read(&read("header", "rights"), &limits()).unwrap();
     assert_eq!(header.open(&cluster_key()).unwrap().terms.rights.len(), 3);
-    assert!(Wrap::from_bytes(&read("header", "wrap")).is_some());
+    assert!(ImageKeyWrap::from_bytes(&read("header", "wrap")).is_some());
     assert_eq!(read_label(&read("label", "labelled.png"), &limits()).unwrap().quota, 5);
     for name in ["heartbeat", "raft"] {
-        assert!(codec::decode::<NodeFrame>(&read("frame", name)).is_ok(), "{name}");
+        assert!(codec::decode::<PeerWireFrame>(&read("frame", name)).is_ok(), "{name}");
     }
 }
 
@@ -129,7 +129,7 @@ fn build_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         member,
         sequence: 3,
         state: NodeState::Active,
-        load: Load::from_hundredths(150),
+        load: NodeLoad::from_hundredths(150),
         pressure: Default::default(),
         workers: 2,
         jobs_accepted: 70_000,
@@ -139,9 +139,9 @@ fn build_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         coordinator: None,
     };
     for (name, frame) in [
-        ("heartbeat", NodeFrame::Heartbeat(heartbeat)),
-        ("raft", NodeFrame::Raft { id: 300, request: OpaqueBytes(vec![1, 2, 3]) }),
-        ("raft-response", NodeFrame::RaftResponse { id: u64::MAX, response: OpaqueBytes(Vec::new()) }),
+        ("heartbeat", PeerWireFrame::Heartbeat(heartbeat)),
+        ("raft", PeerWireFrame::Raft { id: 300, request: OpaqueBytes(vec![1, 2, 3]) }),
+        ("raft-response", PeerWireFrame::RaftResponse { id: u64::MAX, response: OpaqueBytes(Vec::new()) }),
     ] {
         inputs.push(("frame", name, codec::encode(&frame).unwrap()));
     }
@@ -149,17 +149,21 @@ fn build_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     inputs.push(("frame", "endless", vec![4, 1, 253, 255, 255, 255, 255, 255, 255, 255, 255]));
 
     let rights = (1..=3).map(|user| (UserId([user; 32]), u64::from(user))).collect();
-    let terms = AccessTerms {
+    let terms = ImageAccessTerms {
         owner: Some(UserId([4; 32])),
         rights,
         expires_at_ms: Some(1_900_000_000_000),
-        ..AccessTerms::default()
+        ..ImageAccessTerms::default()
     };
-    let wrap = |terms| Wrap { data_key: data_key(), terms, media_type: "image/png".into(), name: "cat.png".into() };
-    let header = |wrap: &Wrap, key: &ClusterKey| {
-        Header::create(wrap, key, ClusterId([1; 32]), ImageNonce([2; 32]), 1000, &limits()).unwrap().as_bytes().to_vec()
+    let wrap =
+        |terms| ImageKeyWrap { data_key: data_key(), terms, media_type: "image/png".into(), name: "cat.png".into() };
+    let header = |wrap: &ImageKeyWrap, key: &ClusterKey| {
+        SealedImageHeader::create(wrap, key, ClusterId([1; 32]), ImageNonce([2; 32]), 1000, &limits())
+            .unwrap()
+            .as_bytes()
+            .to_vec()
     };
-    let (owned, unowned) = (wrap(terms.clone()), wrap(AccessTerms::default()));
+    let (owned, unowned) = (wrap(terms.clone()), wrap(ImageAccessTerms::default()));
     inputs.push(("header", "rights", header(&owned, &cluster_key())));
     inputs.push(("header", "unowned", header(&unowned, &cluster_key())));
     inputs.push(("header", "retired", header(&unowned, &ClusterKey::new([6; 32]))));
@@ -178,16 +182,16 @@ fn build_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         image_nonce: ImageNonce([2; 32]),
         data_key: data_key(),
     };
-    let cover = Cover::from_file(
+    let cover = CoverImage::from_file(
         &encode(&image::RgbImage::from_pixel(512, 8, image::Rgb([40; 3])).into(), image::ImageFormat::Png),
         &limits(),
     );
     // Use a short cover to keep the seeds small.
     let cover = cover.unwrap();
-    for (name, form) in [("compact.png", SealFormat::Compact), ("stored.png", SealFormat::Stored)] {
+    for (name, form) in [("compact.png", SealedImageEncoding::Compact), ("stored.png", SealedImageEncoding::Stored)] {
         let options = SealOptions { cover: cover.clone(), form, terms: terms.clone() };
         let sealed = seal(&original, "cat.png", &keys, &options, &limits(), &mut BufferPool::new(0)).unwrap();
-        if form == SealFormat::Compact {
+        if form == SealedImageEncoding::Compact {
             let pixels = image::load_from_memory(&sealed).unwrap();
             inputs.push(("image", "rewritten.png", encode(&pixels, image::ImageFormat::Png)));
             inputs.push(("image", "recompressed.jpg", encode(&pixels, image::ImageFormat::Jpeg)));
@@ -195,8 +199,9 @@ fn build_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         inputs.push(("image", name, sealed));
     }
 
-    let label = Label { usernames: vec!["alice".into(), "bob".into()], quota: 5 };
-    let labeled = image_cloud_image::label(&original, &label, &limits(), SealFormat::Compact, &mut BufferPool::new(0));
+    let label = ImageLabel { usernames: vec!["alice".into(), "bob".into()], quota: 5 };
+    let labeled =
+        image_cloud_image::label(&original, &label, &limits(), SealedImageEncoding::Compact, &mut BufferPool::new(0));
     inputs.push(("label", "labelled.png", labeled.unwrap()));
     let source_image = image::DynamicImage::from(source_image);
     inputs.push(("label", "grey.png", encode(&source_image.to_luma8().into(), image::ImageFormat::Png)));
@@ -204,14 +209,14 @@ fn build_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     inputs.push(("label", "plain.jpg", encode(&source_image, image::ImageFormat::Jpeg)));
     inputs.push(("label", "plain.webp", encode(&source_image, image::ImageFormat::WebP)));
 
-    let secret = UserSecret::from_bytes(&[1; 64]);
+    let secret = UserPrivateKeys::from_bytes(&[1; 64]);
     for (name, method, path) in [
         ("view", "POST", "/api/v1/images/view"),
         ("query", "GET", "/api/v1/images/rights?user=bob"),
         ("empty", "", ""),
         ("long", "DELETE", "/api/v1/images/0000000000000000000000000000000000000000000000000000000000000000"),
     ] {
-        let request = SignedRequest {
+        let request = SignedRequestFields {
             cluster: ClusterId([1; 32]),
             user: secret.public().user(),
             key: secret.public().id(),

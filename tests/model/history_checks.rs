@@ -5,12 +5,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{Expectation, KvOperation, KvResult};
+use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition};
 use image_cloud_base::time;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use sim::history::model::ReferenceStore;
-use sim::history::{Call, KvRequest, KvResponse, LinearizabilityError, NEVER, ResponsePayload, by_index, by_search};
+use sim::history::model::ReferenceKvStore;
+use sim::history::{
+    KvRequest, KvResponse, KvResponsePayload, LinearizabilityError, NEVER, RecordedKvCall, by_index, by_search,
+};
 
 const COUNTER: &str = "counter";
 const KEYS: [&str; 3] = ["a", "b", "c"];
@@ -19,7 +21,7 @@ const TICK_MICROS: u64 = 100;
 
 /// A bug injected into the simulated store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum InjectedBug {
+enum InjectedStoreBug {
     NoBug,
     /// A read returns a state that was overwritten before the read started.
     StaleRead,
@@ -29,16 +31,16 @@ enum InjectedBug {
     LostWrite,
 }
 
-struct Workload {
+struct SimWorkloadConfig {
     clients: usize,
     calls: usize,
     /// Probability that a write's outcome is unknown to its client.
     unknown_probability: f64,
 }
 
-const SMALL_WORKLOAD: Workload = Workload { clients: 4, calls: 60, unknown_probability: 0.04 };
+const SMALL_WORKLOAD: SimWorkloadConfig = SimWorkloadConfig { clients: 4, calls: 60, unknown_probability: 0.04 };
 
-struct PendingCall {
+struct PendingKvCall {
     call: usize,
     /// The tick in which the store applies the call, or `None` if the request is lost.
     due: Option<u64>,
@@ -48,14 +50,14 @@ struct PendingCall {
 
 /// Simulates a store that commits one entry per tick, and returns the history seen by its clients. The last call lists
 /// all keys. Returns `None` if there was no opportunity to inject the bug.
-fn simulate_store(seed: u64, workload: &Workload, bug: InjectedBug) -> Option<Vec<Call>> {
+fn simulate_store(seed: u64, workload: &SimWorkloadConfig, bug: InjectedStoreBug) -> Option<Vec<RecordedKvCall>> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut states = vec![ReferenceStore::default()];
-    let mut calls: Vec<Call> = Vec::new();
-    let mut pending: Vec<PendingCall> = Vec::new();
+    let mut states = vec![ReferenceKvStore::default()];
+    let mut calls: Vec<RecordedKvCall> = Vec::new();
+    let mut pending: Vec<PendingKvCall> = Vec::new();
     let mut free_at = vec![0; workload.clients];
     let mut duplicate: Option<(u64, Vec<KvOperation>)> = None;
-    let mut is_injected = bug == InjectedBug::NoBug;
+    let mut is_injected = bug == InjectedStoreBug::NoBug;
     let inject_after = workload.calls / 4;
     while calls.len() < workload.calls || !pending.is_empty() || duplicate.is_some() {
         let commit = states.len() as u64;
@@ -67,7 +69,7 @@ fn simulate_store(seed: u64, workload: &Workload, bug: InjectedBug) -> Option<Ve
             }
             let start = free_at[client].max(tick - TICK_MICROS) + rng.random_range(1..TICK_MICROS);
             let mut request = random_request(&mut rng, calls.len());
-            if bug == InjectedBug::LostWrite
+            if bug == InjectedStoreBug::LostWrite
                 && matches!(&request, KvRequest::Write(operations) if is_delete(operations))
             {
                 // A delete after the lost write would hide the loss.
@@ -77,12 +79,12 @@ fn simulate_store(seed: u64, workload: &Workload, bug: InjectedBug) -> Option<Ve
             let is_unknown = is_write && rng.random_bool(workload.unknown_probability);
             let is_delivered = !is_unknown || rng.random_bool(0.5);
             let delay = rng.random_range(1..if is_unknown { 20 } else { 4 });
-            pending.push(PendingCall {
+            pending.push(PendingKvCall {
                 call: calls.len(),
                 due: is_delivered.then_some(commit + delay),
                 gets_response: !is_unknown,
             });
-            calls.push(Call { client, start, end: NEVER, request, response: None });
+            calls.push(RecordedKvCall { client, start, end: NEVER, request, response: None });
             // A client without a response times out and continues as a new logical client.
             free_at[client] = if is_unknown { tick + 10 * TICK_MICROS } else { NEVER };
         }
@@ -94,8 +96,8 @@ fn simulate_store(seed: u64, workload: &Workload, bug: InjectedBug) -> Option<Ve
         if let Some((_, operations)) = duplicate.take_if(|(due, _)| *due <= commit) {
             is_injected |= state.write(&operations).is_ok();
         }
-        for PendingCall { call, gets_response, .. } in writes.into_iter().chain(reads) {
-            let Call { request, start, .. } = &calls[call];
+        for PendingKvCall { call, gets_response, .. } in writes.into_iter().chain(reads) {
+            let RecordedKvCall { request, start, .. } = &calls[call];
             let before = state.clone();
             let result = state.execute(request);
             let mut response = KvResponse { commit, revision: state.revision, payload: result };
@@ -105,24 +107,26 @@ fn simulate_store(seed: u64, workload: &Workload, bug: InjectedBug) -> Option<Ve
             {
                 let is_decrement = matches!(operations[..], [KvOperation::Add { by: ..0, .. }]);
                 match bug {
-                    InjectedBug::DoubleDecrement if is_mutation && is_decrement && duplicate.is_none() => {
+                    InjectedStoreBug::DoubleDecrement if is_mutation && is_decrement && duplicate.is_none() => {
                         duplicate = Some((commit + 5, operations.clone()));
                     }
-                    InjectedBug::LostWrite if is_mutation && matches!(operations[..], [KvOperation::Put { .. }]) => {
+                    InjectedStoreBug::LostWrite
+                        if is_mutation && matches!(operations[..], [KvOperation::Put { .. }]) =>
+                    {
                         (state, is_injected) = (before, true);
                     }
                     _ => {}
                 }
             }
-            if let (InjectedBug::StaleRead, false, KvRequest::Get(key)) = (bug, is_injected, request) {
+            if let (InjectedStoreBug::StaleRead, false, KvRequest::Get(key)) = (bug, is_injected, request) {
                 // Pick a state whose response had arrived by then (responses take up to three entries). A key's version
                 // only grows until the key is deleted, so no ordering can explain a lower version.
                 let completed_commit = (start / TICK_MICROS).saturating_sub(4) as usize;
-                let read_at = |state: &ReferenceStore| state.clone().execute(&KvRequest::Get(key.clone()));
-                let ResponsePayload::Found(current) = read_at(&states[completed_commit]) else { continue };
+                let read_at = |state: &ReferenceKvStore| state.clone().execute(&KvRequest::Get(key.clone()));
+                let KvResponsePayload::Found(current) = read_at(&states[completed_commit]) else { continue };
                 let old = (1..completed_commit).rev().find_map(|commit| match read_at(&states[commit]) {
-                    ResponsePayload::Found(old) if is_older(&old, &current) => {
-                        Some((commit as u64, ResponsePayload::Found(old)))
+                    KvResponsePayload::Found(old) if is_older(&old, &current) => {
+                        Some((commit as u64, KvResponsePayload::Found(old)))
                     }
                     _ => None,
                 });
@@ -136,7 +140,7 @@ fn simulate_store(seed: u64, workload: &Workload, bug: InjectedBug) -> Option<Ve
                     (response, is_injected) = (KvResponse { commit, revision, payload: result }, true);
                 }
             }
-            let Call { client, response: response_slot, end, .. } = &mut calls[call];
+            let RecordedKvCall { client, response: response_slot, end, .. } = &mut calls[call];
             if gets_response {
                 *response_slot = Some(response);
                 *end = tick + rng.random_range(1..3 * TICK_MICROS);
@@ -149,7 +153,7 @@ fn simulate_store(seed: u64, workload: &Workload, bug: InjectedBug) -> Option<Ve
     let mut state = states.last().unwrap().clone();
     let response = Some(KvResponse { commit, revision: state.revision, payload: state.execute(&KvRequest::List) });
     let start = (commit + 100) * TICK_MICROS;
-    calls.push(Call { client: 0, start, end: start + 1, request: KvRequest::List, response });
+    calls.push(RecordedKvCall { client: 0, start, end: start + 1, request: KvRequest::List, response });
     is_injected.then_some(calls)
 }
 
@@ -175,7 +179,7 @@ fn random_request(rng: &mut SmallRng, index: usize) -> KvRequest {
         6..7 => KvRequest::List,
         7..11 => KvRequest::Write(vec![put]),
         11..12 => KvRequest::Write(vec![KvOperation::Delete { key }]),
-        12..14 => KvRequest::Write(vec![KvOperation::Require { key, expect: Expectation::Absent }, put]),
+        12..14 => KvRequest::Write(vec![KvOperation::Require { key, expect: KvPrecondition::Absent }, put]),
         14..17 => KvRequest::Write(vec![KvOperation::Add { key: counter, by, floor: None }]),
         17..18 => KvRequest::Write(vec![KvOperation::Add { key: counter, by, floor: Some(-300) }]),
         18..19 => KvRequest::Write(vec![put, KvOperation::Add { key: counter, by, floor: None }]),
@@ -183,7 +187,7 @@ fn random_request(rng: &mut SmallRng, index: usize) -> KvRequest {
     }
 }
 
-fn run_both_checkers(calls: &[Call]) -> [Result<(), LinearizabilityError>; 2] {
+fn run_both_checkers(calls: &[RecordedKvCall]) -> [Result<(), LinearizabilityError>; 2] {
     [by_index::check(calls).map(drop), by_search::check(calls)]
 }
 
@@ -192,7 +196,7 @@ fn run_both_checkers(calls: &[Call]) -> [Result<(), LinearizabilityError>; 2] {
 fn correct_histories_are_accepted() {
     let mut unknown_applied = 0;
     for seed in 0..300 {
-        let calls = simulate_store(seed, &SMALL_WORKLOAD, InjectedBug::NoBug).unwrap();
+        let calls = simulate_store(seed, &SMALL_WORKLOAD, InjectedStoreBug::NoBug).unwrap();
         let summary = by_index::check(&calls).unwrap_or_else(|error| panic!("seed {seed} by index: {error}"));
         by_search::check(&calls).unwrap_or_else(|error| panic!("seed {seed} by search: {error}"));
         unknown_applied += summary.unknown_applied;
@@ -203,11 +207,12 @@ fn correct_histories_are_accepted() {
 /// Both checkers detect every stale read, double decrement and lost write.
 #[test]
 fn injected_bugs_are_detected() {
-    for bug in [InjectedBug::StaleRead, InjectedBug::DoubleDecrement, InjectedBug::LostWrite] {
+    for bug in [InjectedStoreBug::StaleRead, InjectedStoreBug::DoubleDecrement, InjectedStoreBug::LostWrite] {
         let mut histories = 0;
         for seed in 0..200 {
             // Disable unknown outcomes, since such a write could happen to explain the anomaly.
-            let Some(calls) = simulate_store(seed, &Workload { unknown_probability: 0.0, ..SMALL_WORKLOAD }, bug)
+            let Some(calls) =
+                simulate_store(seed, &SimWorkloadConfig { unknown_probability: 0.0, ..SMALL_WORKLOAD }, bug)
             else {
                 continue;
             };
@@ -223,8 +228,8 @@ fn injected_bugs_are_detected() {
 /// Long histories are checked quickly, with or without unknown outcomes, and one bug among 10,000 calls is detected.
 #[test]
 fn long_histories_are_checked_quickly() {
-    let workload = Workload { clients: 50, calls: 10_000, unknown_probability: 0.005 };
-    let calls = simulate_store(1, &workload, InjectedBug::NoBug).unwrap();
+    let workload = SimWorkloadConfig { clients: 50, calls: 10_000, unknown_probability: 0.005 };
+    let calls = simulate_store(1, &workload, InjectedStoreBug::NoBug).unwrap();
     let summary = by_index::check(&calls).unwrap();
     let time_check = || {
         let start = time::now();
@@ -236,15 +241,20 @@ fn long_histories_are_checked_quickly() {
     println!("{elapsed:?} for {summary:?}");
     assert!(elapsed < Duration::from_millis(500), "{elapsed:?}");
     assert!(summary.unknown_applied > 5, "{summary:?}");
-    for bug in [InjectedBug::StaleRead, InjectedBug::DoubleDecrement, InjectedBug::LostWrite] {
-        let calls = simulate_store(2, &Workload { unknown_probability: 0.0, ..workload }, bug).unwrap();
+    for bug in [InjectedStoreBug::StaleRead, InjectedStoreBug::DoubleDecrement, InjectedStoreBug::LostWrite] {
+        let calls = simulate_store(2, &SimWorkloadConfig { unknown_probability: 0.0, ..workload }, bug).unwrap();
         println!("{}", by_index::check(&calls).unwrap_err());
     }
 }
 
-fn new_call(start: u64, end: u64, request: KvRequest, response: Option<(u64, u64, ResponsePayload)>) -> Call {
+fn new_call(
+    start: u64,
+    end: u64,
+    request: KvRequest,
+    response: Option<(u64, u64, KvResponsePayload)>,
+) -> RecordedKvCall {
     let response = response.map(|(commit, revision, result)| KvResponse { commit, revision, payload: result });
-    Call { client: 0, start, end, request, response }
+    RecordedKvCall { client: 0, start, end, request, response }
 }
 
 /// A write with an unknown outcome may take effect immediately, late or never, but not before its invocation, twice or
@@ -255,8 +265,12 @@ fn indeterminate_write_applies_at_most_once() {
     let (one, two) = (Bytes::from("1"), Bytes::from("2"));
     let other_key = Bytes::from("other");
     let put = |value: &Bytes| KvOperation::Put { key: key.clone(), value: value.clone(), expires_in_ms: None };
-    let first =
-        new_call(0, 1, KvRequest::Write(vec![put(&one)]), Some((1, 1, ResponsePayload::Applied(vec![KvResult::Put]))));
+    let first = new_call(
+        0,
+        1,
+        KvRequest::Write(vec![put(&one)]),
+        Some((1, 1, KvResponsePayload::Applied(vec![KvOperationResult::Put]))),
+    );
     let both_keys =
         vec![put(&two), KvOperation::Put { key: other_key.clone(), value: two.clone(), expires_in_ms: None }];
     let unknown_write = |start| new_call(start, NEVER, KvRequest::Write(both_keys.clone()), None);
@@ -268,7 +282,7 @@ fn indeterminate_write_applies_at_most_once() {
     };
     let read = |start, commit, revision, items: Vec<(&Bytes, sim::history::VersionedValue)>| {
         let items = items.into_iter().map(|(key, state)| (key.clone(), state)).collect();
-        new_call(start, start + 1, KvRequest::List, Some((commit, revision, ResponsePayload::Found(items))))
+        new_call(start, start + 1, KvRequest::List, Some((commit, revision, KvResponsePayload::Found(items))))
     };
     let read_old = |start| read(start, 1, 1, vec![(&key, key_state(&one, 1, 1, 1))]);
     let read_new =
@@ -313,7 +327,7 @@ fn concurrent_indeterminate_writes_are_linearized() {
 
 /// Returns two histories in which 50 calls time out together. In the second, the store also applied a write that no
 /// client issued.
-fn mass_timeout_histories(seed: u64) -> (Vec<Call>, Vec<Call>) {
+fn mass_timeout_histories(seed: u64) -> (Vec<RecordedKvCall>, Vec<RecordedKvCall>) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let writes: Vec<_> = (0..50).map(|client| random_write(&mut rng, client)).collect();
     let mut applied: Vec<usize> = (0..50).collect();
@@ -321,8 +335,8 @@ fn mass_timeout_histories(seed: u64) -> (Vec<Call>, Vec<Call>) {
     applied.truncate(rng.random_range(12..18));
     let later: Vec<_> = (50..150).map(|client| random_write(&mut rng, client)).collect();
     let history = |phantom_write: Option<Vec<KvOperation>>| {
-        let mut model = ReferenceStore::default();
-        let mut calls: Vec<Call> = Vec::new();
+        let mut model = ReferenceKvStore::default();
+        let mut calls: Vec<RecordedKvCall> = Vec::new();
         for operations in &writes {
             calls.push(new_call(1, NEVER, KvRequest::Write(operations.clone()), None));
         }
@@ -356,7 +370,7 @@ fn random_write(rng: &mut SmallRng, client: usize) -> Vec<KvOperation> {
     match rng.random_range(8..20) {
         8..11 => vec![put],
         11 => vec![KvOperation::Delete { key }],
-        12..15 => vec![KvOperation::Require { key, expect: Expectation::Absent }, put],
+        12..15 => vec![KvOperation::Require { key, expect: KvPrecondition::Absent }, put],
         15..17 => vec![put, add, KvOperation::Delete { key: Bytes::from(format!("{}-gone", client % 8)) }],
         _ => vec![add],
     }

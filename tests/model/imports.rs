@@ -78,13 +78,13 @@ const IMPURE: &[&str] = &[
 type ModulePath = Vec<String>;
 
 /// A source file without its comments and inline tests.
-struct Module {
+struct SourceModule {
     /// Starts with the crate's name in [`SOURCE_ROOTS`].
     path: ModulePath,
     code: String,
 }
 
-impl Module {
+impl SourceModule {
     fn name(&self) -> String {
         self.path.join("/")
     }
@@ -123,7 +123,7 @@ fn find_rust_files(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Loads every module below [`SOURCE_ROOTS`], except tests and the forwarders in `deprecated.rs`.
-fn load_modules() -> Vec<Module> {
+fn load_modules() -> Vec<SourceModule> {
     let mut modules = Vec::new();
     for (crate_name, directory) in SOURCE_ROOTS {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
@@ -136,7 +136,7 @@ fn load_modules() -> Vec<Module> {
             let source = read(&file);
             let before_tests = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
             let code = before_tests.lines().map(|line| line.split("//").next().unwrap()).collect::<Vec<_>>().join("\n");
-            modules.push(Module { path, code });
+            modules.push(SourceModule { path, code });
         }
     }
     modules.retain(|module| !module.path.iter().any(|segment| segment.ends_with("tests") || segment == "deprecated"));
@@ -189,7 +189,7 @@ fn contains_word(code: &str, word: &str) -> bool {
 }
 
 /// Returns each directory whose modules form an import cycle, with the modules that are in the cycle or depend on it.
-fn find_cycles(modules: &[Module]) -> Vec<String> {
+fn find_cycles(modules: &[SourceModule]) -> Vec<String> {
     let mut graphs: BTreeMap<&[String], BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
     for module in modules {
         for import in module.imports() {
@@ -304,7 +304,7 @@ fn import_parser_expands_groups() {
 
 #[test]
 fn cycle_between_top_level_modules_is_detected() {
-    let module = |name: &str, code: &str| Module { path: vec!["bin".into(), name.into()], code: code.into() };
+    let module = |name: &str, code: &str| SourceModule { path: vec!["bin".into(), name.into()], code: code.into() };
     let modules = [module("a", "use crate::b::B;"), module("b", "use super::{a, c};"), module("c", "")];
     assert_eq!(find_cycles(&modules), ["bin: a, b"]);
     assert!(find_cycles(&modules[1..]).is_empty());

@@ -18,15 +18,15 @@ use std::time::Duration;
 use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_base::protocol::membership::MembershipChangeKind;
 use image_cloud_node::raft::group::{LOCAL_RAFT_TIMEOUT, RaftGroup};
-use image_cloud_node::raft::{CampaignError, LeadershipTransferError};
+use image_cloud_node::raft::{ElectionCampaignError, LeadershipTransferError};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
-use sim::clients::{CLIENT_COUNT, ClientBug, SimClients};
+use sim::clients::{CLIENT_COUNT, InjectedClientBug, SimClients};
 use sim::disk::FsyncMode;
 use sim::history::{KvRequest, by_index, by_search};
-use sim::invariants::{Invariant, Violation};
-use sim::raft_cluster::{NODES, SLOTS, World, member, members};
+use sim::invariants::{InvariantViolation, RaftInvariant};
+use sim::raft_cluster::{NODES, SLOTS, SimWorld, member, members};
 
 const TICK: Duration = Duration::from_millis(5);
 const CHAOS_TICKS: u64 = 800;
@@ -35,7 +35,7 @@ const HEAL_TICKS: u64 = 2_000;
 
 /// Statistics of one run.
 #[derive(Debug, PartialEq)]
-struct RunStats {
+struct SimRunStats {
     trace_hash: u64,
     acknowledged: usize,
     terms: u64,
@@ -47,20 +47,20 @@ struct RunStats {
     unknown_applied: usize,
 }
 
-fn simulate(seed: u64, disk_mode: FsyncMode, fault: ClientBug) -> Result<RunStats, Violation> {
+fn simulate(seed: u64, disk_mode: FsyncMode, fault: InjectedClientBug) -> Result<SimRunStats, InvariantViolation> {
     let mut runtime = SimRuntime::with_seed(seed);
     runtime.record_trace(true);
-    let world = World::new(seed, disk_mode);
+    let world = SimWorld::new(seed, disk_mode);
     let result = runtime.block_on(run(world.clone(), fault));
     let mut hasher = DefaultHasher::new();
     runtime.take_trace().hash(&mut hasher);
     let (terms, clients) = result?;
     let calls = clients.history();
     let not_linearizable =
-        |error: sim::history::LinearizabilityError| Violation::new(Invariant::Linearizability, error.0);
+        |error: sim::history::LinearizabilityError| InvariantViolation::new(RaftInvariant::Linearizability, error.0);
     by_search::check(&calls).map_err(not_linearizable)?;
     let summary = by_index::check(&calls).map_err(not_linearizable)?;
-    Ok(RunStats {
+    Ok(SimRunStats {
         trace_hash: hasher.finish(),
         acknowledged: world.acknowledged().len(),
         terms,
@@ -71,7 +71,7 @@ fn simulate(seed: u64, disk_mode: FsyncMode, fault: ClientBug) -> Result<RunStat
     })
 }
 
-async fn run(world: World, fault: ClientBug) -> Result<(u64, SimClients), Violation> {
+async fn run(world: SimWorld, fault: InjectedClientBug) -> Result<(u64, SimClients), InvariantViolation> {
     bootstrap(&world).await?;
     let clients = SimClients::start(&world, fault);
 
@@ -117,11 +117,11 @@ async fn run(world: World, fault: ClientBug) -> Result<(u64, SimClients), Violat
     }
     world.check_final_state()?;
     let details = format!("no progress after all faults were healed:\n{}", world.describe());
-    Err(Violation::new(Invariant::Progress, details))
+    Err(InvariantViolation::new(RaftInvariant::Progress, details))
 }
 
 /// Injects a random fault or membership change, or does nothing.
-async fn inject_random_fault(world: &World) {
+async fn inject_random_fault(world: &SimWorld) {
     let (roll, index, coin) =
         world.random(|rng| (rng.random_range(0..1_000), rng.random_range(0..SLOTS), rng.random_bool(0.5)));
     match roll {
@@ -158,7 +158,7 @@ async fn inject_random_fault(world: &World) {
 }
 
 /// Stub election core: occasionally nominates the running non-leader with the longest log.
-fn nominate(world: &World) {
+fn nominate(world: &SimWorld) {
     let (should_nominate, is_failure_agreed, should_challenge_leader) =
         world.random(|rng| (rng.random_bool(0.1), rng.random_bool(0.5), rng.random_bool(0.5)));
     let leader = world.leader();
@@ -192,7 +192,7 @@ fn run_shard(shard: u64, shard_count: u64) {
     let mut calls = 0;
     let mut unknown = (0, 0);
     for &seed in &seeds {
-        match simulate(seed, FsyncMode::Durable, ClientBug::None) {
+        match simulate(seed, FsyncMode::Durable, InjectedClientBug::None) {
             Ok(stats) => {
                 acknowledged += stats.acknowledged;
                 terms += stats.terms;
@@ -227,9 +227,12 @@ fn raft_is_safe_and_live_under_chaos_odd_seeds() {
 fn simulation_is_deterministic() {
     for seed in 1_000..1_001 {
         println!("seed {seed}");
-        let first_run = simulate(seed, FsyncMode::Durable, ClientBug::None).unwrap();
-        assert_eq!(simulate(seed, FsyncMode::Durable, ClientBug::None).unwrap(), first_run);
-        assert_ne!(simulate(seed + 100, FsyncMode::Durable, ClientBug::None).unwrap().trace_hash, first_run.trace_hash);
+        let first_run = simulate(seed, FsyncMode::Durable, InjectedClientBug::None).unwrap();
+        assert_eq!(simulate(seed, FsyncMode::Durable, InjectedClientBug::None).unwrap(), first_run);
+        assert_ne!(
+            simulate(seed + 100, FsyncMode::Durable, InjectedClientBug::None).unwrap().trace_hash,
+            first_run.trace_hash
+        );
     }
 }
 
@@ -238,7 +241,7 @@ fn simulation_is_deterministic() {
 fn false_fsync_is_detected() {
     let violation = (0..40).find_map(|seed| {
         let run_with_lying_disk =
-            || simulate(seed, FsyncMode::Lossy, ClientBug::None).map_err(|violation| violation.to_string());
+            || simulate(seed, FsyncMode::Lossy, InjectedClientBug::None).map_err(|violation| violation.to_string());
         std::panic::catch_unwind(run_with_lying_disk).map_or(Some("a panic".to_owned()), Result::err)
     });
     println!("{}", violation.expect("some seed should detect the data loss"));
@@ -247,10 +250,10 @@ fn false_fsync_is_detected() {
 /// Self-test: the history checks detect reads that skip the quorum and retries that use a new request ID.
 #[test]
 fn stale_reads_and_duplicate_writes_are_detected() {
-    for fault in [ClientBug::StaleReads, ClientBug::FreshIdOnRetry] {
+    for fault in [InjectedClientBug::StaleReads, InjectedClientBug::FreshIdOnRetry] {
         let violation = (0..60).find_map(|seed| simulate(seed, FsyncMode::Durable, fault).err());
         let violation = violation.unwrap_or_else(|| panic!("no seed detected {fault:?}"));
-        assert_eq!(violation.invariant, Invariant::Linearizability, "{violation}");
+        assert_eq!(violation.invariant, RaftInvariant::Linearizability, "{violation}");
     }
 }
 
@@ -263,7 +266,7 @@ fn leader_with_stalled_disk_can_transfer_leadership() {
     }
 }
 
-async fn stalled_disk_scenario(world: World) -> Result<(), Violation> {
+async fn stalled_disk_scenario(world: SimWorld) -> Result<(), InvariantViolation> {
     let leader_group = bootstrap(&world).await?;
     let mut command_id = 0;
     commit_some(&world, &mut command_id).await?;
@@ -288,7 +291,7 @@ async fn stalled_disk_scenario(world: World) -> Result<(), Violation> {
     for campaign in [CampaignKind::PreVote, CampaignKind::AgreedDeath] {
         let result =
             world.await_bounded(LOCAL_RAFT_TIMEOUT, leader_group.campaign(campaign, world.known_leadership(0))).await;
-        assert!(matches!(result, Some(Err(CampaignError::Hung(_)))), "expected a Raft timeout, got {result:?}");
+        assert!(matches!(result, Some(Err(ElectionCampaignError::Hung(_)))), "expected a Raft timeout, got {result:?}");
     }
     let result = world.await_bounded(LOCAL_RAFT_TIMEOUT, leader_group.transfer_leadership(member(2))).await;
     assert!(matches!(result, Some(Err(LeadershipTransferError::Hung(_)))), "expected a Raft timeout, got {result:?}");
@@ -300,7 +303,7 @@ async fn stalled_disk_scenario(world: World) -> Result<(), Violation> {
 
 /// The reason a leader cannot reach a follower.
 #[derive(Clone, Copy, Debug)]
-enum OutageKind {
+enum FollowerOutageKind {
     NeverStarted,
     /// The node is down or in standby, so its port is closed.
     Killed,
@@ -315,27 +318,32 @@ enum OutageKind {
 /// yields.
 #[test]
 fn unreachable_follower_is_retried_with_backoff_and_catches_up() {
-    for outage in [OutageKind::LeaderMuted, OutageKind::NeverStarted, OutageKind::Killed, OutageKind::Partitioned] {
+    for outage in [
+        FollowerOutageKind::LeaderMuted,
+        FollowerOutageKind::NeverStarted,
+        FollowerOutageKind::Killed,
+        FollowerOutageKind::Partitioned,
+    ] {
         println!("{outage:?}");
         run_scenario(1, |world| follower_outage_scenario(world, outage));
     }
 }
 
-async fn follower_outage_scenario(world: World, outage: OutageKind) -> Result<(), Violation> {
+async fn follower_outage_scenario(world: SimWorld, outage: FollowerOutageKind) -> Result<(), InvariantViolation> {
     const MAX_REQUESTS_PER_SECOND: usize = 30;
     let (leader, follower) = (0, 2);
     let leader_group = match outage {
-        OutageKind::NeverStarted => bootstrap_partial(&world, NODES - 1).await?,
+        FollowerOutageKind::NeverStarted => bootstrap_partial(&world, NODES - 1).await?,
         _ => bootstrap(&world).await?,
     };
     let mut command_id = 0;
     commit_some(&world, &mut command_id).await?;
 
     match outage {
-        OutageKind::NeverStarted => {}
-        OutageKind::Killed => world.crash(follower),
-        OutageKind::Partitioned => world.isolate(follower, true),
-        OutageKind::LeaderMuted => leader_group.set_silent(true),
+        FollowerOutageKind::NeverStarted => {}
+        FollowerOutageKind::Killed => world.crash(follower),
+        FollowerOutageKind::Partitioned => world.isolate(follower, true),
+        FollowerOutageKind::LeaderMuted => leader_group.set_silent(true),
     }
     world.propose(leader, command_id + 1);
     let before = world.request_count(leader, follower);
@@ -344,20 +352,20 @@ async fn follower_outage_scenario(world: World, outage: OutageKind) -> Result<()
     assert!(requests <= 2 * MAX_REQUESTS_PER_SECOND, "{requests} requests in 2 s");
 
     match outage {
-        OutageKind::NeverStarted | OutageKind::Killed => world.start(follower).await,
-        OutageKind::Partitioned => world.heal_network(),
-        OutageKind::LeaderMuted => leader_group.set_silent(false),
+        FollowerOutageKind::NeverStarted | FollowerOutageKind::Killed => world.start(follower).await,
+        FollowerOutageKind::Partitioned => world.heal_network(),
+        FollowerOutageKind::LeaderMuted => leader_group.set_silent(false),
     }
     // A request sent during the partition may take up to one second to time out.
-    let catch_up_ms = if let OutageKind::Partitioned = outage { 1_200 } else { 200 };
+    let catch_up_ms = if let FollowerOutageKind::Partitioned = outage { 1_200 } else { 200 };
     SimRuntime::sleep(Duration::from_millis(catch_up_ms)).await;
     assert_eq!(world.last_log(follower), world.last_log(leader));
     wait_for_convergence(&world).await
 }
 
 /// Runs a scenario with reliable disks and panics on any violation.
-fn run_scenario<F: Future<Output = Result<(), Violation>>>(seed: u64, scenario: impl FnOnce(World) -> F) {
-    let world = World::new(seed, FsyncMode::Durable);
+fn run_scenario<F: Future<Output = Result<(), InvariantViolation>>>(seed: u64, scenario: impl FnOnce(SimWorld) -> F) {
+    let world = SimWorld::new(seed, FsyncMode::Durable);
     let result = SimRuntime::with_seed(seed).block_on(async {
         let outcome = scenario(world.clone()).await;
         outcome.map_err(|violation| format!("{violation}\n{}", world.describe()))
@@ -366,12 +374,12 @@ fn run_scenario<F: Future<Output = Result<(), Violation>>>(seed: u64, scenario: 
 }
 
 /// Starts the initial members and bootstraps the cluster on the first one. Returns that node's group.
-async fn bootstrap(world: &World) -> Result<RaftGroup<SimRuntime>, Violation> {
+async fn bootstrap(world: &SimWorld) -> Result<RaftGroup<SimRuntime>, InvariantViolation> {
     bootstrap_partial(world, NODES).await
 }
 
 /// Like [`bootstrap`], but starts only `node_count` nodes. The others are still members.
-async fn bootstrap_partial(world: &World, node_count: usize) -> Result<RaftGroup<SimRuntime>, Violation> {
+async fn bootstrap_partial(world: &SimWorld, node_count: usize) -> Result<RaftGroup<SimRuntime>, InvariantViolation> {
     for index in 0..node_count {
         world.start(index).await;
     }
@@ -381,7 +389,7 @@ async fn bootstrap_partial(world: &World, node_count: usize) -> Result<RaftGroup
 }
 
 /// Waits until all nodes have converged.
-async fn wait_for_convergence(world: &World) -> Result<(), Violation> {
+async fn wait_for_convergence(world: &SimWorld) -> Result<(), InvariantViolation> {
     for _ in 0..HEAL_TICKS {
         SimRuntime::sleep(TICK).await;
         world.check()?;
@@ -393,7 +401,7 @@ async fn wait_for_convergence(world: &World) -> Result<(), Violation> {
 }
 
 /// Proposes commands until more than ten are acknowledged.
-async fn commit_some(world: &World, command_id: &mut u64) -> Result<(), Violation> {
+async fn commit_some(world: &SimWorld, command_id: &mut u64) -> Result<(), InvariantViolation> {
     let before = world.acknowledged().len();
     for _ in 0..HEAL_TICKS {
         if let Some((leader, _)) = world.leader() {
@@ -409,6 +417,6 @@ async fn commit_some(world: &World, command_id: &mut u64) -> Result<(), Violatio
     Err(no_progress("no commands were committed"))
 }
 
-fn no_progress(details: impl std::fmt::Display) -> Violation {
-    Violation::new(Invariant::Progress, details.to_string())
+fn no_progress(details: impl std::fmt::Display) -> InvariantViolation {
+    InvariantViolation::new(RaftInvariant::Progress, details.to_string())
 }

@@ -12,19 +12,19 @@ use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::{MemberId, NodeId, RequestId, Term};
 use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
-use image_cloud_base::protocol::ledger::{KvOperation, WriteCommand};
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::ledger::{KvOperation, LedgerWriteCommand};
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_node::admin::data_dir::DataDir;
 use image_cloud_node::raft::state::MAX_ELECTION_HISTORY;
-use image_cloud_node::raft::{Command, RaftConfig, RaftError, RaftNode};
+use image_cloud_node::raft::{RaftCommand, RaftConfig, RaftError, RaftNode};
 use testkit::single_raft::NullTransport;
 use testkit::wait::{WAIT_TIMEOUT, full_test_name, wait_for};
 
 const DIRECTORY_VAR: &str = "RAFT_STORAGE_TEST_DIRECTORY";
 
-fn marker_command(marker: u64) -> Command {
-    Command::RecordElection(ElectionResult {
-        coordinator: Leadership { term: Term(0), node: NodeId(1) },
+fn marker_command(marker: u64) -> RaftCommand {
+    RaftCommand::RecordElection(ElectionResult {
+        coordinator: ElectedCoordinator { term: Term(0), node: NodeId(1) },
         vacancy: None,
         caller: None,
         cause: ElectionCause::FirstStart,
@@ -179,7 +179,7 @@ async fn write_values(raft: &RaftNode, directory: &Path, count: usize, size: usi
             let (key, value) = (Bytes::from((index % 8).to_string()), Bytes::from(vec![index as u8; size]));
             let id = RequestId(((size as u128) << 64 | index as u128).to_be_bytes());
             let operations = vec![KvOperation::Put { key, value, expires_in_ms: None }];
-            testkit::single_raft::write(raft, WriteCommand::kv(id, operations)).await;
+            testkit::single_raft::write(raft, LedgerWriteCommand::kv(id, operations)).await;
         };
         join_all((first..first + concurrency).map(put)).await;
         let current_size = directory_size(directory);
@@ -236,7 +236,7 @@ fn expired_keys_are_evicted_in_bulk() {
                 KvOperation::Put { key, value: Bytes::from("x"), expires_in_ms: Some(300) }
             };
             let (id, operations) = (RequestId((batch as u128).to_be_bytes()), (0..KEYS_PER_BATCH).map(put).collect());
-            testkit::single_raft::write(&raft, WriteCommand::kv(id, operations)).await;
+            testkit::single_raft::write(&raft, LedgerWriteCommand::kv(id, operations)).await;
         }
         let written_at = Instant::now();
         let (index_before, _) = raft.read(|_| ());

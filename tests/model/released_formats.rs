@@ -10,30 +10,33 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ProbeVerdict};
 use image_cloud_base::protocol::election_cause::ElectionCause;
 use image_cloud_base::protocol::frame::{
-    ConnectionKind, HandshakeRejection, Hello, HelloResponse, NodeFrame, RaftLane,
+    HandshakeRejection, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame,
+    RaftConnectionKind,
 };
 use image_cloud_base::protocol::inbox::{InboxAction, InboxItemKind, InboxItemState};
 use image_cloud_base::protocol::ledger::{
-    self, Caller, CommandOutput, CommandRejection, CommandResult, Expectation, KvOperation, KvResult, LedgerError,
+    self, CommandCaller, CommandOutput, CommandResult, KvOperation, KvOperationResult, KvPrecondition,
+    LedgerCommandRejection, LedgerError,
 };
-use image_cloud_base::protocol::rights::ImageAction;
+use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::ShareLinkAction;
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::protocol::user::{Admission, UserCommand};
+use image_cloud_base::protocol::user::{RegistrationAuthorization, UserAccountCommand};
 use image_cloud_base::protocol::{backup, codec};
-use image_cloud_core::ledger::{InboxTable, KeyResets, Ledger, OfferBlobs, ShareLinkTable};
-use image_cloud_node::raft::Replica;
+use image_cloud_core::ledger::{InboxTable, Ledger, OfferBlobs, ShareLinkTable, UserKeyResetTable};
+use image_cloud_node::raft::ExportedState;
 use image_cloud_node::raft::messages::{
-    AppendRequest, AppendResponse, RequestVoteRequest, RequestVoteResponse, Response, TransferError, TransferRequest,
+    AppendRequest, AppendResponse, LeaderTransferRejection, LeaderTransferRequest, RaftRpcResponse, RequestVoteRequest,
+    RequestVoteResponse,
 };
 use image_cloud_node::raft::state::ReplicatedState;
-use image_cloud_node::raft::types::{Command, Entry, LogId, Payload, SnapshotMeta, StoredMembership, Vote};
+use image_cloud_node::raft::types::{Entry, LogId, Payload, RaftCommand, SnapshotMeta, StoredMembership, Vote};
 use serde::Serialize;
 use serde_json::Value;
 use serde_reflection::{Samples, Tracer, TracerConfig};
@@ -63,7 +66,7 @@ async fn released_logs_and_backups_are_readable() {
         let log_dir = directory.path().join("raft/log");
         fs::create_dir_all(&log_dir).unwrap();
         fs::copy(fixture(version, "log.wal"), log_dir.join("00000000000000000001.wal")).unwrap();
-        let replayed = Replica::load_offline(MemberId::from(1), &directory.path().join("raft")).await.unwrap();
+        let replayed = ExportedState::load_offline(MemberId::from(1), &directory.path().join("raft")).await.unwrap();
         assert_eq!((replayed.state().cluster_version().0, replayed.position.length), (version, length));
         assert_eq!(to_hex(&codec::hash(replayed.state()).unwrap()), hash, "cluster version {version}");
 
@@ -74,7 +77,7 @@ async fn released_logs_and_backups_are_readable() {
         assert_eq!(codec::encode_snapshot(&restored).unwrap(), snapshot, "cluster version {version}");
 
         let upgraded = [replayed.state().clone(), restored].map(|mut state| {
-            state.apply(length + 1, Command::Level(ClusterVersion::NEWEST), &mut Vec::new());
+            state.apply(length + 1, RaftCommand::Level(ClusterVersion::NEWEST), &mut Vec::new());
             state
         });
         assert_eq!(
@@ -91,10 +94,10 @@ fn raft_messages_keep_their_released_encoding() {
     let member = |node| MemberId { node: NodeId(node), incarnation: Incarnation(300 + u64::from(node)) };
     let (vote, committed) = (Vote::new(3, member(2)), Vote::new_committed(2, member(1)));
     let log_id = LogId::new_term_index(2, 700);
-    let entry = Entry { log_id, payload: Payload::Normal(Command::ProveLeadership) };
+    let entry = Entry { log_id, payload: Payload::Normal(RaftCommand::ProveLeadership) };
     let vote_request = |is_transfer| encode_hex(&RequestVoteRequest { vote, last_log: Some(log_id), is_transfer });
-    let vote_changed = TransferError::VoteChanged { expected: committed, actual: vote };
-    let not_flushed = TransferError::LogNotFlushed { expected: Some(log_id), actual: None };
+    let vote_changed = LeaderTransferRejection::VoteChanged { expected: committed, actual: vote };
+    let not_flushed = LeaderTransferRejection::LogNotFlushed { expected: Some(log_id), actual: None };
     let empty = AppendRequest { vote: committed, previous: Some(log_id), entries: Vec::new(), committed: None };
     let one_entry = AppendRequest { vote: committed, previous: None, entries: vec![entry], committed: Some(log_id) };
     let messages = [
@@ -110,8 +113,8 @@ fn raft_messages_keep_their_released_encoding() {
         ("appended: partly", encode_hex(&AppendResponse::UpTo(Some(log_id)))),
         ("appended: conflict", encode_hex(&AppendResponse::Conflict)),
         ("appended: higher vote", encode_hex(&AppendResponse::HigherVote(vote))),
-        ("transfer", encode_hex(&TransferRequest { from: committed, to: member(3), last_log: Some(log_id) })),
-        ("transfer: accepted", encode_hex(&Ok::<(), TransferError>(()))),
+        ("transfer", encode_hex(&LeaderTransferRequest { from: committed, to: member(3), last_log: Some(log_id) })),
+        ("transfer: accepted", encode_hex(&Ok::<(), LeaderTransferRejection>(()))),
         ("transfer: vote changed", encode_hex(&Err::<(), _>(vote_changed))),
         ("transfer: log not flushed", encode_hex(&Err::<(), _>(not_flushed))),
         ("snapshot response", encode_hex(&vote)),
@@ -135,7 +138,7 @@ fn encode_hex<T: Serialize>(value: &T) -> String {
 }
 
 /// The `serde` format of each type, keyed by type name.
-type FormatRegistry = BTreeMap<String, Value>;
+type SerdeFormatRegistry = BTreeMap<String, Value>;
 
 macro_rules! forms_of {
     ($($type:ty),+ $(,)?) => {{
@@ -145,7 +148,7 @@ macro_rules! forms_of {
         tracer.trace_value(&mut samples, &Vote::new(3, MemberId::from(2))).unwrap();
         $(tracer.trace_type::<$type>(&samples).unwrap();)+
         let registry = tracer.registry_unchecked();
-        registry.iter().map(|(name, form)| (name.clone(), serde_json::to_value(form).unwrap())).collect::<FormatRegistry>()
+        registry.iter().map(|(name, form)| (name.clone(), serde_json::to_value(form).unwrap())).collect::<SerdeFormatRegistry>()
     }};
 }
 
@@ -155,9 +158,9 @@ macro_rules! forms_of {
 #[test]
 fn released_serde_formats_are_unchanged() {
     let messages = forms_of!(
-        Address,
-        ConnectionKind,
-        RaftLane,
+        HostAndPort,
+        PeerTrafficClass,
+        RaftConnectionKind,
         HandshakeRejection,
         NodeState,
         ElectionCause,
@@ -166,66 +169,66 @@ fn released_serde_formats_are_unchanged() {
         ElectionMessage,
         BlobRequest,
         BlobResponse,
-        Hello,
-        HelloResponse,
-        NodeFrame,
+        PeerHandshakeRequest,
+        PeerHandshakeResponse,
+        PeerWireFrame,
     );
     let raft = forms_of!(
-        Address,
-        Caller,
-        Expectation,
+        HostAndPort,
+        CommandCaller,
+        KvPrecondition,
         KvOperation,
-        Admission,
-        UserCommand,
-        ImageAction,
+        RegistrationAuthorization,
+        UserAccountCommand,
+        ImageRightsAction,
         InboxItemKind,
         InboxAction,
         ShareLinkAction,
         ledger::LedgerRequest,
-        KvResult,
+        KvOperationResult,
         LedgerError,
         InboxItemState,
         CommandOutput,
-        Result<CommandOutput, CommandRejection>,
+        Result<CommandOutput, LedgerCommandRejection>,
         CommandResult,
         AppendResponse,
-        TransferError,
-        Response,
+        LeaderTransferRejection,
+        RaftRpcResponse,
     );
     let log = forms_of!(
-        Address,
+        HostAndPort,
         ElectionCause,
         CampaignKind,
         ProbeVerdict,
         NodeState,
-        Caller,
-        Expectation,
+        CommandCaller,
+        KvPrecondition,
         KvOperation,
-        Admission,
-        UserCommand,
-        ImageAction,
+        RegistrationAuthorization,
+        UserAccountCommand,
+        ImageRightsAction,
         InboxItemKind,
         InboxAction,
         ShareLinkAction,
         ledger::LedgerRequest,
-        Command,
+        RaftCommand,
         Payload,
         Vote,
         LogId,
     );
     let snapshot = forms_of!(
-        Address,
+        HostAndPort,
         SnapshotMeta,
-        KvResult,
-        Admission,
-        ImageAction,
+        KvOperationResult,
+        RegistrationAuthorization,
+        ImageRightsAction,
         InboxItemState,
         InboxItemKind,
         Ledger,
         InboxTable,
         OfferBlobs,
         ShareLinkTable,
-        KeyResets
+        UserKeyResetTable
     );
     let mut mismatches = Vec::new();
     for (group, formats) in [("messages", messages), ("raft", raft), ("log", log), ("snapshot", snapshot)] {

@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_core::election;
-use image_cloud_node::actor::node_core::CoreEffect;
-use image_cloud_node::raft::messages::{Envelope, Request};
+use image_cloud_node::actor::node_core::NodeCoreEffect;
+use image_cloud_node::raft::messages::{RaftRequestEnvelope, RaftRpcRequest};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use sim::disk::FsyncMode;
 use sim::node_cluster::{EffectObserver, SimCluster, now};
-use sim::raft_cluster::{MessageBody, NODES, NetworkModel, SimMessage, World};
+use sim::raft_cluster::{NODES, NetworkModel, SimMessage, SimMessageBody, SimWorld};
 use testkit::env_or;
 
 use crate::elections::{known_coordinator, run_for, wait_for_coordinator};
@@ -35,16 +35,18 @@ struct NetworkConditions {
 }
 
 #[derive(Default)]
-struct Network(Mutex<NetworkConditions>);
+struct AdjustableNetworkModel(Mutex<NetworkConditions>);
 
-impl NetworkModel for Network {
+impl NetworkModel for AdjustableNetworkModel {
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
         let conditions = self.0.lock().unwrap();
         let latency = conditions.latency + Duration::from_micros(200 + message.number * 7_919 % 1_500);
-        let is_vote = |request| matches!(codec::decode(request), Ok(Envelope { request: Request::Vote(_), .. }));
+        let is_vote = |request| {
+            matches!(codec::decode(request), Ok(RaftRequestEnvelope { request: RaftRpcRequest::Vote(_), .. }))
+        };
         match &message.body {
-            MessageBody::Request(_) if conditions.drop_raft_from == Some(message.from) => None,
-            MessageBody::Response(request, _) if is_vote(request) => Some(latency + conditions.vote_latency),
+            SimMessageBody::Request(_) if conditions.drop_raft_from == Some(message.from) => None,
+            SimMessageBody::Response(request, _) if is_vote(request) => Some(latency + conditions.vote_latency),
             _ => Some(latency),
         }
     }
@@ -53,30 +55,30 @@ impl NetworkModel for Network {
 }
 
 /// A simulated cluster with equal loads, after its first election.
-struct Scenario {
+struct LeaderStabilityFixture {
     stage: SimCluster,
-    network: Arc<Network>,
+    network: Arc<AdjustableNetworkModel>,
     /// Number of times any node has declared the coordinator lost.
     coordinator_losses: Arc<AtomicUsize>,
-    initial: Leadership,
+    initial: ElectedCoordinator,
     leader: usize,
     followers: [usize; 2],
 }
 
-impl Scenario {
+impl LeaderStabilityFixture {
     /// Runs `test` once per seed. `SEEDS=100` runs more.
-    fn run(seeds: u64, test: impl AsyncFn(&Scenario) + Sync) {
+    fn run(seeds: u64, test: impl AsyncFn(&LeaderStabilityFixture) + Sync) {
         for seed in 0..env_or("SEEDS", seeds) {
             println!("seed {seed}");
-            let network = Arc::new(Network::default());
+            let network = Arc::new(AdjustableNetworkModel::default());
             let coordinator_losses = Arc::new(AtomicUsize::default());
             let losses = coordinator_losses.clone();
             let observer: EffectObserver = Arc::new(move |_, _, effect| {
-                if matches!(effect, CoreEffect::Election(election::Effect::CoordinatorLost)) {
+                if matches!(effect, NodeCoreEffect::Election(election::ElectionEffect::CoordinatorLost)) {
                     losses.fetch_add(1, Ordering::Relaxed);
                 }
             });
-            let world = World::new(seed, FsyncMode::Durable).with_network(network.clone());
+            let world = SimWorld::new(seed, FsyncMode::Durable).with_network(network.clone());
             let stage = SimCluster::new(world, Vec::new(), Some(observer));
             SimRuntime::with_seed(seed).block_on(async {
                 for index in 0..NODES {
@@ -85,7 +87,8 @@ impl Scenario {
                 let initial = wait_for_coordinator(&stage, None, Duration::from_secs(5)).await.unwrap();
                 let leader = usize::from(initial.node.0) - 1;
                 let followers = [(leader + 1) % NODES, (leader + 2) % NODES];
-                let scenario = Scenario { stage, network, coordinator_losses, initial, leader, followers };
+                let scenario =
+                    LeaderStabilityFixture { stage, network, coordinator_losses, initial, leader, followers };
                 scenario.assert_converges_on(initial).await;
                 test(&scenario).await;
             });
@@ -118,14 +121,14 @@ impl Scenario {
         }
     }
 
-    async fn assert_converges_on(&self, expected: Leadership) {
+    async fn assert_converges_on(&self, expected: ElectedCoordinator) {
         run_for(&self.stage, SETTLE_DELAY).await.unwrap();
         for index in 0..NODES {
             assert_eq!(known_coordinator(&self.stage, index), Some(expected), "{}", self.stage.world.describe());
         }
     }
 
-    async fn assert_replaced_in_one_term(&self) -> Leadership {
+    async fn assert_replaced_in_one_term(&self) -> ElectedCoordinator {
         let successor = wait_for_coordinator(&self.stage, Some(self.initial), OBSERVATION_WINDOW).await.unwrap();
         assert_eq!(successor.term.0, self.initial.term.0 + 1, "the election should take exactly one term");
         successor
@@ -135,14 +138,16 @@ impl Scenario {
 /// The simulator also checks that no term has two leaders.
 #[test]
 fn startup_with_equal_loads_elects_one_coordinator() {
-    Scenario::run(15, async |scenario| assert_eq!(scenario.initial.node.0, 1, "the lowest ID should break the tie"));
+    LeaderStabilityFixture::run(15, async |scenario| {
+        assert_eq!(scenario.initial.node.0, 1, "the lowest ID should break the tie")
+    });
 }
 
 /// Invariant 16.
 #[test]
 fn rejoining_node_never_raises_term() {
-    Scenario::run(2, async |scenario| {
-        let Scenario { stage, leader, followers: [rejoining, other], .. } = scenario;
+    LeaderStabilityFixture::run(2, async |scenario| {
+        let LeaderStabilityFixture { stage, leader, followers: [rejoining, other], .. } = scenario;
         stage.set_paused(*rejoining, true);
         scenario.assert_stable(&[*leader, *other], OBSERVATION_WINDOW).await;
         stage.set_paused(*rejoining, false);
@@ -164,7 +169,7 @@ fn rejoining_node_never_raises_term() {
 /// synced.
 #[test]
 fn slow_votes_do_not_cause_extra_elections() {
-    Scenario::run(4, async |scenario| {
+    LeaderStabilityFixture::run(4, async |scenario| {
         let (vote_latency, drop_raft_from) = (Duration::from_millis(150), Some(scenario.leader));
         *scenario.network.0.lock().unwrap() =
             NetworkConditions { vote_latency, drop_raft_from, ..NetworkConditions::default() };
@@ -175,8 +180,8 @@ fn slow_votes_do_not_cause_extra_elections() {
 /// Invariant 12, with a follower whose outbound links, inbound links or link to the coordinator are cut.
 #[test]
 fn partitioned_follower_does_not_depose_coordinator() {
-    Scenario::run(1, async |scenario| {
-        let Scenario { stage, initial, leader, followers: [isolated, other], .. } = scenario;
+    LeaderStabilityFixture::run(1, async |scenario| {
+        let LeaderStabilityFixture { stage, initial, leader, followers: [isolated, other], .. } = scenario;
         let (leader, isolated, other) = (*leader, *isolated, *other);
         for links in [
             [(isolated, leader), (isolated, other)],
@@ -194,7 +199,7 @@ fn partitioned_follower_does_not_depose_coordinator() {
 /// 50 ms each way is a third of the suspicion timeout.
 #[test]
 fn slow_links_cause_no_election() {
-    Scenario::run(2, async |scenario| {
+    LeaderStabilityFixture::run(2, async |scenario| {
         scenario.network.0.lock().unwrap().latency = Duration::from_millis(50);
         scenario.assert_stable(&[0, 1, 2], OBSERVATION_WINDOW).await;
         assert_eq!(scenario.coordinator_losses.load(Ordering::Relaxed), 0, "a node suspected the coordinator");
@@ -203,7 +208,7 @@ fn slow_links_cause_no_election() {
 
 #[test]
 fn fully_partitioned_cluster_has_no_coordinator_until_healed() {
-    Scenario::run(2, async |scenario| {
+    LeaderStabilityFixture::run(2, async |scenario| {
         let stage = &scenario.stage;
         (0..NODES).for_each(|index| stage.world.isolate(index, true));
         scenario.assert_no_coordinator(&scenario.followers).await;
@@ -215,8 +220,8 @@ fn fully_partitioned_cluster_has_no_coordinator_until_healed() {
 
 #[test]
 fn lone_survivor_never_becomes_coordinator() {
-    Scenario::run(2, async |scenario| {
-        let Scenario { stage, initial, leader, followers: [survivor, other], .. } = scenario;
+    LeaderStabilityFixture::run(2, async |scenario| {
+        let LeaderStabilityFixture { stage, initial, leader, followers: [survivor, other], .. } = scenario;
         [leader, other].into_iter().for_each(|index| stage.kill(*index));
         scenario.assert_no_coordinator(&[*survivor]).await;
         stage.start(*leader).await;

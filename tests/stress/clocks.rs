@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::sharing::route;
 use image_cloud_base::time::unix_millis;
@@ -69,7 +69,7 @@ async fn skewed_clock_is_reported_and_does_not_affect_rights() {
     set_clock_offset(&cluster, skewed, MONTH_S);
     let warning = format!("the clock of node {skewed} is 30 days ahead");
     let leader = wait_for_skew_warnings(&cluster, &[&warning]).await;
-    let is_skew_alarm = |event: &EventKind| matches!(event, EventKind::Alarm { text } if *text == warning);
+    let is_skew_alarm = |event: &NodeEventKind| matches!(event, NodeEventKind::Alarm { text } if *text == warning);
     assert!(cluster.events(leader).await.iter().any(|event| is_skew_alarm(&event.what)));
     assert!(cluster.log(leader).contains(&warning));
     assert!(cluster.run_client("status").await.1.contains(&warning));

@@ -5,21 +5,24 @@
 use std::fs;
 
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation};
-use image_cloud_client::{ClientSettings, Cluster, Consistency};
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
+use image_cloud_client::{ClientSettings, Cluster, ReadConsistency};
 use rustix::io::Errno;
 use testkit::{TestCluster, wait_for};
 
 /// Writes sequential keys through the current leader.
-struct KeyWriter {
+struct SequentialKvWriter {
     client: Cluster,
     acknowledged: Vec<String>,
 }
 
-impl KeyWriter {
-    fn new(cluster: &TestCluster) -> KeyWriter {
+impl SequentialKvWriter {
+    fn new(cluster: &TestCluster) -> SequentialKvWriter {
         let addresses = (1..=3).map(|node| cluster.url(node).parse().unwrap()).collect();
-        KeyWriter { client: Cluster::new(ClientSettings::new(addresses, 7)).unwrap(), acknowledged: Vec::new() }
+        SequentialKvWriter {
+            client: Cluster::new(ClientSettings::new(addresses, 7)).unwrap(),
+            acknowledged: Vec::new(),
+        }
     }
 
     /// Writes until `count` additional keys are acknowledged.
@@ -28,9 +31,9 @@ impl KeyWriter {
         wait_for("enough writes are acknowledged", async || {
             let key = format!("key-{}", self.acknowledged.len());
             let (value, value_base64, expires_in_ms) = (Some("v".repeat(5000)), None, None);
-            let put = BatchOperation::Put { key: key.clone(), value, value_base64, expires_in_ms };
+            let put = KvBatchOperation::Put { key: key.clone(), value, value_base64, expires_in_ms };
             let id = RequestId((self.acknowledged.len() as u128).to_be_bytes());
-            if self.client.write(id, &Batch { operations: vec![put] }).await.is_ok() {
+            if self.client.write(id, &KvAtomicBatch { operations: vec![put] }).await.is_ok() {
                 self.acknowledged.push(key);
             }
             (self.acknowledged.len() >= target).then_some(())
@@ -40,9 +43,10 @@ impl KeyWriter {
 
     async fn assert_all_present(&self) {
         for key in &self.acknowledged {
-            let item =
-                wait_for("the read succeeds", async || self.client.get_key(key, Consistency::Linearizable).await.ok())
-                    .await;
+            let item = wait_for("the read succeeds", async || {
+                self.client.get_key(key, ReadConsistency::Linearizable).await.ok()
+            })
+            .await;
             assert!(item.is_some(), "acknowledged key {key} is missing");
         }
     }
@@ -66,7 +70,7 @@ async fn run_disk_fault(error: Errno, expected: &[&str]) {
     }
     let first = cluster.wait_until_stable().await;
     let leader = first.node.0;
-    let mut writer = KeyWriter::new(&cluster);
+    let mut writer = SequentialKvWriter::new(&cluster);
     writer.write(20).await;
 
     fs::write(&staged_fault_file, error.raw_os_error().to_string()).unwrap();

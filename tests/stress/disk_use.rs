@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_client::{ClientSettings, Cluster};
 use testkit::{TestCluster, wait_for};
 
@@ -40,8 +40,8 @@ async fn disk_usage_stays_bounded_while_follower_is_down() {
             cluster.kill(follower);
         }
         let (key, value) = ((index % 4).to_string(), Some("v".repeat(MIB)));
-        let put = BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
-        testkit::write_with_retries(&client, RequestId(index.to_be_bytes()), &Batch { operations: vec![put] })
+        let put = KvBatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
+        testkit::write_with_retries(&client, RequestId(index.to_be_bytes()), &KvAtomicBatch { operations: vec![put] })
             .await
             .unwrap();
         let max_node_size = || {

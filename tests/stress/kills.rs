@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time;
-use image_cloud_client::{ClientSettings, Cluster, Consistency};
+use image_cloud_client::{ClientSettings, Cluster, ReadConsistency};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use testkit::TestCluster;
@@ -22,23 +22,23 @@ const COUNTER_KEY: &str = "counter";
 
 /// The outcomes of one writer's requests.
 #[derive(Default)]
-struct WriteOutcomes {
+struct KvWriterOutcomes {
     acknowledged: Vec<String>,
     unknown: usize,
 }
 
 /// Writes sequential keys until `stop` is set. Each write also increments the counter.
-async fn run_writer(client: Cluster, writer: u64, stop: Arc<AtomicBool>) -> WriteOutcomes {
-    let mut outcomes = WriteOutcomes::default();
+async fn run_writer(client: Cluster, writer: u64, stop: Arc<AtomicBool>) -> KvWriterOutcomes {
+    let mut outcomes = KvWriterOutcomes::default();
     let mut sequence = 0u64;
     while !stop.load(Ordering::Relaxed) {
         sequence += 1;
         let key = format!("{writer}/{sequence}");
         let (value, value_base64, expires_in_ms) = (Some(key.clone()), None, None);
-        let put = BatchOperation::Put { key: key.clone(), value, value_base64, expires_in_ms };
-        let add = BatchOperation::Add { key: COUNTER_KEY.to_owned(), by: 1, floor: None };
+        let put = KvBatchOperation::Put { key: key.clone(), value, value_base64, expires_in_ms };
+        let add = KvBatchOperation::Add { key: COUNTER_KEY.to_owned(), by: 1, floor: None };
         let id = RequestId((u128::from(writer + 1) << 64 | u128::from(sequence)).to_be_bytes());
-        match client.write(id, &Batch { operations: vec![put, add] }).await {
+        match client.write(id, &KvAtomicBatch { operations: vec![put, add] }).await {
             Ok(_) => outcomes.acknowledged.push(key),
             Err(_) => outcomes.unknown += 1,
         }
@@ -52,7 +52,7 @@ async fn read_all(client: &Cluster) -> BTreeMap<String, String> {
     let mut after = None;
     loop {
         let page = testkit::wait_for("a page of keys is listed", async || {
-            client.list_keys("", after.as_deref(), 1000, Consistency::Linearizable).await.ok()
+            client.list_keys("", after.as_deref(), 1000, ReadConsistency::Linearizable).await.ok()
         });
         let page = page.await;
         after = page.items.last().map(|item| item.key.clone());

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use testkit::empty_home::{create_dir, run_in_home};
-use testkit::namespaces::{NamespaceCluster, address, command_on};
+use testkit::namespaces::{NetworkNamespaceCluster, address, command_on};
 use testkit::{test_png, wait_for};
 
 const CLIENT: &str = env!("CARGO_BIN_EXE_client");
@@ -17,7 +17,7 @@ fn home_server_serves_invited_remote_user() {
     testkit::namespaces::run_test(module_path!(), "home_server_serves_invited_remote_user", async || {
         const SERVER: u16 = 1;
         const LAPTOP: u16 = 3;
-        let machines = NamespaceCluster::configure(Duration::ZERO, Path::new(CLOUD_NODE), "", address);
+        let machines = NetworkNamespaceCluster::configure(Duration::ZERO, Path::new(CLOUD_NODE), "", address);
         let root = tempfile::tempdir().unwrap();
         let (server_dir, bob_dir) = (create_dir(root.path(), "server"), create_dir(root.path(), "bob"));
         let on_server = |binary, arguments: &str| run_in_home(command_on(SERVER, binary), &server_dir, arguments, "");

@@ -8,11 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
-use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::job::{SealFormat, route};
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::job::{SealedImageEncoding, route};
 use image_cloud_base::protocol::kv;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, NodeAddress};
 use rustix::process::Signal;
@@ -27,10 +27,10 @@ const LONG_TIMEOUTS: &str = "[election]\ntick_ms = 25\nheartbeat_ms = 100\nsuspi
 const TRANSFER_TIMEOUT_LOG: &str = "nobody took over within";
 
 /// Returns the result of an election, as recorded by its winner.
-async fn election_result(cluster: &TestCluster, coordinator: Leadership) -> ElectionResult {
+async fn election_result(cluster: &TestCluster, coordinator: ElectedCoordinator) -> ElectionResult {
     let events = cluster.events(coordinator.node.0).await;
     let result = events.into_iter().find_map(|event| match event.what {
-        EventKind::Elected(result) if result.coordinator == coordinator => Some(result),
+        NodeEventKind::Elected(result) if result.coordinator == coordinator => Some(result),
         _ => None,
     });
     result.unwrap_or_else(|| panic!("no election result recorded for {coordinator:?}"))
@@ -81,11 +81,10 @@ async fn coordinator_transfers_leadership_before_stopping() {
     let result = election_result(&cluster, second).await;
     assert_eq!((result.cause, result.caller), (ElectionCause::PlannedStop, Some(first.node)));
     for id in cluster.running() {
-        let suspected = cluster
-            .events(id)
-            .await
-            .into_iter()
-            .find(|event| matches!(event.what, EventKind::Suspected { coordinator, .. } if coordinator == first));
+        let suspected =
+            cluster.events(id).await.into_iter().find(
+                |event| matches!(event.what, NodeEventKind::Suspected { coordinator, .. } if coordinator == first),
+            );
         assert_eq!(suspected, None, "node {id} should not have suspected the coordinator");
         let cause = wait_for("the election result is replicated", async || cluster.status(id).await?.cause).await;
         assert_eq!(cause, ElectionCause::PlannedStop);
@@ -96,11 +95,11 @@ async fn coordinator_transfers_leadership_before_stopping() {
 }
 
 /// A write's key and result. The result is `None` if there was no response.
-type WriteOutcome = (String, Option<Result<(), ProblemCode>>);
+type KvWriteOutcome = (String, Option<Result<(), ProblemCode>>);
 
 /// Writes unique keys to one node in a tight loop until it stops responding, counting acknowledgments. Follows up to
 /// two redirects, like `curl -L`, and never retries.
-async fn write_until_disconnected(url: String, writer: u64, acknowledged: Arc<AtomicU64>) -> Vec<WriteOutcome> {
+async fn write_until_disconnected(url: String, writer: u64, acknowledged: Arc<AtomicU64>) -> Vec<KvWriteOutcome> {
     let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::limited(2)).build().unwrap();
     let mut outcomes = Vec::new();
     for sequence in 0_u64.. {
@@ -120,7 +119,7 @@ async fn write_until_disconnected(url: String, writer: u64, acknowledged: Arc<At
             continue;
         }
         let (elapsed, body) = (time::now().since(start), response.bytes().await.unwrap_or_default());
-        let Ok(problem) = serde_json::from_slice::<Problem>(&body) else {
+        let Ok(problem) = serde_json::from_slice::<ProblemDetails>(&body) else {
             outcomes.push((key, None));
             continue;
         };
@@ -211,7 +210,7 @@ async fn stopping_node_rejects_new_jobs_and_drains_running_jobs() {
     let ready = reqwest::get(cluster.url(id) + route::READYZ).await.unwrap();
     assert_eq!((ready.status().as_u16(), ready.headers().contains_key("retry-after")), (503, true));
     let rejected = cluster.post(id, route::SEAL, test_png(2)).await.unwrap();
-    let problem: Problem = serde_json::from_slice(&rejected.bytes().await.unwrap()).unwrap();
+    let problem: ProblemDetails = serde_json::from_slice(&rejected.bytes().await.unwrap()).unwrap();
     assert_eq!((problem.status, problem.code), (503, ProblemCode::NotActive));
     assert!(problem.detail.contains("another node") && problem.retry_after_ms.is_some(), "{problem:?}");
     let response = job.await.unwrap().unwrap();
@@ -240,7 +239,7 @@ async fn rolling_restart_under_load_loses_no_requests() {
                     let mut id = [sender; 16];
                     id[8..].copy_from_slice(&sequence.to_be_bytes());
                     let image = Bytes::from(test_png(sender));
-                    let work = JobSpec::Seal(SealFormat::Stored);
+                    let work = JobSpec::Seal(SealedImageEncoding::Stored);
                     match client.run(Job { id: RequestId(id), image, name: "p.png".into(), work }).await {
                         Ok(_) => drop(sealed_count.fetch_add(1, Ordering::Relaxed)),
                         Err(error) => errors.push(error.to_string()),
@@ -328,7 +327,7 @@ async fn overloaded_coordinator_transfers_leadership() {
     let result = election_result(&cluster, second).await;
     assert_eq!((result.cause, result.caller), (ElectionCause::LessLoaded, Some(first.node)));
     let transfer = cluster.events(first.node.0).await.into_iter().find_map(|event| match event.what {
-        EventKind::HandedOver { coordinator, to, cause, .. } => Some((coordinator, to, cause)),
+        NodeEventKind::HandedOver { coordinator, to, cause, .. } => Some((coordinator, to, cause)),
         _ => None,
     });
     assert_eq!(transfer, Some((first, second.node, ElectionCause::LessLoaded)));

@@ -1,9 +1,9 @@
 //! Key-value store tests with 25,000 keys and with five nodes.
 
-use image_cloud_base::protocol::kv::{Batch, BatchOperation, BulkRequest, WriteResponse};
-use image_cloud_base::protocol::ledger::KvResult;
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, KvBulkRequestItem, KvWriteResponse};
+use image_cloud_base::protocol::ledger::KvOperationResult;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_client::Consistency;
+use image_cloud_client::ReadConsistency;
 use testkit::kv::{assert_output, connect, problem_code, put, request_id, run_client};
 use testkit::{RELAXED_TIMINGS, TestCluster, write_with_retries};
 
@@ -19,16 +19,16 @@ async fn restart_recovers_from_snapshot_and_log() {
         async move {
             for round in 0..2u64 {
                 let batch_index = writer * 2 + round;
-                let put = |index: u64| BatchOperation::Put {
+                let put = |index: u64| KvBatchOperation::Put {
                     key: format!("key-{batch_index}-{index}"),
                     value: Some("x".repeat(16)),
                     value_base64: None,
                     expires_in_ms: None,
                 };
-                let batch = Batch { operations: (0..200).map(put).collect() };
-                let result: WriteResponse =
+                let batch = KvAtomicBatch { operations: (0..200).map(put).collect() };
+                let result: KvWriteResponse =
                     write_with_retries(&kv_client, request_id(1000 + batch_index), &batch).await.unwrap();
-                assert_eq!(result.results, vec![KvResult::Put; 200]);
+                assert_eq!(result.results, vec![KvOperationResult::Put; 200]);
             }
         }
     });
@@ -41,7 +41,7 @@ async fn restart_recovers_from_snapshot_and_log() {
     let leadership = cluster.wait_until_stable().await;
     assert_eq!(leadership.node.0, 1);
     for key in ["key-0-0", "key-127-199"] {
-        assert!(kv_client.get_key(key, Consistency::Linearizable).await.unwrap().is_some(), "{key}");
+        assert!(kv_client.get_key(key, ReadConsistency::Linearizable).await.unwrap().is_some(), "{key}");
     }
     let after = kv_client.state_hashes().await[0].1.clone().unwrap();
     assert!(after.commit >= before.commit);
@@ -66,13 +66,13 @@ async fn requests_fail_with_no_quorum_without_majority() {
     let error = kv_client.write(request_id(3), &put("color", "lost")).await.unwrap_err();
     assert!(matches!(problem_code(&error), Some(ProblemCode::NoQuorum | ProblemCode::OutcomeUnknown)), "{error}");
     assert!(error.to_string().contains("no quorum"), "{error}");
-    let error = kv_client.get_key("color", Consistency::Linearizable).await.unwrap_err();
+    let error = kv_client.get_key("color", ReadConsistency::Linearizable).await.unwrap_err();
     assert_eq!(problem_code(&error), Some(ProblemCode::NoQuorum), "{error}");
-    let read = BulkRequest::Read { key: "color".to_owned(), stale: false };
+    let read = KvBulkRequestItem::Read { key: "color".to_owned(), stale: false };
     let error = kv_client.bulk(vec![read]).await.unwrap_err();
     assert_eq!(problem_code(&error), Some(ProblemCode::NoQuorum), "{error}");
     assert_output(&run_client(&cluster, &["set", "color", "lost"]), 4, "");
-    let stale = kv_client.get_key("color", Consistency::Stale).await.unwrap().unwrap();
+    let stale = kv_client.get_key("color", ReadConsistency::Stale).await.unwrap().unwrap();
     assert_eq!(&stale.bytes[..], b"red", "stale reads should still work");
 
     for node in &followers[..3] {

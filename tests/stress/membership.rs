@@ -1,7 +1,7 @@
 //! Long sequences of membership changes, under load and with data loss.
 
 use image_cloud_base::protocol::election::ElectionCause;
-use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::{MemberList, route};
 use image_cloud_base::protocol::status::NodeState;
 use testkit::membership::{
@@ -225,7 +225,7 @@ async fn follower_and_leader_can_be_removed() {
         .await
         .into_iter()
         .filter_map(|event| match event.what {
-            EventKind::Elected(result) => Some(result.cause),
+            NodeEventKind::Elected(result) => Some(result.cause),
             _ => None,
         })
         .collect();

@@ -8,7 +8,7 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::time::now;
-use testkit::namespaces::{self, NODES, NamespaceCluster, address, command_on, hostname};
+use testkit::namespaces::{self, NODES, NetworkNamespaceCluster, address, command_on, hostname};
 use testkit::{test_png, wait_for};
 
 #[track_caller]
@@ -18,7 +18,7 @@ fn assert_success(output: &Output, stdout: &str) {
 }
 
 /// Waits until a client of these nodes reports no quorum, and asserts that it never reports success.
-async fn wait_for_no_quorum(machines: &NamespaceCluster, nodes: &[u16], arguments: &[&str]) {
+async fn wait_for_no_quorum(machines: &NetworkNamespaceCluster, nodes: &[u16], arguments: &[&str]) {
     wait_for("the client reports no quorum", async || {
         let output = machines.run_client(nodes, arguments);
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -33,7 +33,8 @@ async fn wait_for_no_quorum(machines: &NamespaceCluster, nodes: &[u16], argument
 #[test]
 fn partitioned_minority_reports_no_quorum_and_heals() {
     namespaces::run_test(module_path!(), "partitioned_minority_reports_no_quorum_and_heals", async || {
-        let mut machines = NamespaceCluster::start(Duration::ZERO, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
+        let mut machines =
+            NetworkNamespaceCluster::start(Duration::ZERO, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
         let leader = machines.wait_until_stable().await.node.0;
         assert_success(&machines.run_client(&NODES, &["set", "color", "blue"]), "");
         let followers: Vec<u16> = NODES.into_iter().filter(|node| *node != leader).collect();
@@ -74,7 +75,8 @@ fn partitioned_minority_reports_no_quorum_and_heals() {
 #[test]
 fn invited_users_can_share_through_any_node() {
     namespaces::run_test(module_path!(), "invited_users_can_share_through_any_node", async || {
-        let mut machines = NamespaceCluster::start(Duration::ZERO, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
+        let mut machines =
+            NetworkNamespaceCluster::start(Duration::ZERO, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
         machines.wait_until_stable().await;
         let run = |name: &str, node: u16, arguments: &str| {
             let output = machines.run_client_as(name, node, arguments);
@@ -149,7 +151,7 @@ fn invited_users_can_share_through_any_node() {
 fn host_names_are_resolved_on_each_connection() {
     namespaces::run_test(module_path!(), "host_names_are_resolved_on_each_connection", async || {
         let binary = Path::new(env!("CARGO_BIN_EXE_cloud-node"));
-        let mut machines = NamespaceCluster::configure(Duration::ZERO, binary, "", hostname);
+        let mut machines = NetworkNamespaceCluster::configure(Duration::ZERO, binary, "", hostname);
         machines.set_dns_records(&[(1, "10.77.0.1")]);
         machines.spawn(1);
         wait_for("the node logs the pending DNS lookup", async || {
@@ -182,7 +184,7 @@ fn host_names_are_resolved_on_each_connection() {
 #[test]
 fn image_transfers_directly_and_via_relay() {
     namespaces::run_test(module_path!(), "image_transfers_directly_and_via_relay", async || {
-        let machines = NamespaceCluster::start(Duration::ZERO, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
+        let machines = NetworkNamespaceCluster::start(Duration::ZERO, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
         machines.wait_until_stable().await;
         let homes = ["alice", "bob"].map(|name| machines.create_home(name));
         let client = |machine: u16, arguments: &str| {

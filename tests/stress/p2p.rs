@@ -6,9 +6,9 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::inbox::{InboxRequest, Presence};
+use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_client::p2p::{IncomingOffer, PeerClients, TransferError, fetch, tls};
+use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, P2pTransferError, fetch, tls};
 use rustix::process::Signal;
 use testkit::p2p::{UNREACHABLE_ADDRESS, announce_presence, offer_large_file, open_session, serve, signal_and_wait};
 use testkit::{SharingFixture, wait_for};
@@ -38,7 +38,7 @@ async fn transfer_survives_leader_and_relay_crashes() {
             ControlFlow::Continue(())
         };
         fs::create_dir(story.path(directory)).unwrap();
-        fetch(&bob, &PeerClients::default(), &offer, &story.path(directory), &kill_early).await
+        fetch(&bob, &P2pHttpClients::default(), &offer, &story.path(directory), &kill_early).await
     };
 
     let leader = story.cluster.wait_until_stable().await.node.0;
@@ -61,11 +61,11 @@ async fn transfer_survives_leader_and_relay_crashes() {
     announce_presence(
         &story,
         "alice",
-        Presence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(NodeId(relay_node)) },
+        UserPresence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(NodeId(relay_node)) },
     )
     .await;
     let error = fetch_and_kill(&story, "joined", relay_node).await.unwrap_err();
-    assert!(matches!(error, TransferError::NotReached { .. }), "{error}");
+    assert!(matches!(error, P2pTransferError::NotReached { .. }), "{error}");
     let partial_file = fs::read_dir(story.path("joined")).unwrap().next().unwrap().unwrap();
     assert!(partial_file.metadata().unwrap().len() >= quarter, "{error}");
     story.cluster.wait_for_exit(relay_node).await;
@@ -106,7 +106,7 @@ async fn mismatched_download_is_discarded() {
     let acceptor = TlsAcceptor::from(Arc::new(tls::server_config(&secret).unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addresses = vec![listener.local_addr().unwrap().into()];
-    announce_presence(&story, "alice", Presence { addresses, node: None }).await;
+    announce_presence(&story, "alice", UserPresence { addresses, node: None }).await;
     let response_head = |bytes: usize| format!("HTTP/1.1 200 OK\r\ncontent-length: {bytes}\r\n\r\n").into_bytes();
     let responses = [
         [response_head(intact.len() + 1), intact.clone(), vec![0]].concat(),
@@ -155,7 +155,7 @@ async fn relay_is_exempt_from_connection_age_limit() {
     let (alice, bob, carol) =
         (open_session(&story, "alice").await, open_session(&story, "bob").await, open_session(&story, "carol").await);
     let node = alice.cluster.pick_relay_node(alice.signer()).await.unwrap();
-    let presence = Presence { addresses: Vec::new(), node: Some(node) };
+    let presence = UserPresence { addresses: Vec::new(), node: Some(node) };
     alice.send_inbox_request(&InboxRequest::Appear(presence)).await.unwrap();
     let error = carol.cluster.open_relay(carol.signer(), node, Some(1)).await.unwrap_err();
     assert_eq!(error.problem_code(), Some(ProblemCode::NotFound), "{error}");

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::runner::{ShutdownGuard, cloud_node, cloud_node_async, is_listening, pid};
+use testkit::runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening, pid};
 use testkit::{TestCluster, wait_for};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 async fn killed_node_is_restarted_and_rolling_restart_fails_no_requests() {
     let _shared = testkit::HOST_LOCK.read().await;
     let cluster = TestCluster::configure(3, "");
-    let _guard = ShutdownGuard(&cluster);
+    let _guard = ClusterShutdownGuard(&cluster);
     let (code, output) = cloud_node(&cluster, "up --detach");
     assert_eq!((code, output.matches(" ready on http://").count()), (0, 3), "{output}");
     assert_eq!(cloud_node(&cluster, "ready 2").0, 0);
@@ -62,7 +62,7 @@ async fn killed_node_is_restarted_and_rolling_restart_fails_no_requests() {
 async fn broken_node_does_not_affect_others() {
     let _shared = testkit::HOST_LOCK.read().await;
     let cluster = TestCluster::configure(3, "");
-    let _guard = ShutdownGuard(&cluster);
+    let _guard = ClusterShutdownGuard(&cluster);
     assert_eq!(cloud_node(&cluster, "up --detach").0, 0);
     cluster.run_client_ok("set color blue").await;
     assert_eq!(cloud_node(&cluster, "down").0, 0);
@@ -95,7 +95,7 @@ async fn cluster_recovers_when_all_addresses_change() {
     cluster.run_client_ok("set color blue").await;
     assert_eq!(cloud_node(&cluster, "down").0, 0);
     cluster.reassign_ports();
-    let _guard = ShutdownGuard(&cluster);
+    let _guard = ClusterShutdownGuard(&cluster);
     let (code, output) = cloud_node(&cluster, "up --detach");
     assert!(code == 0 && output.contains("has moved: the members look for it at"), "{output}");
     assert_eq!(cluster.run_client("get color").await.1.trim(), "blue");
@@ -112,7 +112,7 @@ async fn cluster_recovers_when_all_addresses_change() {
 async fn single_node_can_be_restarted() {
     let _shared = testkit::HOST_LOCK.read().await;
     let cluster = TestCluster::configure(1, "");
-    let _guard = ShutdownGuard(&cluster);
+    let _guard = ClusterShutdownGuard(&cluster);
     assert_eq!(cloud_node(&cluster, "up --detach").0, 0);
     let mut watcher = cluster.client_command("watch color").stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(watcher.stdout.take().unwrap()).lines();

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::{ClientSettings, Cluster, NodeAddress};
@@ -55,20 +55,20 @@ async fn restart_with(cluster: &mut TestCluster, id: u16, spawn: fn(&mut TestClu
 }
 
 /// Background writers that increment a counter and record each acknowledgment until stopped.
-struct Writers {
+struct BackgroundCounterWriters {
     stop: Arc<AtomicBool>,
     tasks: Vec<tokio::task::JoinHandle<Vec<MonotonicTime>>>,
 }
 
-impl Writers {
-    fn start(cluster: &TestCluster, writers: u64) -> Writers {
+impl BackgroundCounterWriters {
+    fn start(cluster: &TestCluster, writers: u64) -> BackgroundCounterWriters {
         let nodes = (1..=3).map(|id| NodeAddress { node: None, url: cluster.url(id) }).collect();
         let (client, stop) = (Cluster::new(ClientSettings::new(nodes, 1)).unwrap(), Arc::new(AtomicBool::new(false)));
         let spawn_writer = |_| {
             let (client, stop) = (client.clone(), stop.clone());
             tokio::spawn(async move {
-                let add = BatchOperation::Add { key: "sum".to_owned(), by: 1, floor: None };
-                let batch = Batch { operations: vec![add] };
+                let add = KvBatchOperation::Add { key: "sum".to_owned(), by: 1, floor: None };
+                let batch = KvAtomicBatch { operations: vec![add] };
                 let mut ack_times = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     client.write(new_request_id(), &batch).await.expect("no write should fail during the upgrade");
@@ -78,7 +78,7 @@ impl Writers {
             })
         };
         let tasks = (0..writers).map(spawn_writer).collect();
-        Writers { stop, tasks }
+        BackgroundCounterWriters { stop, tasks }
     }
 
     /// Stops the writers and returns the number of acknowledged writes.
@@ -99,7 +99,7 @@ impl Writers {
 async fn rolling_upgrade_supports_rollback_until_finalized() {
     let _shared = testkit::HOST_LOCK.read().await;
     let mut cluster = start_old_cluster().await;
-    let writers = Writers::start(&cluster, env_or("WRITERS", 4));
+    let writers = BackgroundCounterWriters::start(&cluster, env_or("WRITERS", 4));
     let first = cluster.wait_until_stable().await.node.0;
     let [second, third] = *(1..=3).filter(|id| *id != first).collect::<Vec<u16>>() else {
         panic!("expected two followers")

@@ -1,26 +1,27 @@
 //! Forwarders that keep the released names of renamed methods working. New code must not call them.
 
 use crate::config::secrets::{
-    AdminToken, CertificateAuthority, Credentials, IdentityFile, SecretDirectory, SecretsError, Validity,
+    AdminToken, CertificateAuthority, CertificateValidity, NodeTlsCredentials, SecretDirectory, SecretsError,
+    UserIdentityFile,
 };
-use crate::config::{ClusterConfig, ConfiguredNode, Origins};
+use crate::config::{ClusterConfig, ConfiguredNode, SettingOrigins};
 use crate::id::{KeyId, NodeId};
-use crate::identity::{BlobKey, LinkSecret, Signature, UserSecret};
-use crate::protocol::address::Address;
+use crate::identity::{BlobKey, ShareLinkSecret, Signature, UserPrivateKeys};
+use crate::protocol::address::HostAndPort;
 use crate::protocol::backup::{BackupVerifier, RecordCounts};
 use crate::protocol::blobs::FileHash;
 use crate::protocol::cluster_version::ClusterVersion;
 use crate::protocol::election_cause::ElectionCause;
-use crate::protocol::frame::ConnectionKind;
-use crate::protocol::inbox::Presence;
-use crate::protocol::invitation::Fingerprint;
-use crate::protocol::job::Announcement;
-use crate::protocol::ledger::{KvResult, WriteCommand};
+use crate::protocol::frame::PeerTrafficClass;
+use crate::protocol::inbox::UserPresence;
+use crate::protocol::invitation::CertificateFingerprint;
+use crate::protocol::job::JobAnnouncementBatch;
+use crate::protocol::ledger::{KvOperationResult, LedgerWriteCommand};
 use crate::protocol::membership::{MemberAddresses, MemberList, MembershipChangeRequest};
-use crate::protocol::network_faults::LinkFault;
+use crate::protocol::network_faults::NetworkLinkFault;
 use crate::protocol::problem::ProblemCode;
-use crate::protocol::rights::{AuditEntry, ImageAction, ImageCommand, Link, Right};
-use crate::protocol::state_sync::FailCommand;
+use crate::protocol::rights::{ImageAuditEntry, ImageRightsAction, ImageRightsCommand, Link, ViewBalance};
+use crate::protocol::state_sync::SimulateFailureRequest;
 use crate::protocol::status::StaleData;
 use crate::protocol::user::{BodyHash, PublicKey};
 use core::net::SocketAddr;
@@ -59,7 +60,7 @@ impl ClusterConfig {
     }
 }
 
-impl Origins {
+impl SettingOrigins {
     #[deprecated(note = "renamed to `record`")]
     pub fn note(&mut self, key: &str, origin: impl ToString) {
         self.record(key, origin)
@@ -88,26 +89,26 @@ impl AdminToken {
     }
 }
 
-impl Validity {
+impl CertificateValidity {
     #[deprecated(note = "renamed to `for_node`")]
-    pub fn of_node(now_s: u64) -> Validity {
+    pub fn of_node(now_s: u64) -> CertificateValidity {
         Self::for_node(now_s)
     }
 
     #[deprecated(note = "renamed to `for_ca`")]
-    pub fn of_authority(now_s: u64) -> Validity {
+    pub fn of_authority(now_s: u64) -> CertificateValidity {
         Self::for_ca(now_s)
     }
 }
 
 impl CertificateAuthority {
     #[deprecated(note = "renamed to `generate`")]
-    pub fn fresh(validity: Validity) -> Result<CertificateAuthority, SecretsError> {
+    pub fn fresh(validity: CertificateValidity) -> Result<CertificateAuthority, SecretsError> {
         Self::generate(validity)
     }
 }
 
-impl Credentials {
+impl NodeTlsCredentials {
     #[deprecated(note = "renamed to `expires_at_s`")]
     pub fn ends_at_s(&self) -> u64 {
         self.expires_at_s()
@@ -121,7 +122,7 @@ impl SecretDirectory {
     }
 }
 
-impl IdentityFile {
+impl UserIdentityFile {
     #[deprecated(note = "renamed to `is_encrypted`")]
     pub fn is_locked(&self) -> bool {
         self.is_encrypted()
@@ -140,7 +141,7 @@ impl BlobKey {
     pub const MORE_BYTES: u64 = Self::TAG_BYTES;
 
     #[deprecated(note = "renamed to `derive`")]
-    pub fn of(owner: &UserSecret, file: &FileHash) -> BlobKey {
+    pub fn of(owner: &UserPrivateKeys, file: &FileHash) -> BlobKey {
         Self::derive(owner, file)
     }
 
@@ -182,21 +183,21 @@ impl PublicKey {
     }
 }
 
-impl LinkSecret {
+impl ShareLinkSecret {
     #[deprecated(note = "renamed to `encode`")]
     pub fn text(&self) -> String {
         self.encode()
     }
 }
 
-impl UserSecret {
+impl UserPrivateKeys {
     #[deprecated(note = "renamed to `to_certified_key`")]
     pub fn in_tls(&self) -> Arc<CertifiedKey> {
         self.to_certified_key()
     }
 }
 
-impl Address {
+impl HostAndPort {
     #[deprecated(note = "renamed to `to_socket_addr`")]
     pub fn fixed(&self) -> Option<SocketAddr> {
         self.to_socket_addr()
@@ -232,40 +233,40 @@ impl ElectionCause {
     }
 }
 
-impl ConnectionKind {
+impl PeerTrafficClass {
     #[deprecated(note = "renamed to `is_preconnected`")]
     pub const fn is_kept_open(self) -> bool {
         self.is_preconnected()
     }
 }
 
-impl Presence {
+impl UserPresence {
     #[deprecated(note = "renamed to `is_offline`")]
     pub fn is_nowhere(&self) -> bool {
         self.is_offline()
     }
 }
 
-impl Fingerprint {
+impl CertificateFingerprint {
     #[deprecated(note = "renamed to `from_certificate`")]
-    pub fn of(certificate: &CertificateDer<'_>) -> Fingerprint {
+    pub fn of(certificate: &CertificateDer<'_>) -> CertificateFingerprint {
         Self::from_certificate(certificate)
     }
 }
 
-impl Announcement {
+impl JobAnnouncementBatch {
     #[deprecated(note = "renamed to `MAX_REQUESTS`")]
     pub const LIMIT: usize = Self::MAX_REQUESTS;
 }
 
-impl WriteCommand {
+impl LedgerWriteCommand {
     #[deprecated(note = "renamed to `is_allowed_when_full`")]
     pub fn is_welcome_when_full(&self) -> bool {
         self.is_allowed_when_full()
     }
 }
 
-impl KvResult {
+impl KvOperationResult {
     #[deprecated(note = "renamed to `is_mutation`")]
     pub const fn changes(self) -> bool {
         self.is_mutation()
@@ -274,7 +275,7 @@ impl KvResult {
 
 impl MemberAddresses {
     #[deprecated(note = "renamed to `from_http`")]
-    pub fn beside(http: &Address) -> Option<Self> {
+    pub fn beside(http: &HostAndPort) -> Option<Self> {
         Self::from_http(http)
     }
 
@@ -296,7 +297,7 @@ impl MembershipChangeRequest {
     }
 }
 
-impl LinkFault {
+impl NetworkLinkFault {
     #[deprecated(note = "renamed to `MAX_DELAY_MS`")]
     pub const LONGEST_DELAY_MS: u64 = Self::MAX_DELAY_MS;
 }
@@ -308,14 +309,14 @@ impl ProblemCode {
     }
 }
 
-impl ImageCommand {
+impl ImageRightsCommand {
     #[deprecated(note = "renamed to `rights_count`")]
     pub fn rights(&self) -> usize {
         self.rights_count()
     }
 }
 
-impl ImageAction {
+impl ImageRightsAction {
     #[deprecated(note = "renamed to `is_owner_only`")]
     pub const fn is_the_owners(&self) -> bool {
         self.is_owner_only()
@@ -337,21 +338,21 @@ impl ImageAction {
     }
 }
 
-impl Right {
+impl ViewBalance {
     #[deprecated(note = "renamed to `with_views`")]
-    pub fn of(views: u64) -> Right {
+    pub fn of(views: u64) -> ViewBalance {
         Self::with_views(views)
     }
 }
 
-impl AuditEntry {
+impl ImageAuditEntry {
     #[deprecated(note = "renamed to `compute_link`")]
     pub fn link_behind(&self, previous: Link) -> Link {
         self.compute_link(previous)
     }
 }
 
-impl FailCommand {
+impl SimulateFailureRequest {
     #[deprecated(note = "renamed to `MAX_DURATION`")]
     pub const LONGEST: Duration = Self::MAX_DURATION;
 }

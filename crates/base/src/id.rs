@@ -123,12 +123,13 @@ impl fmt::Display for LogPosition {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(from = "f64", into = "f64")]
 #[schema(value_type = f64, minimum = 0)]
-pub struct Load(u32);
+#[schema(as = Load)]
+pub struct NodeLoad(u32);
 
-impl Load {
+impl NodeLoad {
     /// Creates a load of `hundredths` / 100 jobs per worker.
     pub const fn from_hundredths(hundredths: u32) -> Self {
-        Load(hundredths)
+        NodeLoad(hundredths)
     }
 
     /// Returns the load in hundredths of a job per worker.
@@ -137,21 +138,21 @@ impl Load {
     }
 }
 
-impl From<f64> for Load {
+impl From<f64> for NodeLoad {
     /// Rounds to two decimals. NaN and negative values map to 0.
     fn from(jobs_per_worker: f64) -> Self {
         // Float-to-integer casts saturate: NaN becomes 0, and infinity becomes the maximum load.
-        Load((jobs_per_worker * 100.0).round() as u32)
+        NodeLoad((jobs_per_worker * 100.0).round() as u32)
     }
 }
 
-impl From<Load> for f64 {
-    fn from(load: Load) -> f64 {
+impl From<NodeLoad> for f64 {
+    fn from(load: NodeLoad) -> f64 {
         f64::from(load.0) / 100.0
     }
 }
 
-impl fmt::Display for Load {
+impl fmt::Display for NodeLoad {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}.{:02}", self.0 / 100, self.0 % 100)
     }
@@ -160,7 +161,7 @@ impl fmt::Display for Load {
 /// Defines an ID type of `$length` bytes, encoded as hex in text and JSON and as raw bytes in binary formats. The
 /// optional last argument is a function that extracts the hex digits from alternative input forms.
 macro_rules! hexadecimal_id {
-    ($(#[$doc:meta])* $name:ident, $length:literal, $what:literal, $pattern:literal $(, $digits_of:path)?) => {
+    ($(#[$doc:meta])* $name:ident, $length:literal, $description:literal, $pattern:literal $(, $normalize:path)?) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, utoipa::ToSchema)]
         #[schema(value_type = String, pattern = $pattern)]
@@ -182,15 +183,15 @@ macro_rules! hexadecimal_id {
             type Err = String;
 
             fn from_str(text: &str) -> Result<Self, String> {
-                let wrong = || format!("\"{}\" is not {} (expected {} hexadecimal digits)", text.escape_debug(), $what, 2 * $length);
+                let parse_error = || format!("\"{}\" is not {} (expected {} hexadecimal digits)", text.escape_debug(), $description, 2 * $length);
                 let digits = text;
-                $(let digits = &*$digits_of(digits);)?
+                $(let digits = &*$normalize(digits);)?
                 let mut bytes = [0; $length];
                 if digits.len() != 2 * $length {
-                    return Err(wrong());
+                    return Err(parse_error());
                 }
                 let hexadecimal = data_encoding::HEXLOWER_PERMISSIVE;
-                hexadecimal.decode_mut(digits.as_bytes(), &mut bytes).map_err(|_| wrong())?;
+                hexadecimal.decode_mut(digits.as_bytes(), &mut bytes).map_err(|_| parse_error())?;
                 Ok($name(bytes))
             }
         }
@@ -268,9 +269,9 @@ mod tests {
 
     #[test]
     fn load_is_rounded_to_display_precision() {
-        assert_eq!(Load::from(0.504).to_string(), "0.50");
-        assert_eq!(Load::from(f64::NAN), Load::from_hundredths(0));
-        assert_eq!(f64::from(Load::from_hundredths(1234)), 12.34);
+        assert_eq!(NodeLoad::from(0.504).to_string(), "0.50");
+        assert_eq!(NodeLoad::from(f64::NAN), NodeLoad::from_hundredths(0));
+        assert_eq!(f64::from(NodeLoad::from_hundredths(1234)), 12.34);
     }
 
     #[test]

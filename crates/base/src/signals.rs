@@ -33,20 +33,20 @@ impl ShutdownSignal {
 
 /// A debounced listener for shutdown signals.
 #[derive(Debug)]
-pub struct ShutdownListener {
+pub struct ShutdownSignalListener {
     interrupt: Signal,
     terminate: Signal,
     last_signal_at: Option<MonotonicTime>,
 }
 
-impl ShutdownListener {
+impl ShutdownSignalListener {
     /// Installs the signal handlers.
     ///
     /// # Errors
     /// Fails if a handler cannot be registered.
-    pub fn listen() -> std::io::Result<ShutdownListener> {
+    pub fn listen() -> std::io::Result<ShutdownSignalListener> {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-        Ok(ShutdownListener { interrupt, terminate, last_signal_at: None })
+        Ok(ShutdownSignalListener { interrupt, terminate, last_signal_at: None })
     }
 
     /// Waits for the next signal, skipping duplicates within the debounce window.

@@ -3,47 +3,53 @@
 //! Those that `examples/library.rs` calls are hidden instead of deprecated, so that it compiles without warnings.
 
 use crate::api::{
-    AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, FailTarget, LinkFaults, NodeAddress,
-    NodeReport, RemainingVoters, RunningNode, Signer,
+    ClientCredentials, ClientError, ClientSettings, Cluster, NetworkLinkFaults, NodeAddress, NodeRequestError,
+    NodeStatusResult, RemainingVoters, RunningNode, SimulatedFailureTarget, UserRequestSigner,
 };
-use crate::keystore::{CatalogEntry, Identity, JournalEntry, KeyStore, LeaseError, LeaseStore, OriginalHash};
-use crate::observe::{LogTable, NodeOverview, Observer, Overview, PollResult, UpgradeStatus};
-use crate::p2p::{IncomingOffer, P2pServer, TransferError};
-use crate::runner::{CombinedLog, NodeProcesses, Runner, RunnerError};
+use crate::keystore::{
+    CatalogEntry, KeyStore, OriginalImageHash, RequestJournalEntry, UserIdentity, ViewLeaseError, ViewLeaseStore,
+};
+use crate::observe::{
+    ClusterObserver, ClusterOverview, ClusterPollResult, ClusterUpgradeStatus, LogComparisonTable, NodeOverview,
+};
+use crate::p2p::{IncomingOffer, P2pServer, P2pTransferError};
+use crate::runner::{CombinedNodeLog, NodeProcesses, NodeRunner, NodeRunnerError};
 use crate::sharing::albums::Album;
-use crate::sharing::audit::ReportedImage;
-use crate::sharing::output_file::{OverwritePolicy, PendingOutput, Sink, SinkError};
+use crate::sharing::audit::ImageAuditReport;
+use crate::sharing::output_file::{OutputDestination, OutputWriteError, OverwritePolicy, PendingOutputWriter};
 use crate::sharing::{
-    CreatedShareLink, DecryptedInboxItem, DecryptedShareLink, OpenedImage, PreviewMetadata, Rendition, SealedFile,
-    ShareLinkOptions, ShareOptions, SharingError, UploadedBlob, UserNames, UserSession, ViewOutput,
+    CreatedShareLink, DecryptedInboxItem, DecryptedShareLink, OpenedImage, PreviewMetadata, SealedImageFile,
+    ShareLinkImageCopy, ShareLinkOptions, ShareOptions, SharingError, UploadedBlob, UserNames, UserSession,
+    ViewOutputTarget,
 };
-use crate::web::dashboard::actions::{ButtonAction, Buttons};
-use crate::web::dashboard::frame::{ClusterObservation, Frame, LiveMetrics};
-use crate::web::dashboard::history::{FrameBatch, FrameHistory, TimelineEvent};
-use crate::web::dashboard::lesson_panel::{BoardState, LessonBoard};
+use crate::web::dashboard::actions::{ButtonAction, DashboardButtonSet};
+use crate::web::dashboard::frame::{ClusterObservation, DashboardFrame, LiveMetrics};
+use crate::web::dashboard::history::{DashboardHistory, DashboardUpdate, TimelineEvent};
+use crate::web::dashboard::lesson_panel::{LessonPanel, LessonPanelState};
 use crate::web::dashboard::poller::ClusterMonitor;
-use crate::web::dashboard::request_stats::ResponseStats;
-use crate::web::dashboard::{LivePage, LivePageError};
+use crate::web::dashboard::request_stats::SharedRequestStats;
+use crate::web::dashboard::{DashboardError, DashboardServer};
 use bytes::Bytes;
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::config::secrets::{JoinedCluster, NodeSecrets, SecretsError};
+use image_cloud_base::config::secrets::{ClusterConnectionDetails, NodeSecrets, SecretsError};
 use image_cloud_base::id::{ClusterId, ImageId, MemberId, NodeId, RequestId, UserId};
-use image_cloud_base::identity::{BlobKey, UserSecret, ViewKey};
+use image_cloud_base::identity::{BlobKey, UserPrivateKeys, ViewKey};
 use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
 use image_cloud_base::protocol::inbox::{InboxItem, InboxRequest, InboxResponse};
 use image_cloud_base::protocol::invitation::InvitationCode;
 use image_cloud_base::protocol::log_tail::LogTail;
-use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::rights::ImageAction;
+use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::{CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkList};
 use image_cloud_base::protocol::sharing::{
-    ClusterIdentity, RightsInfo, RightsInfoRequest, RightsRequest, RightsResponse, UserChangeResponse,
+    ClusterIdentityResponse, ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest, RightsInfo,
+    UserChangeResponse,
 };
-use image_cloud_base::protocol::status::{Leadership, NodeStatus};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
 use image_cloud_base::protocol::user::User;
 use image_cloud_image::error::ImageError;
-use image_cloud_image::limits::Limits;
+use image_cloud_image::limits::ImageSizeLimits;
 use reqwest::{Response, Upgraded};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -54,19 +60,24 @@ use std::time::Duration;
 
 impl Cluster {
     #[doc(hidden)]
-    pub async fn keep(&self, signer: &Signer, blob: Bytes) -> Result<BlobRef, ClientError> {
+    pub async fn keep(&self, signer: &UserRequestSigner, blob: Bytes) -> Result<BlobRef, ClientError> {
         self.upload_blob(signer, blob).await
     }
 
     #[deprecated(note = "renamed to `download_blob`")]
-    pub async fn kept(&self, signer: &Signer, item_number: u64, offset: u64) -> Result<Response, ClientError> {
+    pub async fn kept(
+        &self,
+        signer: &UserRequestSigner,
+        item_number: u64,
+        offset: u64,
+    ) -> Result<Response, ClientError> {
         self.download_blob(signer, item_number, offset).await
     }
 
     #[deprecated(note = "renamed to `send_inbox_request`")]
     pub async fn write_letter(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
         request: &InboxRequest,
     ) -> Result<InboxResponse, ClientError> {
@@ -74,12 +85,12 @@ impl Cluster {
     }
 
     #[deprecated(note = "renamed to `list_inbox`")]
-    pub async fn letters(&self, signer: &Signer) -> Result<Vec<InboxItem>, ClientError> {
+    pub async fn letters(&self, signer: &UserRequestSigner) -> Result<Vec<InboxItem>, ClientError> {
         self.list_inbox(signer).await
     }
 
     #[doc(hidden)]
-    pub async fn letter(&self, signer: &Signer, number: u64) -> Result<Option<InboxItem>, ClientError> {
+    pub async fn letter(&self, signer: &UserRequestSigner, number: u64) -> Result<Option<InboxItem>, ClientError> {
         self.inbox_item(signer, number).await
     }
 
@@ -99,7 +110,7 @@ impl Cluster {
     }
 
     #[deprecated(note = "renamed to `resolve_target`")]
-    pub async fn node_of(&self, target: FailTarget) -> Result<NodeId, ClientError> {
+    pub async fn node_of(&self, target: SimulatedFailureTarget) -> Result<NodeId, ClientError> {
         self.resolve_target(target).await
     }
 
@@ -109,7 +120,7 @@ impl Cluster {
     }
 
     #[deprecated(note = "renamed to `reported_coordinator`")]
-    pub async fn coordinator_by_their_word(&self) -> Option<Leadership> {
+    pub async fn coordinator_by_their_word(&self) -> Option<ElectedCoordinator> {
         self.reported_coordinator().await
     }
 
@@ -124,14 +135,14 @@ impl Cluster {
     }
 
     #[deprecated(note = "renamed to `pick_relay_node`")]
-    pub async fn any_node(&self, signer: &Signer) -> Option<NodeId> {
+    pub async fn any_node(&self, signer: &UserRequestSigner) -> Option<NodeId> {
         self.pick_relay_node(signer).await
     }
 
     #[deprecated(note = "renamed to `open_relay`")]
     pub async fn joint(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         node: NodeId,
         item_number: Option<u64>,
     ) -> Result<Upgraded, ClientError> {
@@ -146,7 +157,7 @@ impl Cluster {
     #[doc(hidden)]
     pub async fn make_link(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
         request: &CreateShareLinkRequest,
     ) -> Result<CreateShareLinkResponse, ClientError> {
@@ -154,12 +165,12 @@ impl Cluster {
     }
 
     #[deprecated(note = "renamed to `list_share_links`")]
-    pub async fn picture_links(&self, signer: &Signer) -> Result<ShareLinkList, ClientError> {
+    pub async fn picture_links(&self, signer: &UserRequestSigner) -> Result<ShareLinkList, ClientError> {
         self.list_share_links(signer).await
     }
 
     #[doc(hidden)]
-    pub async fn close_link(&self, signer: &Signer, number: u64) -> Result<InboxResponse, ClientError> {
+    pub async fn close_link(&self, signer: &UserRequestSigner, number: u64) -> Result<InboxResponse, ClientError> {
         self.revoke_share_link(signer, number).await
     }
 
@@ -176,29 +187,29 @@ impl Cluster {
     #[deprecated(note = "renamed to `apply_rights_action`")]
     pub async fn act(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
-        request: &RightsRequest,
-    ) -> Result<RightsResponse, ClientError> {
+        request: &ImageRightsActionRequest,
+    ) -> Result<ImageRightsActionResponse, ClientError> {
         self.apply_rights_action(signer, id, request).await
     }
 
     #[deprecated(note = "renamed to `apply_rights_action_traced`")]
     pub async fn act_traced(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
-        request: &RightsRequest,
-    ) -> (Vec<Option<NodeId>>, Result<RightsResponse, ClientError>) {
+        request: &ImageRightsActionRequest,
+    ) -> (Vec<Option<NodeId>>, Result<ImageRightsActionResponse, ClientError>) {
         self.apply_rights_action_traced(signer, id, request).await
     }
 
     #[deprecated(note = "renamed to `query_rights`")]
     pub async fn look(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
-        request: &RightsInfoRequest,
+        request: &ImageRightsLookupRequest,
     ) -> Result<RightsInfo, ClientError> {
         self.query_rights(signer, id, request).await
     }
@@ -214,17 +225,21 @@ impl Cluster {
     }
 
     #[deprecated(note = "renamed to `wait_for_new_coordinator`")]
-    pub async fn coordinator_other_than(&self, node: NodeId) -> Result<Leadership, ClientError> {
+    pub async fn coordinator_other_than(&self, node: NodeId) -> Result<ElectedCoordinator, ClientError> {
         self.wait_for_new_coordinator(node).await
     }
 
     #[doc(hidden)]
-    pub async fn told(&self, signer: &Signer, file: &SealedFile) -> Result<Option<ReportedImage>, ClientError> {
+    pub async fn told(
+        &self,
+        signer: &UserRequestSigner,
+        file: &SealedImageFile,
+    ) -> Result<Option<ImageAuditReport>, ClientError> {
         self.audit_report(signer, file).await
     }
 }
 
-impl AttemptError {
+impl NodeRequestError {
     #[deprecated(note = "renamed to `is_retryable`")]
     pub fn is_worth_a_retry(&self) -> bool {
         self.is_retryable()
@@ -238,14 +253,14 @@ impl ClientError {
     }
 }
 
-impl LinkFaults {
+impl NetworkLinkFaults {
     #[deprecated(note = "renamed to `from_reports`")]
-    pub fn standing(reports: &[NodeReport]) -> LinkFaults {
+    pub fn standing(reports: &[NodeStatusResult]) -> NetworkLinkFaults {
         Self::from_reports(reports)
     }
 
     #[deprecated(note = "renamed to `for_node`")]
-    pub fn of(&self, node: NodeId) -> Vec<LinkFault> {
+    pub fn of(&self, node: NodeId) -> Vec<NetworkLinkFault> {
         self.for_node(node)
     }
 }
@@ -276,9 +291,9 @@ impl ClientCredentials {
     }
 }
 
-impl Signer {
+impl UserRequestSigner {
     #[deprecated(note = "renamed to `generate`")]
-    pub fn fresh(cluster: ClusterId) -> Result<Signer, SecretsError> {
+    pub fn fresh(cluster: ClusterId) -> Result<UserRequestSigner, SecretsError> {
         Self::generate(cluster)
     }
 }
@@ -295,14 +310,14 @@ impl RemainingVoters {
     }
 }
 
-impl OriginalHash {
+impl OriginalImageHash {
     #[deprecated(note = "renamed to `from_bytes`")]
-    pub fn of(original: &[u8]) -> OriginalHash {
+    pub fn of(original: &[u8]) -> OriginalImageHash {
         Self::from_bytes(original)
     }
 }
 
-impl Identity {
+impl UserIdentity {
     #[doc(hidden)]
     pub fn keep(&self, entry: &CatalogEntry) -> Result<(), SecretsError> {
         self.save_catalog_entry(entry)
@@ -319,7 +334,7 @@ impl Identity {
     }
 
     #[deprecated(note = "renamed to `revert_to`")]
-    pub fn go_back_to(&mut self, secret: UserSecret) {
+    pub fn go_back_to(&mut self, secret: UserPrivateKeys) {
         self.revert_to(secret)
     }
 
@@ -361,67 +376,67 @@ impl KeyStore {
     }
 
     #[deprecated(note = "renamed to `find_cluster`")]
-    pub fn joined(&self, cluster: ClusterId) -> Result<Option<JoinedCluster>, SecretsError> {
+    pub fn joined(&self, cluster: ClusterId) -> Result<Option<ClusterConnectionDetails>, SecretsError> {
         self.find_cluster(cluster)
     }
 
     #[deprecated(note = "renamed to `remember_cluster`")]
-    pub fn remember(&self, cluster: &Cluster, identity: &ClusterIdentity) -> Result<(), SecretsError> {
+    pub fn remember(&self, cluster: &Cluster, identity: &ClusterIdentityResponse) -> Result<(), SecretsError> {
         self.remember_cluster(cluster, identity)
     }
 }
 
-impl JournalEntry {
+impl RequestJournalEntry {
     #[deprecated(note = "renamed to `acquire`")]
     pub fn take(
-        identity: &Identity,
+        identity: &UserIdentity,
         image: ImageId,
-        action: ImageAction,
+        action: ImageRightsAction,
         new_id: RequestId,
-    ) -> Result<JournalEntry, SecretsError> {
+    ) -> Result<RequestJournalEntry, SecretsError> {
         Self::acquire(identity, image, action, new_id)
     }
 
     #[deprecated(note = "renamed to `has_pending_view`")]
-    pub fn is_view_open(identity: &Identity, image: ImageId) -> Result<bool, SecretsError> {
+    pub fn is_view_open(identity: &UserIdentity, image: ImageId) -> Result<bool, SecretsError> {
         Self::has_pending_view(identity, image)
     }
 }
 
-impl<'a> LeaseStore<'a> {
+impl<'a> ViewLeaseStore<'a> {
     #[deprecated(note = "renamed to `open`")]
-    pub fn of(identity: &'a Identity) -> Result<LeaseStore<'a>, SecretsError> {
+    pub fn of(identity: &'a UserIdentity) -> Result<ViewLeaseStore<'a>, SecretsError> {
         Self::open(identity)
     }
 
     #[deprecated(note = "renamed to `finish_return`")]
-    pub fn end_return(&self, image: ImageId, request: RequestId, accepted: bool) -> Result<(), LeaseError> {
+    pub fn end_return(&self, image: ImageId, request: RequestId, accepted: bool) -> Result<(), ViewLeaseError> {
         self.finish_return(image, request, accepted)
     }
 }
 
-impl LogTable {
+impl LogComparisonTable {
     #[deprecated(note = "renamed to `from_tails`")]
-    pub fn of(tails: &[LogTail], limit: usize) -> LogTable {
+    pub fn of(tails: &[LogTail], limit: usize) -> LogComparisonTable {
         Self::from_tails(tails, limit)
     }
 }
 
-impl Observer {
+impl ClusterObserver {
     #[doc(hidden)]
-    pub async fn look(&mut self) -> PollResult {
+    pub async fn look(&mut self) -> ClusterPollResult {
         self.poll().await
     }
 
     #[deprecated(note = "renamed to `poll_node`")]
-    pub async fn look_for(&mut self, node: NodeId) -> PollResult {
+    pub async fn look_for(&mut self, node: NodeId) -> ClusterPollResult {
         self.poll_node(node).await
     }
 }
 
-impl Overview {
+impl ClusterOverview {
     #[deprecated(note = "renamed to `from_reports`")]
-    pub fn of(reports: &[NodeReport]) -> Overview {
+    pub fn of(reports: &[NodeStatusResult]) -> ClusterOverview {
         Self::from_reports(reports)
     }
 
@@ -438,18 +453,18 @@ impl Overview {
 
 impl NodeOverview {
     #[deprecated(note = "renamed to `is_stale_leader`")]
-    pub fn is_cut_off(&self, coordinator: Option<Leadership>) -> bool {
+    pub fn is_cut_off(&self, coordinator: Option<ElectedCoordinator>) -> bool {
         self.is_stale_leader(coordinator)
     }
 }
 
-impl UpgradeStatus {
+impl ClusterUpgradeStatus {
     #[deprecated(note = "renamed to `from_statuses`")]
     pub fn of(
         statuses: &[&NodeStatus],
         coordinator: Option<NodeId>,
         unavailable: Vec<NodeId>,
-    ) -> Option<UpgradeStatus> {
+    ) -> Option<ClusterUpgradeStatus> {
         Self::from_statuses(statuses, coordinator, unavailable)
     }
 
@@ -466,21 +481,21 @@ impl UpgradeStatus {
 
 impl IncomingOffer {
     #[doc(hidden)]
-    pub fn of(item: &DecryptedInboxItem, recipient: UserId) -> Result<IncomingOffer, TransferError> {
+    pub fn of(item: &DecryptedInboxItem, recipient: UserId) -> Result<IncomingOffer, P2pTransferError> {
         Self::from_inbox_item(item, recipient)
     }
 }
 
 impl P2pServer {
     #[deprecated(note = "renamed to `run`")]
-    pub async fn stay(&self) -> TransferError {
+    pub async fn stay(&self) -> P2pTransferError {
         self.run().await
     }
 }
 
-impl CombinedLog {
+impl CombinedNodeLog {
     #[deprecated(note = "renamed to `new`")]
-    pub fn to(out: impl Write + Send + 'static) -> io::Result<CombinedLog> {
+    pub fn to(out: impl Write + Send + 'static) -> io::Result<CombinedNodeLog> {
         Self::new(out)
     }
 
@@ -490,7 +505,7 @@ impl CombinedLog {
     }
 }
 
-impl RunnerError {
+impl NodeRunnerError {
     #[deprecated(note = "renamed to `is_usage_error`")]
     pub const fn is_usage(&self) -> bool {
         self.is_usage_error()
@@ -509,7 +524,7 @@ impl NodeProcesses {
     }
 }
 
-impl Runner {
+impl NodeRunner {
     #[deprecated(note = "renamed to `supervise`")]
     pub async fn watch(&self) -> bool {
         self.supervise().await
@@ -527,7 +542,7 @@ impl UserSession {
     #[doc(hidden)]
     pub async fn keep(
         &self,
-        file: &SealedFile,
+        file: &SealedImageFile,
         metadata: &PreviewMetadata,
     ) -> Result<Option<UploadedBlob>, SharingError> {
         self.upload_blob(file, metadata).await
@@ -536,7 +551,7 @@ impl UserSession {
     #[doc(hidden)]
     pub async fn offer_copy(
         &self,
-        file: &SealedFile,
+        file: &SealedImageFile,
         recipient: &User,
         blob: Option<&UploadedBlob>,
     ) -> Result<InboxResponse, SharingError> {
@@ -564,7 +579,11 @@ impl UserSession {
     }
 
     #[deprecated(note = "renamed to `return_views`")]
-    pub async fn give_back(&self, file: &SealedFile, views: u64) -> Result<(u64, RightsResponse), SharingError> {
+    pub async fn give_back(
+        &self,
+        file: &SealedImageFile,
+        views: u64,
+    ) -> Result<(u64, ImageRightsActionResponse), SharingError> {
         self.return_views(file, views).await
     }
 
@@ -589,17 +608,17 @@ impl UserSession {
     }
 
     #[deprecated(note = "renamed to `set_quotas`")]
-    pub async fn allow(&self, file: &SealedFile, recipients: &BTreeMap<UserId, u64>) -> Result<(), ClientError> {
+    pub async fn allow(&self, file: &SealedImageFile, recipients: &BTreeMap<UserId, u64>) -> Result<(), ClientError> {
         self.set_quotas(file, recipients).await
     }
 
     #[doc(hidden)]
-    pub async fn told(&self, file: &SealedFile) -> Result<ReportedImage, SharingError> {
+    pub async fn told(&self, file: &SealedImageFile) -> Result<ImageAuditReport, SharingError> {
         self.audit_report(file).await
     }
 
     #[deprecated(note = "renamed to `open_as_owner`")]
-    pub async fn open_own(&self, file: &SealedFile) -> Result<Vec<u8>, SharingError> {
+    pub async fn open_own(&self, file: &SealedImageFile) -> Result<Vec<u8>, SharingError> {
         self.open_as_owner(file).await
     }
 
@@ -620,7 +639,7 @@ impl UserSession {
         (name, original): (&str, &Bytes),
         recipients: &BTreeMap<UserId, u64>,
         options: &ShareOptions,
-        limits: &Limits,
+        limits: &ImageSizeLimits,
     ) -> Result<Bytes, SharingError> {
         self.seal_locally((name, original), recipients, options, limits).await
     }
@@ -629,8 +648,8 @@ impl UserSession {
     pub async fn make_link(
         &self,
         options: &ShareLinkOptions,
-        renditions: &[Rendition],
-        limits: &Limits,
+        renditions: &[ShareLinkImageCopy],
+        limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
         self.create_share_link(options, renditions, limits).await
     }
@@ -640,8 +659,8 @@ impl UserSession {
         &self,
         link: &DecryptedShareLink,
         views: Option<u64>,
-        renditions: &[Rendition],
-        limits: &Limits,
+        renditions: &[ShareLinkImageCopy],
+        limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
         self.add_to_share_link(link, views, renditions, limits).await
     }
@@ -652,12 +671,12 @@ impl UserSession {
     }
 
     #[doc(hidden)]
-    pub async fn open_picture(&self, file: &SealedFile) -> Result<OpenedImage, SharingError> {
+    pub async fn open_picture(&self, file: &SealedImageFile) -> Result<OpenedImage, SharingError> {
         self.open_image(file).await
     }
 
     #[deprecated(note = "renamed to `open_image_with_id`")]
-    pub async fn open_picture_as(&self, file: &SealedFile, id: RequestId) -> Result<OpenedImage, SharingError> {
+    pub async fn open_picture_as(&self, file: &SealedImageFile, id: RequestId) -> Result<OpenedImage, SharingError> {
         self.open_image_with_id(file, id).await
     }
 
@@ -674,14 +693,14 @@ impl UserNames {
     }
 }
 
-impl Sink {
+impl OutputDestination {
     #[deprecated(note = "renamed to `check_binary`")]
-    pub fn check_picture(path: &Path, overwrite: OverwritePolicy) -> Result<Sink, SinkError> {
+    pub fn check_picture(path: &Path, overwrite: OverwritePolicy) -> Result<OutputDestination, OutputWriteError> {
         Self::check_binary(path, overwrite)
     }
 
     #[deprecated(note = "renamed to `for_default_name`")]
-    pub fn by_default(path: PathBuf, overwrite: OverwritePolicy) -> Sink {
+    pub fn by_default(path: PathBuf, overwrite: OverwritePolicy) -> OutputDestination {
         Self::for_default_name(path, overwrite)
     }
 
@@ -691,21 +710,21 @@ impl Sink {
     }
 }
 
-impl PendingOutput {
+impl PendingOutputWriter {
     #[deprecated(note = "renamed to `write_chunk`")]
-    pub fn add(&mut self, bytes: &[u8], sink: &Sink) -> Result<(), SinkError> {
+    pub fn add(&mut self, bytes: &[u8], sink: &OutputDestination) -> Result<(), OutputWriteError> {
         self.write_chunk(bytes, sink)
     }
 }
 
-impl SealedFile {
+impl SealedImageFile {
     #[doc(hidden)]
-    pub fn of(bytes: Bytes, limits: Limits) -> Result<SealedFile, ImageError> {
+    pub fn of(bytes: Bytes, limits: ImageSizeLimits) -> Result<SealedImageFile, ImageError> {
         Self::parse(bytes, limits)
     }
 
     #[deprecated(note = "renamed to `from_catalog_entry`")]
-    pub fn of_kept(entry: &CatalogEntry, limits: Limits) -> Option<SealedFile> {
+    pub fn of_kept(entry: &CatalogEntry, limits: ImageSizeLimits) -> Option<SealedImageFile> {
         Self::from_catalog_entry(entry, limits)
     }
 
@@ -715,79 +734,84 @@ impl SealedFile {
     }
 
     #[deprecated(note = "renamed to `rights_query`")]
-    pub fn look(&self, after: u64) -> RightsInfoRequest {
+    pub fn look(&self, after: u64) -> ImageRightsLookupRequest {
         self.rights_query(after)
     }
 
     #[deprecated(note = "renamed to `unseal_view_key`")]
     pub fn released<'a>(
         &self,
-        signer: &Signer,
-        secrets: impl Iterator<Item = &'a UserSecret>,
+        signer: &UserRequestSigner,
+        secrets: impl Iterator<Item = &'a UserPrivateKeys>,
         id: RequestId,
-        response: &RightsResponse,
+        response: &ImageRightsActionResponse,
     ) -> Option<ViewKey> {
         self.unseal_view_key(signer, secrets, id, response)
     }
 }
 
-impl Rendition {
+impl ShareLinkImageCopy {
     #[doc(hidden)]
-    pub fn of(name: &str, original: Bytes, keep_original: bool, limits: &Limits) -> Result<Rendition, ImageError> {
+    pub fn of(
+        name: &str,
+        original: Bytes,
+        keep_original: bool,
+        limits: &ImageSizeLimits,
+    ) -> Result<ShareLinkImageCopy, ImageError> {
         Self::from_original(name, original, keep_original, limits)
     }
 }
 
-impl ViewOutput {
+impl ViewOutputTarget {
     #[deprecated(note = "renamed to `with_original_name`")]
-    pub fn under_its_name(directory: &Path, overwrite: OverwritePolicy, sealed_path: &Path) -> ViewOutput {
+    pub fn under_its_name(directory: &Path, overwrite: OverwritePolicy, sealed_path: &Path) -> ViewOutputTarget {
         Self::with_original_name(directory, overwrite, sealed_path)
     }
 }
 
-impl Buttons {
+impl DashboardButtonSet {
     #[deprecated(note = "renamed to `actions`")]
     pub fn names(&self) -> Vec<ButtonAction> {
         self.actions()
     }
 }
 
-impl Frame {
+impl DashboardFrame {
     #[deprecated(note = "renamed to `from_observation`")]
-    pub fn of(observation: ClusterObservation) -> Frame {
+    pub fn of(observation: ClusterObservation) -> DashboardFrame {
         Self::from_observation(observation)
     }
 }
 
-impl FrameHistory {
+impl DashboardHistory {
     #[deprecated(note = "renamed to `add_events`")]
     pub fn tell(&mut self, events: impl IntoIterator<Item = TimelineEvent>, capacity: usize) {
         self.add_events(events, capacity)
     }
 }
 
-impl LessonBoard {
+impl LessonPanel {
     #[deprecated(note = "renamed to `snapshot`")]
-    pub fn shown(&self) -> BoardState {
+    pub fn shown(&self) -> LessonPanelState {
         self.snapshot()
     }
 }
 
-impl LivePage {
+impl DashboardServer {
     #[deprecated(note = "renamed to `switch_cluster`")]
-    pub fn turn_to(&mut self, settings: ClientSettings) -> Result<(), LivePageError> {
+    pub fn turn_to(&mut self, settings: ClientSettings) -> Result<(), DashboardError> {
         self.switch_cluster(settings)
     }
 }
 
 impl ClusterMonitor {
     #[deprecated(note = "renamed to `frames_after`")]
-    pub fn news(&self, after: u64) -> FrameBatch {
+    pub fn news(&self, after: u64) -> DashboardUpdate {
         self.frames_after(after)
     }
 
     #[deprecated(note = "renamed to `last_frame`")]
-    pub fn last(&self) -> Option<Frame> {
+    pub fn last(&self) -> Option<DashboardFrame> {
         self.last_frame()
     }
 
@@ -797,7 +821,7 @@ impl ClusterMonitor {
     }
 }
 
-impl ResponseStats {
+impl SharedRequestStats {
     #[deprecated(note = "renamed to `record`")]
     pub fn note(&self, response: Option<(NodeId, Duration)>) {
         self.record(response)
@@ -823,15 +847,15 @@ impl Cluster {
     #[deprecated(note = "renamed to `apply_rights_action_traced`")]
     pub async fn act_along(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
-        request: &RightsRequest,
-    ) -> (Vec<Option<NodeId>>, Result<RightsResponse, ClientError>) {
+        request: &ImageRightsActionRequest,
+    ) -> (Vec<Option<NodeId>>, Result<ImageRightsActionResponse, ClientError>) {
         self.apply_rights_action_traced(signer, id, request).await
     }
 
     #[deprecated(note = "renamed to `wait_for_new_coordinator`")]
-    pub async fn coordinator_but(&self, node: NodeId) -> Result<Leadership, ClientError> {
+    pub async fn coordinator_but(&self, node: NodeId) -> Result<ElectedCoordinator, ClientError> {
         self.wait_for_new_coordinator(node).await
     }
 }

@@ -28,9 +28,9 @@ pub mod sharing;
 pub mod web;
 
 pub use api::{
-    AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, Consistency, FailTarget, KeyLookup,
-    LinkFaults, MEMBERSHIP_CHANGE_TIMEOUT, NodeAddress, NodeReport, Signer, VersionedValue, Watch,
-    confirmed_coordinator,
+    ClientCredentials, ClientError, ClientSettings, Cluster, KvLookupResult, KvWatchStream, MEMBERSHIP_CHANGE_TIMEOUT,
+    NetworkLinkFaults, NodeAddress, NodeRequestError, NodeStatusResult, ReadConsistency, SimulatedFailureTarget,
+    UserRequestSigner, VersionedValue, confirmed_coordinator,
 };
-pub use jobs::{Attempt, Job, JobError, JobOutput, JobSpec, Ownership, PlacedBy};
-pub use sharing::{SealedFile, audit};
+pub use jobs::{ImageOwnershipTerms, Job, JobAttempt, JobError, JobOutput, JobPlacementSource, JobSpec};
+pub use sharing::{SealedImageFile, audit};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::id::{Load, RequestId};
+use image_cloud_base::id::{NodeLoad, RequestId};
 use image_cloud_base::time::MonotonicTime;
 
 /// A completed job.
@@ -19,7 +19,7 @@ pub struct CompletedJob {
 
 /// Admission limits and load measurement settings.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Settings {
+pub struct JobAdmissionSettings {
     /// Number of image workers.
     pub workers: u32,
     /// Maximum number of queued jobs per worker.
@@ -37,7 +37,7 @@ pub struct Settings {
 
 /// A job rejection due to overload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Busy {
+pub struct OverloadRejection {
     /// How long to wait before the next attempt.
     pub retry_after: Duration,
     /// Human-readable name of the limit that was reached.
@@ -46,7 +46,7 @@ pub struct Busy {
 
 /// The admission decision for a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Admission<A> {
+pub enum JobAdmissionDecision<A> {
     /// The job was queued.
     Admitted,
     /// The same request is already in progress; wait for its response.
@@ -54,13 +54,13 @@ pub enum Admission<A> {
     /// The same request has already completed; holds the cached response.
     Repeated(A),
     /// The node is overloaded; retry later.
-    Busy(Busy),
+    Busy(OverloadRejection),
 }
 
 /// Tracks and admits one node's jobs. `A` is the response type, which must be cheap to clone.
 #[derive(Debug)]
 pub struct AdmissionController<A> {
-    settings: Settings,
+    settings: JobAdmissionSettings,
     queued: u32,
     running: u32,
     reserved_bytes: u64,
@@ -96,7 +96,7 @@ pub struct JobCounters {
 
 impl<A: Clone> AdmissionController<A> {
     /// Creates a controller with no jobs.
-    pub fn new(settings: Settings, now: MonotonicTime) -> Self {
+    pub fn new(settings: JobAdmissionSettings, now: MonotonicTime) -> Self {
         AdmissionController {
             smoothed_load: settings.simulated_load,
             settings,
@@ -118,13 +118,13 @@ impl<A: Clone> AdmissionController<A> {
 
     /// Tries to admit a job with an image of `bytes` bytes. Each admitted job must end with exactly one call to
     /// [`AdmissionController::finish`].
-    pub fn try_admit(&mut self, now: MonotonicTime, id: RequestId, bytes: u64) -> Admission<A> {
+    pub fn try_admit(&mut self, now: MonotonicTime, id: RequestId, bytes: u64) -> JobAdmissionDecision<A> {
         if let Some((response, _)) = self.cache.get(&id) {
             self.cache_hits += 1;
-            return Admission::Repeated(response.clone());
+            return JobAdmissionDecision::Repeated(response.clone());
         }
         if self.in_progress.contains(&id) {
-            return Admission::InProgress;
+            return JobAdmissionDecision::InProgress;
         }
         let limit = self.settings.workers * (1 + self.settings.waiting_per_worker);
         let is_queue_full = self.queued + self.running >= limit;
@@ -134,14 +134,14 @@ impl<A: Clone> AdmissionController<A> {
         if is_queue_full || is_over_memory_limit {
             self.rejected += 1;
             let bound = if is_queue_full { "jobs waiting" } else { "memory for images" };
-            return Admission::Busy(Busy { retry_after: self.retry_delay(), bound });
+            return JobAdmissionDecision::Busy(OverloadRejection { retry_after: self.retry_delay(), bound });
         }
         self.update_smoothed_load(now);
         self.in_progress.insert(id);
         self.queued += 1;
         self.accepted += 1;
         self.reserved_bytes += bytes;
-        Admission::Admitted
+        JobAdmissionDecision::Admitted
     }
 
     /// Records that a worker started a queued job.
@@ -189,14 +189,14 @@ impl<A: Clone> AdmissionController<A> {
     }
 
     /// The instantaneous load, in jobs per worker.
-    pub fn pressure(&self) -> Load {
-        Load::from(self.instant_load())
+    pub fn pressure(&self) -> NodeLoad {
+        NodeLoad::from(self.instant_load())
     }
 
     /// The smoothed load, in jobs per worker.
-    pub fn load(&mut self, now: MonotonicTime) -> Load {
+    pub fn load(&mut self, now: MonotonicTime) -> NodeLoad {
         self.update_smoothed_load(now);
-        Load::from(self.smoothed_load)
+        NodeLoad::from(self.smoothed_load)
     }
 
     pub fn counters(&self) -> JobCounters {
@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     fn controller() -> AdmissionController<&'static str> {
-        let settings = Settings {
+        let settings = JobAdmissionSettings {
             workers: 2,
             waiting_per_worker: 1,
             transfer_bytes: 1000,
@@ -283,27 +283,27 @@ mod tests {
     fn job_over_limit_is_rejected_and_counted() {
         let mut jobs = controller();
         for number in 0..4 {
-            assert_eq!(jobs.try_admit(MonotonicTime(0), id(number), 10), Admission::Admitted);
+            assert_eq!(jobs.try_admit(MonotonicTime(0), id(number), 10), JobAdmissionDecision::Admitted);
         }
-        let Admission::Busy(busy) = jobs.try_admit(MonotonicTime(0), id(9), 10) else {
+        let JobAdmissionDecision::Busy(busy) = jobs.try_admit(MonotonicTime(0), id(9), 10) else {
             panic!("a fifth job was admitted")
         };
         assert!(busy.retry_after >= Duration::from_millis(10) && busy.bound == "jobs waiting");
         jobs.finish(MonotonicTime(1), id(0), 10, JobPhase::Queued, None);
-        assert_eq!(jobs.try_admit(MonotonicTime(1), id(9), 10), Admission::Admitted);
+        assert_eq!(jobs.try_admit(MonotonicTime(1), id(9), 10), JobAdmissionDecision::Admitted);
         assert_eq!(jobs.counters().refused, 1);
     }
 
     #[test]
     fn memory_is_reserved_at_admission_but_a_single_job_always_fits() {
         let mut jobs = controller();
-        assert_eq!(jobs.try_admit(MonotonicTime(0), id(1), 5000), Admission::Admitted);
+        assert_eq!(jobs.try_admit(MonotonicTime(0), id(1), 5000), JobAdmissionDecision::Admitted);
         assert!(matches!(
             jobs.try_admit(MonotonicTime(0), id(2), 1),
-            Admission::Busy(Busy { bound: "memory for images", .. })
+            JobAdmissionDecision::Busy(OverloadRejection { bound: "memory for images", .. })
         ));
         jobs.finish(MonotonicTime(1), id(1), 5000, JobPhase::Queued, None);
-        assert_eq!(jobs.try_admit(MonotonicTime(1), id(2), 1), Admission::Admitted);
+        assert_eq!(jobs.try_admit(MonotonicTime(1), id(2), 1), JobAdmissionDecision::Admitted);
     }
 
     #[test]
@@ -312,20 +312,20 @@ mod tests {
         jobs.begin_sending(1000);
         assert!(matches!(
             jobs.try_admit(MonotonicTime(0), id(1), 1),
-            Admission::Busy(Busy { bound: "memory for images", .. })
+            JobAdmissionDecision::Busy(OverloadRejection { bound: "memory for images", .. })
         ));
         jobs.end_sending(1000);
-        assert_eq!(jobs.try_admit(MonotonicTime(1), id(1), 1), Admission::Admitted);
+        assert_eq!(jobs.try_admit(MonotonicTime(1), id(1), 1), JobAdmissionDecision::Admitted);
     }
 
     #[test]
     fn duplicate_request_gets_cached_response() {
         let mut jobs = controller();
-        assert_eq!(jobs.try_admit(MonotonicTime(0), id(1), 1), Admission::Admitted);
-        assert_eq!(jobs.try_admit(MonotonicTime(0), id(1), 1), Admission::InProgress);
+        assert_eq!(jobs.try_admit(MonotonicTime(0), id(1), 1), JobAdmissionDecision::Admitted);
+        assert_eq!(jobs.try_admit(MonotonicTime(0), id(1), 1), JobAdmissionDecision::InProgress);
         jobs.start(MonotonicTime(1));
         jobs.finish(MonotonicTime(2), id(1), 1, RUNNING, Some(("first", 60)));
-        assert_eq!(jobs.try_admit(MonotonicTime(3), id(1), 1), Admission::Repeated("first"));
+        assert_eq!(jobs.try_admit(MonotonicTime(3), id(1), 1), JobAdmissionDecision::Repeated("first"));
         assert_eq!(jobs.counters().done, 1);
     }
 
@@ -337,8 +337,8 @@ mod tests {
             jobs.start(MonotonicTime(0));
             jobs.finish(MonotonicTime(0), id(number), 1, RUNNING, Some(("kept", 60)));
         }
-        assert_eq!(jobs.try_admit(MonotonicTime(1), id(1), 1), Admission::Admitted);
-        assert_eq!(jobs.try_admit(MonotonicTime(1), id(2), 1), Admission::Repeated("kept"));
+        assert_eq!(jobs.try_admit(MonotonicTime(1), id(1), 1), JobAdmissionDecision::Admitted);
+        assert_eq!(jobs.try_admit(MonotonicTime(1), id(2), 1), JobAdmissionDecision::Repeated("kept"));
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub struct UnreferencedBlob {
 
 /// Garbage collection action for an unreferenced blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum BlobGcAction {
     Quarantine,
     DeleteWithdrawn,
     DeleteAfterQuarantine,
@@ -39,40 +39,41 @@ pub enum Action {
 
 /// One node's quarantine timers. The node persists them between runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Collector {
-    timers: BTreeMap<FileHash, Timer>,
+pub struct BlobQuarantineTracker {
+    timers: BTreeMap<FileHash, BlobQuarantineTimer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Timer {
+struct BlobQuarantineTimer {
     /// Identifies this quarantine period: another node that shares the directory may restore the blob and quarantine it
     /// again.
     modified: UnixMillis,
     elapsed_ms: u64,
 }
 
-impl Collector {
+impl BlobQuarantineTracker {
     /// Runs one collection over all unreferenced blobs. `elapsed` is the running time since the previous one.
     pub fn step(
         &mut self,
         now: UnixMillis,
         elapsed: Duration,
         blobs: &[UnreferencedBlob],
-    ) -> Vec<(UnreferencedBlob, Action)> {
+    ) -> Vec<(UnreferencedBlob, BlobGcAction)> {
         let previous = std::mem::take(&mut self.timers);
         let decide = |blob: &UnreferencedBlob| {
             // An upload after the withdrawal belongs to a newer offer, which this ledger may not know.
             if blob.withdrawn.is_some_and(|withdrawn| blob.modified <= withdrawn) {
-                return Some((*blob, Action::DeleteWithdrawn));
+                return Some((*blob, BlobGcAction::DeleteWithdrawn));
             }
             if !blob.is_quarantined {
                 let age = Duration::from_millis(now.0.saturating_sub(blob.modified.0));
-                return (age > UPLOAD_GRACE_PERIOD).then_some((*blob, Action::Quarantine));
+                return (age > UPLOAD_GRACE_PERIOD).then_some((*blob, BlobGcAction::Quarantine));
             }
             let timer = previous.get(&blob.hash).filter(|timer| timer.modified == blob.modified);
             let elapsed_ms = timer.map_or(0, |timer| timer.elapsed_ms.saturating_add(elapsed.as_millis() as u64));
-            self.timers.insert(blob.hash, Timer { modified: blob.modified, elapsed_ms });
-            (Duration::from_millis(elapsed_ms) >= QUARANTINE_PERIOD).then_some((*blob, Action::DeleteAfterQuarantine))
+            self.timers.insert(blob.hash, BlobQuarantineTimer { modified: blob.modified, elapsed_ms });
+            (Duration::from_millis(elapsed_ms) >= QUARANTINE_PERIOD)
+                .then_some((*blob, BlobGcAction::DeleteAfterQuarantine))
         };
         blobs.iter().filter_map(decide).collect()
     }
@@ -92,7 +93,12 @@ mod tests {
     };
     const QUARANTINED: UnreferencedBlob = UnreferencedBlob { is_quarantined: true, ..UPLOADED };
 
-    fn action(collector: &mut Collector, now_ms: u64, elapsed: Duration, blob: UnreferencedBlob) -> Option<Action> {
+    fn action(
+        collector: &mut BlobQuarantineTracker,
+        now_ms: u64,
+        elapsed: Duration,
+        blob: UnreferencedBlob,
+    ) -> Option<BlobGcAction> {
         collector.step(UnixMillis(now_ms), elapsed, &[blob]).pop().map(|(_, action)| action)
     }
 
@@ -101,25 +107,25 @@ mod tests {
         for (now_ms, expected) in [
             (0, None),
             (2 * HOUR_MS, None),
-            (2 * HOUR_MS + 1, Some(Action::Quarantine)),
-            (u64::MAX, Some(Action::Quarantine)),
+            (2 * HOUR_MS + 1, Some(BlobGcAction::Quarantine)),
+            (u64::MAX, Some(BlobGcAction::Quarantine)),
         ] {
-            assert_eq!(action(&mut Collector::default(), now_ms, 30 * DAY, UPLOADED), expected, "{now_ms}");
+            assert_eq!(action(&mut BlobQuarantineTracker::default(), now_ms, 30 * DAY, UPLOADED), expected, "{now_ms}");
         }
     }
 
     #[test]
     fn quarantine_lasts_seven_days_of_uptime_regardless_of_wall_clock() {
-        let mut collector = Collector::default();
+        let mut collector = BlobQuarantineTracker::default();
         for day in 0..7 {
             assert_eq!(action(&mut collector, u64::MAX, DAY, QUARANTINED), None, "day {day}");
         }
-        assert_eq!(action(&mut collector, 0, DAY, QUARANTINED), Some(Action::DeleteAfterQuarantine));
+        assert_eq!(action(&mut collector, 0, DAY, QUARANTINED), Some(BlobGcAction::DeleteAfterQuarantine));
     }
 
     #[test]
     fn a_restored_blob_gets_a_full_quarantine_period_again() {
-        let mut collector = Collector::default();
+        let mut collector = BlobQuarantineTracker::default();
         action(&mut collector, 0, DAY, QUARANTINED);
         action(&mut collector, 0, 6 * DAY, QUARANTINED);
 
@@ -133,10 +139,10 @@ mod tests {
     fn a_withdrawn_blob_is_deleted_unless_it_was_uploaded_again() {
         let decide = |withdrawn_ms, blob| {
             let blob = UnreferencedBlob { withdrawn: Some(UnixMillis(withdrawn_ms)), ..blob };
-            action(&mut Collector::default(), 3 * HOUR_MS, Duration::ZERO, blob)
+            action(&mut BlobQuarantineTracker::default(), 3 * HOUR_MS, Duration::ZERO, blob)
         };
-        assert_eq!(decide(HOUR_MS, UPLOADED), Some(Action::DeleteWithdrawn));
-        assert_eq!(decide(HOUR_MS, QUARANTINED), Some(Action::DeleteWithdrawn));
-        assert_eq!(decide(HOUR_MS - 1, UPLOADED), Some(Action::Quarantine));
+        assert_eq!(decide(HOUR_MS, UPLOADED), Some(BlobGcAction::DeleteWithdrawn));
+        assert_eq!(decide(HOUR_MS, QUARANTINED), Some(BlobGcAction::DeleteWithdrawn));
+        assert_eq!(decide(HOUR_MS - 1, UPLOADED), Some(BlobGcAction::Quarantine));
     }
 }

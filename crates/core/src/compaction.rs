@@ -11,7 +11,7 @@ const MAX_LOG_ENTRIES: u64 = 1_000_000;
 /// Snapshot thresholds. The entry and byte limits apply only once the log has grown by the size of the state, which
 /// avoids repeatedly rewriting a large state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CompactionLimits {
+pub struct SnapshotThresholds {
     /// Maximum number of entries since the last snapshot.
     pub entries: u64,
     /// Maximum number of log bytes since the last snapshot.
@@ -22,7 +22,7 @@ pub struct CompactionLimits {
 
 /// Point-in-time log and state sizes. `applied` and `snapshot` count entries from the start of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogStats {
+pub struct RaftLogSizes {
     /// Current size of the log, in bytes.
     pub held: u64,
     /// Total bytes ever written to the log.
@@ -37,8 +37,8 @@ pub struct LogStats {
 
 /// Decides when a snapshot is due.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Compaction {
-    limits: CompactionLimits,
+pub struct SnapshotScheduler {
+    limits: SnapshotThresholds,
     /// Number of entries covered by the last snapshot.
     snapshot_entries: u64,
     /// Total bytes written to the log when the last snapshot started.
@@ -49,11 +49,11 @@ pub struct Compaction {
     written_at_request: Option<u64>,
 }
 
-impl Compaction {
+impl SnapshotScheduler {
     /// Creates the policy. Bytes already in the log count as written since the last snapshot.
-    pub fn new(limits: CompactionLimits, now: MonotonicTime, stats: LogStats) -> Self {
+    pub fn new(limits: SnapshotThresholds, now: MonotonicTime, stats: RaftLogSizes) -> Self {
         let written_at_snapshot = stats.written - stats.held;
-        Compaction {
+        SnapshotScheduler {
             limits,
             snapshot_entries: stats.snapshot,
             written_at_snapshot,
@@ -63,7 +63,7 @@ impl Compaction {
     }
 
     /// Returns `true` if a snapshot should start now. At most one snapshot is in progress at a time.
-    pub fn step(&mut self, now: MonotonicTime, stats: LogStats) -> bool {
+    pub fn step(&mut self, now: MonotonicTime, stats: RaftLogSizes) -> bool {
         if stats.snapshot > self.snapshot_entries {
             self.snapshot_entries = stats.snapshot;
             self.written_at_snapshot = self.written_at_request.take().unwrap_or(stats.written);
@@ -85,17 +85,17 @@ impl Compaction {
 mod tests {
     use super::*;
 
-    const LIMITS: CompactionLimits = CompactionLimits { entries: 100, bytes: 1000, age: Duration::from_secs(60) };
+    const LIMITS: SnapshotThresholds = SnapshotThresholds { entries: 100, bytes: 1000, age: Duration::from_secs(60) };
 
-    fn stats(written: u64, state: u64, applied: u64, snapshot: u64) -> LogStats {
-        LogStats { held: written, written, state, applied, snapshot }
+    fn stats(written: u64, state: u64, applied: u64, snapshot: u64) -> RaftLogSizes {
+        RaftLogSizes { held: written, written, state, applied, snapshot }
     }
 
-    fn new_compaction() -> Compaction {
-        Compaction::new(LIMITS, MonotonicTime(0), stats(0, 0, 0, 0))
+    fn new_compaction() -> SnapshotScheduler {
+        SnapshotScheduler::new(LIMITS, MonotonicTime(0), stats(0, 0, 0, 0))
     }
 
-    /// One snapshot is taken per [`CompactionLimits::bytes`] of log, regardless of how long it takes and how much log is retained
+    /// One snapshot is taken per [`SnapshotThresholds::bytes`] of log, regardless of how long it takes and how much log is retained
     /// afterward.
     #[test]
     fn byte_limit_requests_one_snapshot() {

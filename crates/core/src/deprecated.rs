@@ -1,20 +1,20 @@
 //! Forwarders that keep the released names of renamed methods working. New code must not call them.
 
-use crate::admission::{Admission, AdmissionController};
+use crate::admission::{AdmissionController, JobAdmissionDecision};
 use crate::election::Election;
-use crate::ledger::{InboxRecord, InboxTable, Ledger, MajorityClock, OfferBlobs, ShareLinkRecord, Withdrawals};
-use crate::membership::connection_policy::{AckedPositions, AdmissionContext};
-use crate::membership::{InvalidChangeError, Membership, ValidatedChange};
-use crate::network_faults::{Direction, LinkFaultTable};
-use crate::redirect::LeaderView;
+use crate::ledger::{InboxRecord, InboxTable, Ledger, MajorityClock, OfferBlobs, ShareLinkRecord, WithdrawnBlobTable};
+use crate::membership::connection_policy::{AckedLogPositions, AdmissionContext};
+use crate::membership::{InvalidMembershipChangeError, Membership, ValidatedMembershipChange};
+use crate::network_faults::{LinkFaultTable, MessageDirection};
+use crate::redirect::KnownLeader;
 use image_cloud_base::id::{ImageId, LogPosition, MemberId, NodeId, RequestId, Term, UserId};
 use image_cloud_base::protocol::backup::RecordCounts;
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::protocol::frame::{HandshakeRejection, Hello};
-use image_cloud_base::protocol::ledger::{LedgerError, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::frame::{HandshakeRejection, PeerHandshakeRequest};
+use image_cloud_base::protocol::ledger::{LedgerError, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::membership::{MemberAddresses, MembershipChangeRequest};
-use image_cloud_base::protocol::network_faults::LinkFault;
-use image_cloud_base::protocol::rights::{ImageRecord, WrapTerms};
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::rights::{ImageRightsRecord, UnwrappedAccessTerms};
 use image_cloud_base::protocol::status::ClockSkew;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::MonotonicTime;
@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 
 impl<A: Clone> AdmissionController<A> {
     #[deprecated(note = "renamed to `try_admit`")]
-    pub fn offer(&mut self, now: MonotonicTime, id: RequestId, bytes: u64) -> Admission<A> {
+    pub fn offer(&mut self, now: MonotonicTime, id: RequestId, bytes: u64) -> JobAdmissionDecision<A> {
         self.try_admit(now, id, bytes)
     }
 }
@@ -117,7 +117,12 @@ impl Ledger {
     }
 
     #[deprecated(note = "renamed to `effective_rights`")]
-    pub fn look(&self, image: ImageId, terms: &WrapTerms, caller: UserId) -> Result<ImageRecord, LedgerError> {
+    pub fn look(
+        &self,
+        image: ImageId,
+        terms: &UnwrappedAccessTerms,
+        caller: UserId,
+    ) -> Result<ImageRightsRecord, LedgerError> {
         self.effective_rights(image, terms, caller)
     }
 
@@ -127,12 +132,12 @@ impl Ledger {
     }
 
     #[deprecated(note = "renamed to `has_capacity_for`")]
-    pub fn has_room(&self, write: &WriteCommand, limit: u64) -> bool {
+    pub fn has_room(&self, write: &LedgerWriteCommand, limit: u64) -> bool {
         self.has_capacity_for(write, limit)
     }
 
     #[deprecated(note = "renamed to `is_duplicate`")]
-    pub fn has_answered(&self, write: &WriteCommand) -> bool {
+    pub fn has_answered(&self, write: &LedgerWriteCommand) -> bool {
         self.is_duplicate(write)
     }
 
@@ -167,7 +172,7 @@ impl Ledger {
     }
 }
 
-impl Withdrawals {
+impl WithdrawnBlobTable {
     #[deprecated(note = "renamed to `withdrawn_at`")]
     pub fn date_of(&self, hash: FileHash) -> Option<UnixMillis> {
         self.withdrawn_at(hash)
@@ -191,14 +196,14 @@ impl Membership {
     }
 }
 
-impl ValidatedChange {
+impl ValidatedMembershipChange {
     #[deprecated(note = "renamed to `from_request`")]
-    pub fn of(request: &MembershipChangeRequest) -> Result<ValidatedChange, InvalidChangeError> {
+    pub fn of(request: &MembershipChangeRequest) -> Result<ValidatedMembershipChange, InvalidMembershipChangeError> {
         Self::from_request(request)
     }
 }
 
-impl AckedPositions {
+impl AckedLogPositions {
     #[deprecated(note = "renamed to `check_stale_data`")]
     pub fn refusal(&self, member: MemberId, term: Term, actual: LogPosition) -> Option<HandshakeRejection> {
         self.check_stale_data(member, term, actual)
@@ -207,7 +212,7 @@ impl AckedPositions {
 
 impl AdmissionContext<'_> {
     #[deprecated(note = "renamed to `check_handshake`")]
-    pub fn refusal(&self, hello: &Hello, certified_node: NodeId) -> Option<HandshakeRejection> {
+    pub fn refusal(&self, hello: &PeerHandshakeRequest, certified_node: NodeId) -> Option<HandshakeRejection> {
         self.check_handshake(hello, certified_node)
     }
 }
@@ -219,17 +224,17 @@ impl LinkFaultTable {
     }
 
     #[deprecated(note = "renamed to `active_faults`")]
-    pub fn standing(&self) -> Vec<LinkFault> {
+    pub fn standing(&self) -> Vec<NetworkLinkFault> {
         self.active_faults()
     }
 
     #[deprecated(note = "renamed to `is_cut`")]
-    pub fn cuts(&self, peer: NodeId, direction: Direction) -> bool {
+    pub fn cuts(&self, peer: NodeId, direction: MessageDirection) -> bool {
         self.is_cut(peer, direction)
     }
 }
 
-impl LeaderView {
+impl KnownLeader {
     #[deprecated(note = "renamed to `redirect_target`")]
     pub fn leader_after(&self, leader_hint: Option<NodeId>) -> Option<NodeId> {
         self.redirect_target(leader_hint)

@@ -8,7 +8,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Settings {
+pub struct FailureInjectorSettings {
     /// Enables random failures. Explicit failure commands work regardless.
     pub random: bool,
     /// Interval between random trials.
@@ -23,7 +23,7 @@ pub struct Settings {
 
 /// An input to the failure injector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Input {
+pub enum FailureInjectorInput {
     /// Timer tick.
     Tick,
     /// Fail for the given duration. Restarts the timer if the node has already failed.
@@ -34,7 +34,7 @@ pub enum Input {
 
 /// A side effect requested by the failure injector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum FailureInjectorEffect {
     /// Start ignoring all communication.
     Fail { duration: Duration },
     /// The failure has ended; start recovery.
@@ -44,7 +44,7 @@ pub enum Effect {
 /// One node's failure injection state machine.
 #[derive(Clone, Debug)]
 pub struct FailureInjector {
-    settings: Settings,
+    settings: FailureInjectorSettings,
     rng: SmallRng,
     next_trial: MonotonicTime,
     failed_until: Option<MonotonicTime>,
@@ -52,32 +52,32 @@ pub struct FailureInjector {
 
 impl FailureInjector {
     /// Creates the injector. The first trial runs after one full interval.
-    pub fn new(settings: Settings, seed: u64, now: MonotonicTime) -> Self {
+    pub fn new(settings: FailureInjectorSettings, seed: u64, now: MonotonicTime) -> Self {
         let next_trial = now + settings.every;
         FailureInjector { settings, rng: SmallRng::seed_from_u64(seed), next_trial, failed_until: None }
     }
 
     /// Processes one input and returns the resulting effects.
-    pub fn step(&mut self, now: MonotonicTime, input: Input) -> Vec<Effect> {
+    pub fn step(&mut self, now: MonotonicTime, input: FailureInjectorInput) -> Vec<FailureInjectorEffect> {
         match input {
-            Input::Command(duration) => self.fail(now, duration),
-            Input::End => {
+            FailureInjectorInput::Command(duration) => self.fail(now, duration),
+            FailureInjectorInput::End => {
                 self.failed_until = self.failed_until.map(|end| end.min(now));
-                self.step(now, Input::Tick)
+                self.step(now, FailureInjectorInput::Tick)
             }
-            Input::Tick => match self.failed_until {
+            FailureInjectorInput::Tick => match self.failed_until {
                 Some(end) if now < end => Vec::new(),
                 Some(_) => {
                     self.failed_until = None;
                     self.next_trial = now + self.settings.every;
-                    vec![Effect::Recover]
+                    vec![FailureInjectorEffect::Recover]
                 }
                 None => self.maybe_fail(now),
             },
         }
     }
 
-    fn maybe_fail(&mut self, now: MonotonicTime) -> Vec<Effect> {
+    fn maybe_fail(&mut self, now: MonotonicTime) -> Vec<FailureInjectorEffect> {
         if !self.settings.random || now < self.next_trial {
             return Vec::new();
         }
@@ -89,9 +89,9 @@ impl FailureInjector {
         self.fail(now, duration)
     }
 
-    fn fail(&mut self, now: MonotonicTime, duration: Duration) -> Vec<Effect> {
+    fn fail(&mut self, now: MonotonicTime, duration: Duration) -> Vec<FailureInjectorEffect> {
         let already_failed = self.failed_until.replace(now + duration).is_some();
-        if already_failed { Vec::new() } else { vec![Effect::Fail { duration }] }
+        if already_failed { Vec::new() } else { vec![FailureInjectorEffect::Fail { duration }] }
     }
 }
 
@@ -99,8 +99,8 @@ impl FailureInjector {
 mod tests {
     use super::*;
 
-    fn settings() -> Settings {
-        Settings {
+    fn settings() -> FailureInjectorSettings {
+        FailureInjectorSettings {
             random: true,
             every: Duration::from_secs(30),
             probability: 0.2,
@@ -111,30 +111,38 @@ mod tests {
 
     #[test]
     fn end_command_recovers_early_and_is_otherwise_a_no_op() {
-        let mut injector = FailureInjector::new(Settings { random: false, ..settings() }, 1, MonotonicTime(0));
-        assert_eq!(injector.step(MonotonicTime(0), Input::End), []);
+        let mut injector =
+            FailureInjector::new(FailureInjectorSettings { random: false, ..settings() }, 1, MonotonicTime(0));
+        assert_eq!(injector.step(MonotonicTime(0), FailureInjectorInput::End), []);
         let five_seconds = Duration::from_secs(5);
         assert_eq!(
-            injector.step(MonotonicTime(0), Input::Command(five_seconds)),
-            [Effect::Fail { duration: five_seconds }]
+            injector.step(MonotonicTime(0), FailureInjectorInput::Command(five_seconds)),
+            [FailureInjectorEffect::Fail { duration: five_seconds }]
         );
-        assert_eq!(injector.step(MonotonicTime::from_millis(1000), Input::End), [Effect::Recover]);
-        assert_eq!(injector.step(MonotonicTime::from_millis(1010), Input::End), []);
-        assert_eq!(injector.step(MonotonicTime::from_millis(5010), Input::Tick), []);
+        assert_eq!(
+            injector.step(MonotonicTime::from_millis(1000), FailureInjectorInput::End),
+            [FailureInjectorEffect::Recover]
+        );
+        assert_eq!(injector.step(MonotonicTime::from_millis(1010), FailureInjectorInput::End), []);
+        assert_eq!(injector.step(MonotonicTime::from_millis(5010), FailureInjectorInput::Tick), []);
     }
 
     #[test]
     fn repeated_fail_command_extends_failure() {
-        let mut injector = FailureInjector::new(Settings { random: false, ..settings() }, 1, MonotonicTime(0));
+        let mut injector =
+            FailureInjector::new(FailureInjectorSettings { random: false, ..settings() }, 1, MonotonicTime(0));
         let five_seconds = Duration::from_secs(5);
         assert_eq!(
-            injector.step(MonotonicTime(0), Input::Command(five_seconds)),
-            [Effect::Fail { duration: five_seconds }]
+            injector.step(MonotonicTime(0), FailureInjectorInput::Command(five_seconds)),
+            [FailureInjectorEffect::Fail { duration: five_seconds }]
         );
-        assert_eq!(injector.step(MonotonicTime::from_millis(10), Input::Command(five_seconds)), []);
-        assert_eq!(injector.step(MonotonicTime::from_millis(5000), Input::Tick), []);
-        assert_eq!(injector.step(MonotonicTime::from_millis(5010), Input::Tick), [Effect::Recover]);
-        assert_eq!(injector.step(MonotonicTime::from_millis(5020), Input::Tick), []);
+        assert_eq!(injector.step(MonotonicTime::from_millis(10), FailureInjectorInput::Command(five_seconds)), []);
+        assert_eq!(injector.step(MonotonicTime::from_millis(5000), FailureInjectorInput::Tick), []);
+        assert_eq!(
+            injector.step(MonotonicTime::from_millis(5010), FailureInjectorInput::Tick),
+            [FailureInjectorEffect::Recover]
+        );
+        assert_eq!(injector.step(MonotonicTime::from_millis(5020), FailureInjectorInput::Tick), []);
     }
 
     #[test]
@@ -142,10 +150,10 @@ mod tests {
         let (mut trials, mut failed) = (0, 0);
         for seed in 0..2000 {
             let mut injector = FailureInjector::new(settings(), seed, MonotonicTime(0));
-            assert_eq!(injector.step(MonotonicTime::from_millis(29_999), Input::Tick), []);
+            assert_eq!(injector.step(MonotonicTime::from_millis(29_999), FailureInjectorInput::Tick), []);
             trials += 1;
-            for effect in injector.step(MonotonicTime::from_millis(30_000), Input::Tick) {
-                let Effect::Fail { duration } = effect else { panic!("{effect:?}") };
+            for effect in injector.step(MonotonicTime::from_millis(30_000), FailureInjectorInput::Tick) {
+                let FailureInjectorEffect::Fail { duration } = effect else { panic!("{effect:?}") };
                 assert!((10..=20).contains(&duration.as_secs()), "{duration:?}");
                 failed += 1;
             }
@@ -156,8 +164,11 @@ mod tests {
 
     #[test]
     fn random_failures_can_be_disabled() {
-        let mut injector =
-            FailureInjector::new(Settings { random: false, probability: 1.0, ..settings() }, 1, MonotonicTime(0));
-        assert_eq!(injector.step(MonotonicTime::from_millis(90_000), Input::Tick), []);
+        let mut injector = FailureInjector::new(
+            FailureInjectorSettings { random: false, probability: 1.0, ..settings() },
+            1,
+            MonotonicTime(0),
+        );
+        assert_eq!(injector.step(MonotonicTime::from_millis(90_000), FailureInjectorInput::Tick), []);
     }
 }

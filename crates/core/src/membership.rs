@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::membership::{
-    DEFAULT_CATCH_UP_TIMEOUT_MS, MAX_CATCH_UP_TIMEOUT_MS, MAX_MEMBERS, MemberAddresses, MemberRole,
-    MembershipChangeKind, MembershipChangeRequest, NodeInfo, format_node_ids, majority,
+    DEFAULT_CATCH_UP_TIMEOUT_MS, HandshakeNodeStatus, MAX_CATCH_UP_TIMEOUT_MS, MAX_MEMBERS, MemberAddresses,
+    MemberRole, MembershipChangeKind, MembershipChangeRequest, format_node_ids, majority,
 };
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use thiserror::Error;
 
 /// The latest membership in a node's log, which may not be committed yet. [`places`](Self::places) also includes the
@@ -89,7 +89,7 @@ impl Membership {
 
 /// A well-formed change request that has not yet been checked against the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ValidatedChange {
+pub enum ValidatedMembershipChange {
     Remove {
         node: NodeId,
     },
@@ -104,42 +104,44 @@ pub enum ValidatedChange {
     },
 }
 
-impl ValidatedChange {
+impl ValidatedMembershipChange {
     /// Validates the fields of a request.
-    pub fn from_request(request: &MembershipChangeRequest) -> Result<ValidatedChange, InvalidChangeError> {
+    pub fn from_request(
+        request: &MembershipChangeRequest,
+    ) -> Result<ValidatedMembershipChange, InvalidMembershipChangeError> {
         let MembershipChangeRequest { change, node, address, peer_address, wait_ms } = request.clone();
         if node.0 == 0 {
-            return Err(InvalidChangeError::NoNode);
+            return Err(InvalidMembershipChangeError::NoNode);
         }
         let wait_ms = wait_ms.unwrap_or(DEFAULT_CATCH_UP_TIMEOUT_MS);
         if wait_ms > MAX_CATCH_UP_TIMEOUT_MS {
-            return Err(InvalidChangeError::TooLong { wait_ms });
+            return Err(InvalidMembershipChangeError::TooLong { wait_ms });
         }
         let http = match (change, address) {
             (MembershipChangeKind::Remove, None) if peer_address.is_none() => {
-                return Ok(ValidatedChange::Remove { node });
+                return Ok(ValidatedMembershipChange::Remove { node });
             }
-            (MembershipChangeKind::Remove, _) => return Err(InvalidChangeError::AddressToRemove),
-            (_, None) => return Err(InvalidChangeError::NoAddress { change }),
+            (MembershipChangeKind::Remove, _) => return Err(InvalidMembershipChangeError::AddressToRemove),
+            (_, None) => return Err(InvalidMembershipChangeError::NoAddress { change }),
             (_, Some(http)) => http,
         };
         let addresses = match peer_address {
             Some(peer) => MemberAddresses::new(http, peer),
             None => MemberAddresses::from_http(&http)
-                .ok_or_else(|| InvalidChangeError::NoNodePort { address: http.to_string() })?,
+                .ok_or_else(|| InvalidMembershipChangeError::NoNodePort { address: http.to_string() })?,
         };
         for address in [&addresses.http, &addresses.peer] {
             if address.is_unspecified() || address.port() == 0 {
-                return Err(InvalidChangeError::Unreachable { address: address.to_string() });
+                return Err(InvalidMembershipChangeError::Unreachable { address: address.to_string() });
             }
         }
-        Ok(ValidatedChange::Admit { change, node, place: addresses, wait: Duration::from_millis(wait_ms) })
+        Ok(ValidatedMembershipChange::Admit { change, node, place: addresses, wait: Duration::from_millis(wait_ms) })
     }
 }
 
 /// A malformed change request.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum InvalidChangeError {
+pub enum InvalidMembershipChangeError {
     #[error("node IDs start at 1")]
     NoNode,
     #[error("wait_ms is {wait_ms}, but the maximum is {MAX_CATCH_UP_TIMEOUT_MS} ms")]
@@ -166,7 +168,7 @@ pub struct MembershipContext<'a> {
 
 /// The steps that carry out a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ChangePlan {
+pub enum MembershipChangePlan {
     /// The leader itself is leaving. It transfers leadership, and the next leader makes the change.
     HandOverFirst,
     /// Add the member as a learner, wait for it to catch up, then promote it to voter in place of `leaves`.
@@ -187,7 +189,7 @@ pub enum ChangePlan {
 
 /// The reason why a membership change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum ChangeRejectedError {
+pub enum MembershipChangeRejectedError {
     #[error(
         "there is no node {node} in the cluster (nodes: {known}); hint: run `client members add` to add a new node"
     )]
@@ -227,22 +229,22 @@ pub enum ChangeRejectedError {
     Unfinished,
 }
 
-impl ChangeRejectedError {
-    pub fn problem(&self) -> Problem {
+impl MembershipChangeRejectedError {
+    pub fn problem(&self) -> ProblemDetails {
         let code = match self {
-            ChangeRejectedError::UnknownNode { .. } => ProblemCode::NotFound,
-            ChangeRejectedError::OneAddress { .. } => ProblemCode::BadRequest,
-            ChangeRejectedError::AlreadyMember { .. }
-            | ChangeRejectedError::Overlap { .. }
-            | ChangeRejectedError::LastVoter { .. }
-            | ChangeRejectedError::LosesQuorum { .. }
-            | ChangeRejectedError::NotEmpty { .. }
-            | ChangeRejectedError::WasRemoved { .. }
-            | ChangeRejectedError::WrongNode { .. }
-            | ChangeRejectedError::TooMany
-            | ChangeRejectedError::Unfinished => ProblemCode::Conflict,
+            MembershipChangeRejectedError::UnknownNode { .. } => ProblemCode::NotFound,
+            MembershipChangeRejectedError::OneAddress { .. } => ProblemCode::BadRequest,
+            MembershipChangeRejectedError::AlreadyMember { .. }
+            | MembershipChangeRejectedError::Overlap { .. }
+            | MembershipChangeRejectedError::LastVoter { .. }
+            | MembershipChangeRejectedError::LosesQuorum { .. }
+            | MembershipChangeRejectedError::NotEmpty { .. }
+            | MembershipChangeRejectedError::WasRemoved { .. }
+            | MembershipChangeRejectedError::WrongNode { .. }
+            | MembershipChangeRejectedError::TooMany
+            | MembershipChangeRejectedError::Unfinished => ProblemCode::Conflict,
         };
-        Problem::new(code, self.to_string())
+        ProblemDetails::new(code, self.to_string())
     }
 }
 
@@ -252,16 +254,16 @@ pub fn precheck(
     change: MembershipChangeKind,
     node: NodeId,
     addresses: Option<&MemberAddresses>,
-) -> Result<(), ChangeRejectedError> {
+) -> Result<(), MembershipChangeRejectedError> {
     let membership = context.membership;
     if membership.is_changing() {
-        return Err(ChangeRejectedError::Unfinished);
+        return Err(MembershipChangeRejectedError::Unfinished);
     }
     let members = membership.members_of(node);
     let voter = members.iter().find(|member| membership.voters.contains(member));
     match (change, voter) {
         (MembershipChangeKind::Add, Some(member)) => {
-            return Err(ChangeRejectedError::AlreadyMember {
+            return Err(MembershipChangeRejectedError::AlreadyMember {
                 node,
                 member: *member,
                 place: membership.places[member].clone(),
@@ -269,13 +271,13 @@ pub fn precheck(
         }
         (MembershipChangeKind::Replace | MembershipChangeKind::Remove, _) if members.is_empty() => {
             let known_nodes = format_node_ids(membership.nodes());
-            return Err(ChangeRejectedError::UnknownNode { node, known: known_nodes });
+            return Err(MembershipChangeRejectedError::UnknownNode { node, known: known_nodes });
         }
         _ => {}
     }
     let Some(addresses) = addresses else { return Ok(()) };
     if addresses.http == addresses.peer {
-        return Err(ChangeRejectedError::OneAddress { address: addresses.http.to_string() });
+        return Err(MembershipChangeRejectedError::OneAddress { address: addresses.http.to_string() });
     }
     let others = membership.places.iter().filter(|(member, _)| member.node != node);
     if let Some((other, other_addresses)) =
@@ -283,7 +285,7 @@ pub fn precheck(
     {
         let is_http_conflict = [&other_addresses.http, &other_addresses.peer].contains(&&addresses.http);
         let address = if is_http_conflict { &addresses.http } else { &addresses.peer };
-        return Err(ChangeRejectedError::Overlap {
+        return Err(MembershipChangeRejectedError::Overlap {
             address: address.to_string(),
             other: other.node,
             place: other_addresses.clone(),
@@ -293,14 +295,21 @@ pub fn precheck(
 }
 
 /// Plans the removal of a node.
-pub fn plan_removal(context: MembershipContext<'_>, node: NodeId) -> Result<ChangePlan, ChangeRejectedError> {
+pub fn plan_removal(
+    context: MembershipContext<'_>,
+    node: NodeId,
+) -> Result<MembershipChangePlan, MembershipChangeRejectedError> {
     precheck(context, MembershipChangeKind::Remove, node, None)?;
     let outgoing = context.membership.members_of(node);
     if context.membership.voters.is_subset(&outgoing) {
-        return Err(ChangeRejectedError::LastVoter { node });
+        return Err(MembershipChangeRejectedError::LastVoter { node });
     }
     check_quorum(context, None, &outgoing)?;
-    Ok(if outgoing.contains(&context.me) { ChangePlan::HandOverFirst } else { ChangePlan::Remove { leaves: outgoing } })
+    Ok(if outgoing.contains(&context.me) {
+        MembershipChangePlan::HandOverFirst
+    } else {
+        MembershipChangePlan::Remove { leaves: outgoing }
+    })
 }
 
 /// Plans adding the node at `addresses`, or moving its member there. `introduction` is the introduction received from that
@@ -310,22 +319,22 @@ pub fn plan_admission(
     change: MembershipChangeKind,
     node: NodeId,
     addresses: MemberAddresses,
-    introduction: &NodeInfo,
-) -> Result<ChangePlan, ChangeRejectedError> {
+    introduction: &HandshakeNodeStatus,
+) -> Result<MembershipChangePlan, MembershipChangeRejectedError> {
     precheck(context, change, node, Some(&addresses))?;
     let (membership, member) = (context.membership, introduction.member);
     if member.node != node {
-        return Err(ChangeRejectedError::WrongNode { wanted: node, found: member.node });
+        return Err(MembershipChangeRejectedError::WrongNode { wanted: node, found: member.node });
     }
     if membership.removed.contains(&member) {
-        return Err(ChangeRejectedError::WasRemoved { member });
+        return Err(MembershipChangeRejectedError::WasRemoved { member });
     }
     match (membership.role(member), membership.places.get(&member)) {
         (Some(MemberRole::Voter), Some(current)) if current.has_same_addresses(&addresses) => {
-            return Err(ChangeRejectedError::AlreadyMember { node, member, place: current.clone() });
+            return Err(MembershipChangeRejectedError::AlreadyMember { node, member, place: current.clone() });
         }
         (Some(MemberRole::Voter), Some(current)) => {
-            return Ok(ChangePlan::Move {
+            return Ok(MembershipChangePlan::Move {
                 member,
                 place: MemberAddresses { since_unix_ms: current.since_unix_ms, ..addresses },
             });
@@ -333,9 +342,9 @@ pub fn plan_admission(
         // Resume an interrupted change that left this learner behind.
         (Some(MemberRole::Learner), _) => {}
         _ if introduction.last_log.length > 0 => {
-            return Err(ChangeRejectedError::NotEmpty { member, entries: introduction.last_log.length });
+            return Err(MembershipChangeRejectedError::NotEmpty { member, entries: introduction.last_log.length });
         }
-        _ if membership.places.len() >= MAX_MEMBERS => return Err(ChangeRejectedError::TooMany),
+        _ if membership.places.len() >= MAX_MEMBERS => return Err(MembershipChangeRejectedError::TooMany),
         _ => {}
     }
     let outgoing: BTreeSet<MemberId> =
@@ -343,9 +352,9 @@ pub fn plan_admission(
     check_quorum(context, Some(member), &outgoing)?;
     let replaces_leader = outgoing.contains(&context.me);
     Ok(if replaces_leader {
-        ChangePlan::HandOverFirst
+        MembershipChangePlan::HandOverFirst
     } else {
-        ChangePlan::TakeIn { member, place: addresses, leaves: outgoing }
+        MembershipChangePlan::TakeIn { member, place: addresses, leaves: outgoing }
     })
 }
 
@@ -354,7 +363,7 @@ fn check_quorum(
     context: MembershipContext<'_>,
     joining: Option<MemberId>,
     outgoing: &BTreeSet<MemberId>,
-) -> Result<(), ChangeRejectedError> {
+) -> Result<(), MembershipChangeRejectedError> {
     let new_voters: BTreeSet<MemberId> =
         context.membership.voters.difference(outgoing).copied().chain(joining).collect();
     let is_live = |member: &&MemberId| context.live.contains(member) || joining == Some(**member);
@@ -364,7 +373,7 @@ fn check_quorum(
         return Ok(());
     }
     let missing = format_node_ids(new_voters.iter().filter(|member| !is_live(member)).map(|member| member.node));
-    Err(ChangeRejectedError::LosesQuorum {
+    Err(MembershipChangeRejectedError::LosesQuorum {
         voters: new_voters.len(),
         live,
         needed: quorum,
@@ -382,7 +391,7 @@ pub fn lost_majority(voters: &BTreeSet<MemberId>, lost: &BTreeSet<MemberId>) -> 
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::{Incarnation, LogPosition, Term};
-    use image_cloud_base::protocol::address::Address;
+    use image_cloud_base::protocol::address::HostAndPort;
     use image_cloud_base::protocol::membership::format_quorum_loss;
 
     use super::*;
@@ -407,8 +416,12 @@ mod tests {
         nodes.iter().map(|node| member(*node, 1)).collect()
     }
 
-    fn empty_node(node: u16, incarnation: u64, port: u16) -> NodeInfo {
-        NodeInfo { member: member(node, incarnation), place: addresses_at(port), last_log: LogPosition::default() }
+    fn empty_node(node: u16, incarnation: u64, port: u16) -> HandshakeNodeStatus {
+        HandshakeNodeStatus {
+            member: member(node, incarnation),
+            place: addresses_at(port),
+            last_log: LogPosition::default(),
+        }
     }
 
     fn admit(
@@ -417,13 +430,17 @@ mod tests {
         change: MembershipChangeKind,
         node: u16,
         port: u16,
-        introduction: NodeInfo,
-    ) -> Result<ChangePlan, ChangeRejectedError> {
+        introduction: HandshakeNodeStatus,
+    ) -> Result<MembershipChangePlan, MembershipChangeRejectedError> {
         let context = MembershipContext { membership, me: member(1, 1), live: &live(reachable) };
         plan_admission(context, change, NodeId(node), addresses_at(port), &introduction)
     }
 
-    fn remove(membership: &Membership, reachable: &[u16], node: u16) -> Result<ChangePlan, ChangeRejectedError> {
+    fn remove(
+        membership: &Membership,
+        reachable: &[u16],
+        node: u16,
+    ) -> Result<MembershipChangePlan, MembershipChangeRejectedError> {
         plan_removal(MembershipContext { membership, me: member(1, 1), live: &live(reachable) }, NodeId(node))
     }
 
@@ -432,7 +449,7 @@ mod tests {
         let request = |change, node, address: Option<&str>, peer: Option<&str>, wait_ms| {
             let parse = |text: &str| text.parse().unwrap();
             let (address, peer_address) = (address.map(parse), peer.map(parse));
-            ValidatedChange::from_request(&MembershipChangeRequest {
+            ValidatedMembershipChange::from_request(&MembershipChangeRequest {
                 change,
                 node: NodeId(node),
                 address,
@@ -442,40 +459,43 @@ mod tests {
         };
         let http = Some("127.0.0.1:8004");
         let wait = Duration::from_millis(DEFAULT_CATCH_UP_TIMEOUT_MS);
-        let admit = |change, addresses| Ok(ValidatedChange::Admit { change, node: NodeId(4), place: addresses, wait });
+        let admit = |change, addresses| {
+            Ok(ValidatedMembershipChange::Admit { change, node: NodeId(4), place: addresses, wait })
+        };
         assert_eq!(
             request(MembershipChangeKind::Add, 4, http, None, None),
             admit(MembershipChangeKind::Add, addresses_at(8004))
         );
-        let custom_peer = MemberAddresses::new(addresses_at(8004).http, "127.0.0.1:7".parse::<Address>().unwrap());
+        let custom_peer = MemberAddresses::new(addresses_at(8004).http, "127.0.0.1:7".parse::<HostAndPort>().unwrap());
         assert_eq!(
             request(MembershipChangeKind::Replace, 4, http, Some("127.0.0.1:7"), None),
             admit(MembershipChangeKind::Replace, custom_peer)
         );
         assert_eq!(
             request(MembershipChangeKind::Remove, 4, None, None, None),
-            Ok(ValidatedChange::Remove { node: NodeId(4) })
+            Ok(ValidatedMembershipChange::Remove { node: NodeId(4) })
         );
 
-        assert_eq!(request(MembershipChangeKind::Add, 0, http, None, None), Err(InvalidChangeError::NoNode));
+        assert_eq!(request(MembershipChangeKind::Add, 0, http, None, None), Err(InvalidMembershipChangeError::NoNode));
         let wait_ms = MAX_CATCH_UP_TIMEOUT_MS + 1;
         assert_eq!(
             request(MembershipChangeKind::Add, 4, http, None, Some(wait_ms)),
-            Err(InvalidChangeError::TooLong { wait_ms })
+            Err(InvalidMembershipChangeError::TooLong { wait_ms })
         );
         assert_eq!(
             request(MembershipChangeKind::Remove, 4, http, None, None),
-            Err(InvalidChangeError::AddressToRemove)
+            Err(InvalidMembershipChangeError::AddressToRemove)
         );
         assert_eq!(
             request(MembershipChangeKind::Remove, 4, None, http, None),
-            Err(InvalidChangeError::AddressToRemove)
+            Err(InvalidMembershipChangeError::AddressToRemove)
         );
         assert_eq!(
             request(MembershipChangeKind::Add, 4, None, http, None),
-            Err(InvalidChangeError::NoAddress { change: MembershipChangeKind::Add })
+            Err(InvalidMembershipChangeError::NoAddress { change: MembershipChangeKind::Add })
         );
-        let unreachable = |address: &str| Err(InvalidChangeError::Unreachable { address: address.to_owned() });
+        let unreachable =
+            |address: &str| Err(InvalidMembershipChangeError::Unreachable { address: address.to_owned() });
         assert_eq!(
             request(MembershipChangeKind::Add, 4, Some("0.0.0.0:8004"), None, None),
             unreachable("0.0.0.0:8004")
@@ -484,7 +504,7 @@ mod tests {
         let address = "127.0.0.1:65000".to_owned();
         assert_eq!(
             request(MembershipChangeKind::Add, 4, Some("127.0.0.1:65000"), None, None),
-            Err(InvalidChangeError::NoNodePort { address })
+            Err(InvalidMembershipChangeError::NoNodePort { address })
         );
     }
 
@@ -505,7 +525,11 @@ mod tests {
         let cluster = membership(3);
         let admission_plan = |node, incarnation, outgoing: &[MemberId], port| {
             let outgoing = outgoing.iter().copied().collect();
-            Ok(ChangePlan::TakeIn { member: member(node, incarnation), place: addresses_at(port), leaves: outgoing })
+            Ok(MembershipChangePlan::TakeIn {
+                member: member(node, incarnation),
+                place: addresses_at(port),
+                leaves: outgoing,
+            })
         };
         assert_eq!(
             admit(&cluster, &[1, 2, 3], MembershipChangeKind::Add, 4, 8004, empty_node(4, 9, 8004)),
@@ -528,7 +552,8 @@ mod tests {
     fn errors_identify_node_or_address() {
         let cluster = membership(3);
         let all = &[1, 2, 3];
-        let error_text = |result: Result<ChangePlan, ChangeRejectedError>| result.unwrap_err().to_string();
+        let error_text =
+            |result: Result<MembershipChangePlan, MembershipChangeRejectedError>| result.unwrap_err().to_string();
         let text = error_text(admit(&cluster, all, MembershipChangeKind::Replace, 7, 8007, empty_node(7, 9, 8007)));
         assert!(text.contains("no node 7") && text.contains("1, 2, 3"), "{text}");
         let text = error_text(remove(&cluster, all, 7));
@@ -536,15 +561,15 @@ mod tests {
         let text = error_text(admit(&cluster, all, MembershipChangeKind::Add, 2, 8012, empty_node(2, 9, 8012)));
         assert!(text.contains("is a member already") && text.contains("127.0.0.1:8002"), "{text}");
         let same_incarnation =
-            NodeInfo { last_log: LogPosition { term: Term(1), length: 5 }, ..empty_node(2, 1, 8002) };
+            HandshakeNodeStatus { last_log: LogPosition { term: Term(1), length: 5 }, ..empty_node(2, 1, 8002) };
         assert!(matches!(
             admit(&cluster, all, MembershipChangeKind::Replace, 2, 8002, same_incarnation),
-            Err(ChangeRejectedError::AlreadyMember { .. })
+            Err(MembershipChangeRejectedError::AlreadyMember { .. })
         ));
         for port in [8003, 9003, 7003] {
             let result = admit(&cluster, all, MembershipChangeKind::Add, 4, port, empty_node(4, 9, port));
             assert!(
-                matches!(&result, Err(ChangeRejectedError::Overlap { other: NodeId(3), .. })),
+                matches!(&result, Err(MembershipChangeRejectedError::Overlap { other: NodeId(3), .. })),
                 "{port}: {result:?}"
             );
         }
@@ -556,42 +581,46 @@ mod tests {
     #[test]
     fn non_empty_or_removed_node_cannot_join() {
         let mut cluster = membership(3);
-        let with_log = |node, incarnation| NodeInfo {
+        let with_log = |node, incarnation| HandshakeNodeStatus {
             last_log: LogPosition { term: Term(4), length: 70 },
             ..empty_node(node, incarnation, 8004)
         };
         let result = admit(&cluster, &[1, 2, 3], MembershipChangeKind::Add, 4, 8004, with_log(4, 9));
-        assert_eq!(result, Err(ChangeRejectedError::NotEmpty { member: member(4, 9), entries: 70 }));
+        assert_eq!(result, Err(MembershipChangeRejectedError::NotEmpty { member: member(4, 9), entries: 70 }));
         cluster.removed.insert(member(4, 9));
         let result = admit(&cluster, &[1, 2, 3], MembershipChangeKind::Add, 4, 8004, empty_node(4, 9, 8004));
-        assert_eq!(result, Err(ChangeRejectedError::WasRemoved { member: member(4, 9) }));
+        assert_eq!(result, Err(MembershipChangeRejectedError::WasRemoved { member: member(4, 9) }));
         cluster.places.insert(member(4, 8), addresses_at(8004));
         let resumed = admit(&cluster, &[1, 2, 3], MembershipChangeKind::Add, 4, 8004, with_log(4, 8));
         let outgoing = BTreeSet::new();
         assert_eq!(
             resumed,
-            Ok(ChangePlan::TakeIn { member: member(4, 8), place: addresses_at(8004), leaves: outgoing })
+            Ok(MembershipChangePlan::TakeIn { member: member(4, 8), place: addresses_at(8004), leaves: outgoing })
         );
     }
 
     /// A member that moved with its disk keeps its vote and gets a new address.
     #[test]
     fn same_incarnation_at_new_address_is_moved() {
-        let moved = NodeInfo { last_log: LogPosition { term: Term(1), length: 5 }, ..empty_node(2, 1, 8012) };
+        let moved =
+            HandshakeNodeStatus { last_log: LogPosition { term: Term(1), length: 5 }, ..empty_node(2, 1, 8012) };
         let plan = admit(&membership(3), &[1, 2, 3], MembershipChangeKind::Replace, 2, 8012, moved);
-        assert_eq!(plan, Ok(ChangePlan::Move { member: member(2, 1), place: addresses_at(8012) }));
+        assert_eq!(plan, Ok(MembershipChangePlan::Move { member: member(2, 1), place: addresses_at(8012) }));
     }
 
     /// Neither the last voter nor a voter currently needed for quorum can be removed. The leader transfers leadership
     /// before its own removal.
     #[test]
     fn changes_preserve_last_voter_and_quorum() {
-        assert_eq!(remove(&membership(1), &[1], 1), Err(ChangeRejectedError::LastVoter { node: NodeId(1) }));
-        assert_eq!(remove(&membership(3), &[1, 2, 3], 2), Ok(ChangePlan::Remove { leaves: [member(2, 1)].into() }));
-        assert_eq!(remove(&membership(3), &[1, 2, 3], 1), Ok(ChangePlan::HandOverFirst));
+        assert_eq!(remove(&membership(1), &[1], 1), Err(MembershipChangeRejectedError::LastVoter { node: NodeId(1) }));
+        assert_eq!(
+            remove(&membership(3), &[1, 2, 3], 2),
+            Ok(MembershipChangePlan::Remove { leaves: [member(2, 1)].into() })
+        );
+        assert_eq!(remove(&membership(3), &[1, 2, 3], 1), Ok(MembershipChangePlan::HandOverFirst));
         assert_eq!(
             remove(&membership(3), &[1, 3], 2),
-            Ok(ChangePlan::Remove { leaves: [member(2, 1)].into() }),
+            Ok(MembershipChangePlan::Remove { leaves: [member(2, 1)].into() }),
             "the unreachable node can be removed"
         );
         let text = remove(&membership(3), &[1, 3], 3).unwrap_err().to_string();
@@ -601,7 +630,7 @@ mod tests {
         );
         let result = remove(&membership(5), &[1, 2, 3], 3);
         assert!(
-            matches!(result, Err(ChangeRejectedError::LosesQuorum { voters: 4, live: 2, needed: 3, .. })),
+            matches!(result, Err(MembershipChangeRejectedError::LosesQuorum { voters: 4, live: 2, needed: 3, .. })),
             "{result:?}"
         );
         let added = admit(&membership(2), &[1, 2], MembershipChangeKind::Add, 3, 8003, empty_node(3, 9, 8003));
@@ -610,7 +639,7 @@ mod tests {
         assert!(grown.is_ok(), "three of five voters are reachable: {grown:?}");
         let replaced =
             admit(&membership(3), &[1, 2, 3], MembershipChangeKind::Replace, 1, 8011, empty_node(1, 9, 8011));
-        assert_eq!(replaced, Ok(ChangePlan::HandOverFirst));
+        assert_eq!(replaced, Ok(MembershipChangePlan::HandOverFirst));
     }
 
     /// If two of three nodes have lost their data, the third cannot commit alone.
@@ -637,7 +666,7 @@ mod tests {
     fn concurrent_change_is_rejected() {
         let mut cluster = membership(3);
         cluster.next_voters = live(&[1, 2]);
-        assert_eq!(remove(&cluster, &[1, 2, 3], 2), Err(ChangeRejectedError::Unfinished));
+        assert_eq!(remove(&cluster, &[1, 2, 3], 2), Err(MembershipChangeRejectedError::Unfinished));
     }
 
     /// During a replacement, the node ID resolves to the old incarnation until joint consensus starts, and to the new

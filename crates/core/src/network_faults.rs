@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::network_faults::{FaultError, LinkFault};
+use image_cloud_base::protocol::network_faults::{InvalidLinkFaultError, NetworkLinkFault};
 use image_cloud_base::time::MonotonicTime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 /// Message direction, relative to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
+pub enum MessageDirection {
     /// From the peer.
     In,
     /// To the peer.
@@ -20,7 +20,7 @@ pub enum Direction {
 
 /// The fate of a single message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DeliveryVerdict {
+pub enum MessageFaultVerdict {
     /// Deliver immediately.
     Pass,
     /// Deliver after a delay.
@@ -36,7 +36,7 @@ pub enum DeliveryVerdict {
 #[derive(Clone, Debug)]
 pub struct LinkFaultTable {
     /// The fault on the link to each peer, or `None` if the link is healthy.
-    links: BTreeMap<NodeId, Option<LinkFault>>,
+    links: BTreeMap<NodeId, Option<NetworkLinkFault>>,
     rng: SmallRng,
 }
 
@@ -56,16 +56,19 @@ impl LinkFaultTable {
     /// Replaces all faults atomically.
     ///
     /// # Errors
-    /// Returns [`FaultError`] and changes nothing if any fault is invalid.
-    pub fn replace(&mut self, faults: &[LinkFault]) -> Result<(), FaultError> {
-        let mut links: BTreeMap<NodeId, Option<LinkFault>> = self.links.keys().map(|peer| (*peer, None)).collect();
+    /// Returns [`InvalidLinkFaultError`] and changes nothing if any fault is invalid.
+    pub fn replace(&mut self, faults: &[NetworkLinkFault]) -> Result<(), InvalidLinkFaultError> {
+        let mut links: BTreeMap<NodeId, Option<NetworkLinkFault>> =
+            self.links.keys().map(|peer| (*peer, None)).collect();
         for fault in faults {
             fault.check()?;
             let peer = fault.peer;
             let known_peers = || self.links.keys().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
-            let link = links.get_mut(&peer).ok_or_else(|| FaultError::UnknownPeer { peer, known: known_peers() })?;
+            let link = links
+                .get_mut(&peer)
+                .ok_or_else(|| InvalidLinkFaultError::UnknownPeer { peer, known: known_peers() })?;
             if link.replace(*fault).is_some() {
-                return Err(FaultError::Twice { peer });
+                return Err(InvalidLinkFaultError::Twice { peer });
             }
         }
         links.values_mut().for_each(|link| *link = link.filter(|fault| !fault.is_none()));
@@ -74,38 +77,38 @@ impl LinkFaultTable {
     }
 
     /// Returns the active faults, ordered by peer.
-    pub fn active_faults(&self) -> Vec<LinkFault> {
+    pub fn active_faults(&self) -> Vec<NetworkLinkFault> {
         self.links.values().flatten().copied().collect()
     }
 
     /// Whether the link to `peer` is cut in that direction.
-    pub fn is_cut(&self, peer: NodeId, direction: Direction) -> bool {
+    pub fn is_cut(&self, peer: NodeId, direction: MessageDirection) -> bool {
         self.fault_for(peer).is_some_and(|fault| match direction {
-            Direction::In => fault.cut_in,
-            Direction::Out => fault.cut_out,
+            MessageDirection::In => fault.cut_in,
+            MessageDirection::Out => fault.cut_out,
         })
     }
 
     /// Decides the fate of a message sent or received at `now`. Delay and loss apply only to outbound messages, so a
     /// fault configured on both ends affects each message once.
-    pub fn verdict(&mut self, now: MonotonicTime, peer: NodeId, direction: Direction) -> DeliveryVerdict {
+    pub fn verdict(&mut self, now: MonotonicTime, peer: NodeId, direction: MessageDirection) -> MessageFaultVerdict {
         if self.is_cut(peer, direction) {
-            return DeliveryVerdict::Drop;
+            return MessageFaultVerdict::Drop;
         }
-        let Some(fault) = self.fault_for(peer).filter(|_| direction == Direction::Out) else {
-            return DeliveryVerdict::Pass;
+        let Some(fault) = self.fault_for(peer).filter(|_| direction == MessageDirection::Out) else {
+            return MessageFaultVerdict::Pass;
         };
         if fault.loss > 0.0 && self.rng.random_bool(fault.loss) {
-            return DeliveryVerdict::Drop;
+            return MessageFaultVerdict::Drop;
         }
         let (min_delay, max_delay) = fault.delays();
         match max_delay {
-            Duration::ZERO => DeliveryVerdict::Pass,
-            _ => DeliveryVerdict::Late { due: now + self.rng.random_range(min_delay..=max_delay) },
+            Duration::ZERO => MessageFaultVerdict::Pass,
+            _ => MessageFaultVerdict::Late { due: now + self.rng.random_range(min_delay..=max_delay) },
         }
     }
 
-    fn fault_for(&self, peer: NodeId) -> Option<LinkFault> {
+    fn fault_for(&self, peer: NodeId) -> Option<NetworkLinkFault> {
         self.links.get(&peer).copied().flatten()
     }
 }
@@ -118,7 +121,7 @@ mod tests {
     const NODE_2: NodeId = NodeId(2);
     const NODE_3: NodeId = NodeId(3);
 
-    fn table_with(faults: &[LinkFault]) -> LinkFaultTable {
+    fn table_with(faults: &[NetworkLinkFault]) -> LinkFaultTable {
         let mut table = LinkFaultTable::new([NODE_2, NODE_3], 7);
         table.replace(faults).unwrap();
         table
@@ -126,37 +129,38 @@ mod tests {
 
     #[test]
     fn cut_affects_one_direction_of_one_link() {
-        let mut faults = table_with(&[LinkFault { cut_out: true, ..LinkFault::none(NODE_2) }]);
-        assert_eq!(faults.verdict(NOW, NODE_2, Direction::Out), DeliveryVerdict::Drop);
-        assert_eq!(faults.verdict(NOW, NODE_2, Direction::In), DeliveryVerdict::Pass);
-        assert_eq!(faults.verdict(NOW, NODE_3, Direction::Out), DeliveryVerdict::Pass);
-        let mut faults = table_with(&[LinkFault { cut_in: true, ..LinkFault::none(NODE_3) }]);
-        assert_eq!(faults.verdict(NOW, NODE_3, Direction::In), DeliveryVerdict::Drop);
-        assert_eq!(faults.verdict(NOW, NODE_3, Direction::Out), DeliveryVerdict::Pass);
+        let mut faults = table_with(&[NetworkLinkFault { cut_out: true, ..NetworkLinkFault::none(NODE_2) }]);
+        assert_eq!(faults.verdict(NOW, NODE_2, MessageDirection::Out), MessageFaultVerdict::Drop);
+        assert_eq!(faults.verdict(NOW, NODE_2, MessageDirection::In), MessageFaultVerdict::Pass);
+        assert_eq!(faults.verdict(NOW, NODE_3, MessageDirection::Out), MessageFaultVerdict::Pass);
+        let mut faults = table_with(&[NetworkLinkFault { cut_in: true, ..NetworkLinkFault::none(NODE_3) }]);
+        assert_eq!(faults.verdict(NOW, NODE_3, MessageDirection::In), MessageFaultVerdict::Drop);
+        assert_eq!(faults.verdict(NOW, NODE_3, MessageDirection::Out), MessageFaultVerdict::Pass);
     }
 
     #[test]
     fn replace_overwrites_all_faults_and_empty_list_clears_them() {
-        let mut faults = table_with(&[LinkFault { cut_out: true, ..LinkFault::none(NODE_2) }]);
-        let slow = LinkFault { delay_ms: 5, ..LinkFault::none(NODE_3) };
-        faults.replace(&[slow, LinkFault::none(NODE_2)]).unwrap();
+        let mut faults = table_with(&[NetworkLinkFault { cut_out: true, ..NetworkLinkFault::none(NODE_2) }]);
+        let slow = NetworkLinkFault { delay_ms: 5, ..NetworkLinkFault::none(NODE_3) };
+        faults.replace(&[slow, NetworkLinkFault::none(NODE_2)]).unwrap();
         assert_eq!(faults.active_faults(), [slow], "a no-op fault is omitted");
-        assert!(!faults.is_cut(NODE_2, Direction::Out));
+        assert!(!faults.is_cut(NODE_2, MessageDirection::Out));
         faults.replace(&[]).unwrap();
         assert_eq!(faults.active_faults(), []);
-        assert_eq!(faults.verdict(NOW, NODE_3, Direction::Out), DeliveryVerdict::Pass);
+        assert_eq!(faults.verdict(NOW, NODE_3, MessageDirection::Out), MessageFaultVerdict::Pass);
     }
 
     #[test]
     fn delay_stays_within_jitter_and_affects_only_outbound_messages() {
-        let mut faults = table_with(&[LinkFault { delay_ms: 50, jitter_ms: 10, ..LinkFault::none(NODE_2) }]);
+        let mut faults =
+            table_with(&[NetworkLinkFault { delay_ms: 50, jitter_ms: 10, ..NetworkLinkFault::none(NODE_2) }]);
         let mut delays = Vec::new();
         for _ in 0..500 {
-            let DeliveryVerdict::Late { due } = faults.verdict(NOW, NODE_2, Direction::Out) else {
+            let MessageFaultVerdict::Late { due } = faults.verdict(NOW, NODE_2, MessageDirection::Out) else {
                 panic!("expected a delayed message")
             };
             delays.push(due.since(NOW));
-            assert_eq!(faults.verdict(NOW, NODE_2, Direction::In), DeliveryVerdict::Pass);
+            assert_eq!(faults.verdict(NOW, NODE_2, MessageDirection::In), MessageFaultVerdict::Pass);
         }
         let (min_delay, max_delay) = (delays.iter().min().unwrap(), delays.iter().max().unwrap());
         let expected_range = Duration::from_millis(40)..=Duration::from_millis(60);
@@ -171,8 +175,10 @@ mod tests {
     #[test]
     fn loss_is_per_message_and_deterministic() {
         let drop_pattern = |loss: f64| -> Vec<bool> {
-            let mut faults = table_with(&[LinkFault { loss, ..LinkFault::none(NODE_2) }]);
-            (0..2_000).map(|_| faults.verdict(NOW, NODE_2, Direction::Out) == DeliveryVerdict::Drop).collect()
+            let mut faults = table_with(&[NetworkLinkFault { loss, ..NetworkLinkFault::none(NODE_2) }]);
+            (0..2_000)
+                .map(|_| faults.verdict(NOW, NODE_2, MessageDirection::Out) == MessageFaultVerdict::Drop)
+                .collect()
         };
         let count = |loss: f64| drop_pattern(loss).into_iter().filter(|is_dropped| *is_dropped).count();
         assert!((420..580).contains(&count(0.25)), "{} of 2000", count(0.25));
@@ -182,12 +188,13 @@ mod tests {
 
     #[test]
     fn invalid_fault_list_is_rejected_atomically() {
-        let cut = LinkFault { cut_out: true, ..LinkFault::none(NODE_2) };
+        let cut = NetworkLinkFault { cut_out: true, ..NetworkLinkFault::none(NODE_2) };
         let mut faults = table_with(&[cut]);
-        let error = faults.replace(&[LinkFault { cut_in: true, ..LinkFault::none(NodeId(9)) }]).unwrap_err();
+        let error =
+            faults.replace(&[NetworkLinkFault { cut_in: true, ..NetworkLinkFault::none(NodeId(9)) }]).unwrap_err();
         assert_eq!(error.to_string(), "this node has no link to a node 9: its peers are 2, 3");
-        assert_eq!(faults.replace(&[cut, cut]), Err(FaultError::Twice { peer: NODE_2 }));
-        assert!(faults.replace(&[LinkFault { loss: 2.0, ..cut }]).is_err());
+        assert_eq!(faults.replace(&[cut, cut]), Err(InvalidLinkFaultError::Twice { peer: NODE_2 }));
+        assert!(faults.replace(&[NetworkLinkFault { loss: 2.0, ..cut }]).is_err());
         assert_eq!(faults.active_faults(), [cut]);
     }
 }

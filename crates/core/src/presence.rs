@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::time::MonotonicTime;
 
 /// A member is present if its last heartbeat arrived within this window.
@@ -15,7 +15,7 @@ const UNREACHABLE_DELAY: Duration = Duration::from_secs(2);
 
 /// One node's current view of the cluster.
 #[derive(Clone, Debug)]
-pub struct ClusterView {
+pub struct MemberPresenceView {
     /// All members, both voters and learners.
     pub members: BTreeSet<MemberId>,
     pub voters: BTreeSet<MemberId>,
@@ -24,44 +24,44 @@ pub struct ClusterView {
 }
 
 #[derive(Debug, Default)]
-pub struct PresenceTracker {
-    absences: BTreeMap<MemberId, Absence>,
+pub struct NodeAbsenceTracker {
+    absences: BTreeMap<MemberId, NodeAbsence>,
     /// The voters and learners at the previous step.
     last_membership: (Vec<NodeId>, Vec<NodeId>),
 }
 
 #[derive(Debug)]
-struct Absence {
+struct NodeAbsence {
     since: MonotonicTime,
     is_reported: bool,
 }
 
-impl PresenceTracker {
+impl NodeAbsenceTracker {
     /// Returns events for the changes since the previous step.
-    pub fn step(&mut self, now: MonotonicTime, view: &ClusterView) -> Vec<EventKind> {
-        let ClusterView { members, voters, present } = view;
+    pub fn step(&mut self, now: MonotonicTime, view: &MemberPresenceView) -> Vec<NodeEventKind> {
+        let MemberPresenceView { members, voters, present } = view;
         let mut events = Vec::new();
         self.absences.retain(|member, _| members.contains(member));
         for member in members {
             let peer = member.node;
             if present.contains(member) {
                 if self.absences.remove(member).is_some_and(|absence| absence.is_reported) {
-                    events.push(EventKind::PeerBack { peer });
+                    events.push(NodeEventKind::PeerBack { peer });
                 }
                 continue;
             }
-            let absence = self.absences.entry(*member).or_insert(Absence { since: now, is_reported: false });
+            let absence = self.absences.entry(*member).or_insert(NodeAbsence { since: now, is_reported: false });
             let elapsed = now.since(absence.since);
             if elapsed >= UNREACHABLE_DELAY && !absence.is_reported {
                 absence.is_reported = true;
-                events.push(EventKind::PeerSilent { peer, for_ms: (elapsed + PRESENCE_WINDOW).as_millis() as u64 });
+                events.push(NodeEventKind::PeerSilent { peer, for_ms: (elapsed + PRESENCE_WINDOW).as_millis() as u64 });
             }
         }
         let membership = (node_ids(voters.iter()), node_ids(members.difference(voters)));
         // A freshly started node has no previous membership to compare with.
         if !self.last_membership.0.is_empty() && self.last_membership != membership {
             let (voters, learners) = membership.clone();
-            events.push(EventKind::MembersChanged { voters, learners });
+            events.push(NodeEventKind::MembersChanged { voters, learners });
         }
         self.last_membership = membership;
         events
@@ -82,10 +82,13 @@ mod tests {
 
     #[test]
     fn each_change_is_reported_once() {
-        let mut tracker = PresenceTracker::default();
+        let mut tracker = NodeAbsenceTracker::default();
         let mut step = |now_ms: u64, member_ids: &[u64], present: &[u64]| {
-            let view =
-                ClusterView { members: members(member_ids), voters: members(&[1, 2]), present: members(present) };
+            let view = MemberPresenceView {
+                members: members(member_ids),
+                voters: members(&[1, 2]),
+                present: members(present),
+            };
             tracker.step(MonotonicTime::from_millis(now_ms), &view)
         };
         assert_eq!(step(0, &[1, 2], &[1, 2]), []);
@@ -93,10 +96,10 @@ mod tests {
         assert_eq!(step(1_000, &[1, 2], &[1, 2]), [], "a short absence is not reported");
         assert_eq!(step(1_500, &[1, 2], &[1]), []);
         // The next step is delayed, e.g. on a busy machine.
-        assert_eq!(step(5_500, &[1, 2], &[1]), [EventKind::PeerSilent { peer: NodeId(2), for_ms: 5_000 }]);
+        assert_eq!(step(5_500, &[1, 2], &[1]), [NodeEventKind::PeerSilent { peer: NodeId(2), for_ms: 5_000 }]);
         assert_eq!(step(6_000, &[1, 2], &[1]), []);
-        assert_eq!(step(6_500, &[1, 2], &[1, 2]), [EventKind::PeerBack { peer: NodeId(2) }]);
-        let joined = EventKind::MembersChanged { voters: vec![NodeId(1), NodeId(2)], learners: vec![NodeId(3)] };
+        assert_eq!(step(6_500, &[1, 2], &[1, 2]), [NodeEventKind::PeerBack { peer: NodeId(2) }]);
+        let joined = NodeEventKind::MembersChanged { voters: vec![NodeId(1), NodeId(2)], learners: vec![NodeId(3)] };
         assert_eq!(step(7_000, &[1, 2, 3], &[1, 2, 3]), [joined]);
         assert_eq!(step(7_500, &[1, 2, 3], &[1, 2, 3]), []);
     }

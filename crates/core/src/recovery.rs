@@ -17,12 +17,12 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::state_sync::StateSyncResponse;
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
 /// Recovery timeouts and delays.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct NodeRecoverySettings {
     /// This node.
     pub me: NodeId,
     /// Response timeout before trying the next peer.
@@ -35,10 +35,10 @@ pub struct Settings {
     pub warm_up: Duration,
 }
 
-impl Settings {
+impl NodeRecoverySettings {
     /// Returns the default settings for node `me`.
     pub fn new(me: NodeId) -> Self {
-        Settings {
+        NodeRecoverySettings {
             me,
             answer_limit: Duration::from_secs(1),
             pause: Duration::from_millis(20),
@@ -50,7 +50,7 @@ impl Settings {
 
 /// An input to the recovery state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Input {
+pub enum NodeRecoveryInput {
     /// Timer tick.
     Tick,
     /// Whether the node is excluded from the cluster. Until it becomes a member, it has nothing to recover and accepts
@@ -69,10 +69,10 @@ pub enum Input {
         why: String,
     },
     /// The confirmed coordinator, if one is known.
-    Coordinator(Option<Leadership>),
+    Coordinator(Option<ElectedCoordinator>),
     /// The reachable Active peers.
     ActivePeers(BTreeSet<NodeId>),
-    /// A response to [`Effect::AskStateSync`].
+    /// A response to [`NodeRecoveryEffect::AskStateSync`].
     Synced(StateSyncResponse),
     /// Raft's apply progress.
     Applied {
@@ -85,7 +85,7 @@ pub enum Input {
 
 /// A side effect requested by the recovery state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum NodeRecoveryEffect {
     /// Log and publish the transition.
     StateChanged {
         from: NodeState,
@@ -93,7 +93,7 @@ pub enum Effect {
         /// Human-readable reason.
         why: String,
     },
-    /// Send a `StateSync` request to `peer` and report the response as [`Input::Synced`].
+    /// Send a `StateSync` request to `peer` and report the response as [`NodeRecoveryInput::Synced`].
     AskStateSync {
         peer: NodeId,
         /// Number of entries that this node has applied.
@@ -118,7 +118,7 @@ pub enum Effect {
 
 /// Progress of the state sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum SyncState {
+enum StateSyncProgress {
     /// In sync.
     Done,
     /// Choosing a peer, or waiting for its response.
@@ -129,29 +129,29 @@ enum SyncState {
 
 /// One node's lifecycle state and recovery progress.
 #[derive(Clone, Debug)]
-pub struct Recovery {
-    settings: Settings,
+pub struct NodeRecovery {
+    settings: NodeRecoverySettings,
     state: NodeState,
-    sync: SyncState,
+    sync: StateSyncProgress,
     /// When the last recovery started.
     started_at: MonotonicTime,
     /// Number of applied entries when the last recovery started.
     applied_at_start: u64,
     applied: u64,
     has_own_term_entry: bool,
-    coordinator: Option<Leadership>,
+    coordinator: Option<ElectedCoordinator>,
     leaderless_since: Option<MonotonicTime>,
     active_peers: BTreeSet<NodeId>,
     is_excluded: bool,
 }
 
-impl Recovery {
+impl NodeRecovery {
     /// Creates the state of a freshly started node, which is Recovering.
-    pub fn new(settings: Settings, now: MonotonicTime) -> Self {
-        Recovery {
+    pub fn new(settings: NodeRecoverySettings, now: MonotonicTime) -> Self {
+        NodeRecovery {
             settings,
             state: NodeState::Recovering,
-            sync: SyncState::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now },
+            sync: StateSyncProgress::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now },
             started_at: now,
             applied_at_start: 0,
             applied: 0,
@@ -170,22 +170,28 @@ impl Recovery {
 
     /// The state used in elections, where a node that accepts jobs without being in sync counts as Recovering (E5).
     pub fn state_for_elections(&self) -> NodeState {
-        if self.state == NodeState::Active && self.sync != SyncState::Done { NodeState::Recovering } else { self.state }
+        if self.state == NodeState::Active && self.sync != StateSyncProgress::Done {
+            NodeState::Recovering
+        } else {
+            self.state
+        }
     }
 
     /// Processes one input and returns the resulting effects.
-    pub fn step(&mut self, now: MonotonicTime, input: Input) -> Vec<Effect> {
+    pub fn step(&mut self, now: MonotonicTime, input: NodeRecoveryInput) -> Vec<NodeRecoveryEffect> {
         let mut effects = Vec::new();
         match input {
-            Input::Failed { why: reason } if matches!(self.state, NodeState::Active | NodeState::Recovering) => {
+            NodeRecoveryInput::Failed { why: reason }
+                if matches!(self.state, NodeState::Active | NodeState::Recovering) =>
+            {
                 self.transition_to(NodeState::Failed, reason, &mut effects);
             }
-            Input::FailureOver if self.state == NodeState::Failed => {
+            NodeRecoveryInput::FailureOver if self.state == NodeState::Failed => {
                 self.start_recovery(now);
                 self.transition_to(NodeState::Recovering, "simulated failure ended".into(), &mut effects);
             }
-            Input::Coordinator(coordinator) => {
-                if let SyncState::Requesting { in_flight, .. } = &mut self.sync
+            NodeRecoveryInput::Coordinator(coordinator) => {
+                if let StateSyncProgress::Requesting { in_flight, .. } = &mut self.sync
                     && self.coordinator != coordinator
                 {
                     *in_flight = None;
@@ -193,24 +199,30 @@ impl Recovery {
                 self.coordinator = coordinator;
                 self.leaderless_since = if coordinator.is_some() { None } else { self.leaderless_since.or(Some(now)) };
             }
-            Input::Stop { why: reason } if matches!(self.state, NodeState::Active | NodeState::Recovering) => {
+            NodeRecoveryInput::Stop { why: reason }
+                if matches!(self.state, NodeState::Active | NodeState::Recovering) =>
+            {
                 self.transition_to(NodeState::Stopping, reason, &mut effects);
             }
-            Input::ActivePeers(peers) => self.active_peers = peers,
-            Input::Outsider(is_excluded) => {
+            NodeRecoveryInput::ActivePeers(peers) => self.active_peers = peers,
+            NodeRecoveryInput::Outsider(is_excluded) => {
                 if is_excluded && !self.is_excluded && self.state == NodeState::Active {
                     self.start_recovery(now);
                     self.transition_to(NodeState::Recovering, "excluded from the cluster".into(), &mut effects);
                 }
                 self.is_excluded = is_excluded;
             }
-            Input::Synced(response) if self.state != NodeState::Failed => {
+            NodeRecoveryInput::Synced(response) if self.state != NodeState::Failed => {
                 self.handle_sync_response(now, response, &mut effects)
             }
-            Input::Applied { applied, own_term } => {
+            NodeRecoveryInput::Applied { applied, own_term } => {
                 (self.applied, self.has_own_term_entry) = (applied, own_term);
             }
-            Input::Tick | Input::Failed { .. } | Input::FailureOver | Input::Stop { .. } | Input::Synced(_) => {}
+            NodeRecoveryInput::Tick
+            | NodeRecoveryInput::Failed { .. }
+            | NodeRecoveryInput::FailureOver
+            | NodeRecoveryInput::Stop { .. }
+            | NodeRecoveryInput::Synced(_) => {}
         }
         if self.state != NodeState::Failed && !self.is_excluded {
             self.advance_sync(now, &mut effects);
@@ -219,14 +231,19 @@ impl Recovery {
     }
 
     fn start_recovery(&mut self, now: MonotonicTime) {
-        self.sync = SyncState::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now };
+        self.sync = StateSyncProgress::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now };
         self.started_at = now;
         self.applied_at_start = self.applied;
         self.leaderless_since = if self.coordinator.is_some() { None } else { Some(now) };
     }
 
-    fn handle_sync_response(&mut self, now: MonotonicTime, response: StateSyncResponse, effects: &mut Vec<Effect>) {
-        let SyncState::Requesting { in_flight, tried, not_before } = &mut self.sync else { return };
+    fn handle_sync_response(
+        &mut self,
+        now: MonotonicTime,
+        response: StateSyncResponse,
+        effects: &mut Vec<NodeRecoveryEffect>,
+    ) {
+        let StateSyncProgress::Requesting { in_flight, tried, not_before } = &mut self.sync else { return };
         // Accept a response only from the most recently queried peer, and only if that peer is Active.
         if in_flight.is_none_or(|(peer, _)| peer != response.node) {
             return;
@@ -237,8 +254,8 @@ impl Recovery {
             *not_before = now + self.settings.pause;
             return;
         }
-        effects.push(Effect::Adopt(response.clone()));
-        self.sync = SyncState::CatchingUp { response };
+        effects.push(NodeRecoveryEffect::Adopt(response.clone()));
+        self.sync = StateSyncProgress::CatchingUp { response };
     }
 
     /// Whether this node is coordinator and has committed an entry in its term since recovery started. Local state
@@ -248,13 +265,13 @@ impl Recovery {
         is_coordinator && self.has_own_term_entry && self.applied > self.applied_at_start
     }
 
-    fn advance_sync(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    fn advance_sync(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
         if self.has_confirmed_leadership() {
             return self.finish(now, Some(self.settings.me), "confirmed as coordinator", effects);
         }
         match &self.sync {
-            SyncState::Done => {}
-            SyncState::CatchingUp { response } => {
+            StateSyncProgress::Done => {}
+            StateSyncProgress::CatchingUp { response } => {
                 let is_caught_up = self.applied >= response.commit;
                 let is_warmed_up = now.since(self.started_at) >= self.settings.warm_up;
                 if is_caught_up && is_warmed_up {
@@ -262,7 +279,7 @@ impl Recovery {
                     self.finish(now, Some(from), &format!("in sync with node {from}"), effects);
                 }
             }
-            SyncState::Requesting { .. } => {
+            StateSyncProgress::Requesting { .. } => {
                 self.request_sync(now, effects);
                 let leaderless_for = self.leaderless_since.map_or(Duration::ZERO, |since| now.since(since));
                 if self.state == NodeState::Recovering && leaderless_for >= self.settings.jobs_only_after {
@@ -278,8 +295,8 @@ impl Recovery {
 
     /// Requests a sync from the coordinator first, then from the Active peers. A peer that times out is retried after
     /// the others.
-    fn request_sync(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
-        let SyncState::Requesting { in_flight, tried, not_before } = &mut self.sync else { return };
+    fn request_sync(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
+        let StateSyncProgress::Requesting { in_flight, tried, not_before } = &mut self.sync else { return };
         if now < *not_before {
             return;
         }
@@ -303,7 +320,7 @@ impl Recovery {
                 // First wait for the entry that every leader appends at the start of its term, which may be sufficient
                 // proof.
                 if in_flight.is_some() {
-                    effects.push(Effect::ProveLeadership);
+                    effects.push(NodeRecoveryEffect::ProveLeadership);
                 }
                 Some((local_id, now))
             }
@@ -311,27 +328,33 @@ impl Recovery {
                 // Allow twice the timeout. A sole peer is queried again, and its late response to the first request is
                 // still accepted.
                 let timeout = 2 * self.settings.answer_limit;
-                effects.push(Effect::AskStateSync { peer: *peer, applied: self.applied, limit: timeout });
+                effects.push(NodeRecoveryEffect::AskStateSync { peer: *peer, applied: self.applied, limit: timeout });
                 Some((*peer, now))
             }
             None => None,
         };
     }
 
-    fn finish(&mut self, now: MonotonicTime, from: Option<NodeId>, reason: &str, effects: &mut Vec<Effect>) {
-        if self.sync == SyncState::Done || self.state == NodeState::Failed {
+    fn finish(
+        &mut self,
+        now: MonotonicTime,
+        from: Option<NodeId>,
+        reason: &str,
+        effects: &mut Vec<NodeRecoveryEffect>,
+    ) {
+        if self.sync == StateSyncProgress::Done || self.state == NodeState::Failed {
             return;
         }
-        self.sync = SyncState::Done;
+        self.sync = StateSyncProgress::Done;
         if self.state == NodeState::Recovering {
             self.transition_to(NodeState::Active, reason.into(), effects);
         }
         let entries = self.applied.saturating_sub(self.applied_at_start);
-        effects.push(Effect::Recovered { from, entries, took: now.since(self.started_at) });
+        effects.push(NodeRecoveryEffect::Recovered { from, entries, took: now.since(self.started_at) });
     }
 
-    fn transition_to(&mut self, to: NodeState, reason: String, effects: &mut Vec<Effect>) {
-        effects.push(Effect::StateChanged { from: self.state, to, why: reason });
+    fn transition_to(&mut self, to: NodeState, reason: String, effects: &mut Vec<NodeRecoveryEffect>) {
+        effects.push(NodeRecoveryEffect::StateChanged { from: self.state, to, why: reason });
         self.state = to;
     }
 }

@@ -5,25 +5,25 @@
 //! reconciles them: the source with the later term wins.
 
 use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 
 /// A node's view of the leader, according to both the election and the local Raft state.
 ///
 /// A leader that is transferring leadership rejects requests before its successor is known. Those requests must not be
 /// redirected back to it.
 #[derive(Clone, Copy, Debug)]
-pub struct LeaderView {
+pub struct KnownLeader {
     /// This node.
     pub me: NodeId,
     /// The coordinator according to the election.
-    pub coordinator: Option<Leadership>,
+    pub coordinator: Option<ElectedCoordinator>,
     /// The local Raft term.
     pub term: Term,
     /// The leader of that term according to the local Raft state.
     pub leader: Option<NodeId>,
 }
 
-impl LeaderView {
+impl KnownLeader {
     /// Returns the leader to redirect to, or `None` if it is this node or is not known yet. `leader_hint` is the leader hint
     /// from the rejection.
     pub fn redirect_target(&self, leader_hint: Option<NodeId>) -> Option<NodeId> {
@@ -39,7 +39,7 @@ impl LeaderView {
         self.coordinator.is_none_or(|coordinator| self.is_election_ahead(coordinator))
     }
 
-    fn is_election_ahead(&self, coordinator: Leadership) -> bool {
+    fn is_election_ahead(&self, coordinator: ElectedCoordinator) -> bool {
         coordinator.term > self.term || (coordinator.term == self.term && self.leader.is_none())
     }
 }
@@ -52,13 +52,13 @@ mod tests {
     const OLD_LEADER: NodeId = NodeId(2);
     const NEW_LEADER: NodeId = NodeId(3);
 
-    fn coordinator(node: NodeId, term: u64) -> Option<Leadership> {
-        Some(Leadership { node, term: Term(term) })
+    fn coordinator(node: NodeId, term: u64) -> Option<ElectedCoordinator> {
+        Some(ElectedCoordinator { node, term: Term(term) })
     }
 
     /// The election and Raft agree that `OLD_LEADER` is the leader of term 5.
-    fn stable_view() -> LeaderView {
-        LeaderView { me: LOCAL, coordinator: coordinator(OLD_LEADER, 5), term: Term(5), leader: Some(OLD_LEADER) }
+    fn stable_view() -> KnownLeader {
+        KnownLeader { me: LOCAL, coordinator: coordinator(OLD_LEADER, 5), term: Term(5), leader: Some(OLD_LEADER) }
     }
 
     #[test]
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn no_redirect_to_unreachable_leader() {
-        let unreachable = LeaderView { coordinator: None, ..stable_view() };
+        let unreachable = KnownLeader { coordinator: None, ..stable_view() };
         assert_eq!(unreachable.redirect_target(Some(OLD_LEADER)), None);
         assert!(unreachable.raft_is_behind());
     }
@@ -81,17 +81,17 @@ mod tests {
 
     #[test]
     fn election_wins_with_later_term() {
-        let election_ahead = LeaderView { coordinator: coordinator(NEW_LEADER, 6), ..stable_view() };
+        let election_ahead = KnownLeader { coordinator: coordinator(NEW_LEADER, 6), ..stable_view() };
         assert_eq!(election_ahead.redirect_target(Some(OLD_LEADER)), Some(NEW_LEADER));
         assert!(election_ahead.raft_is_behind());
         // This node voted in the new term, but has not yet received an append from the winner.
         assert_eq!(
-            LeaderView { term: Term(6), leader: None, ..election_ahead }.redirect_target(None),
+            KnownLeader { term: Term(6), leader: None, ..election_ahead }.redirect_target(None),
             Some(NEW_LEADER)
         );
         // This node is the new leader, but its local Raft state does not reflect that yet.
         assert_eq!(
-            LeaderView { coordinator: coordinator(LOCAL, 6), ..stable_view() }.redirect_target(Some(OLD_LEADER)),
+            KnownLeader { coordinator: coordinator(LOCAL, 6), ..stable_view() }.redirect_target(Some(OLD_LEADER)),
             None
         );
     }
@@ -99,16 +99,16 @@ mod tests {
     #[test]
     fn raft_wins_with_later_term() {
         let raft_ahead =
-            LeaderView { coordinator: coordinator(OLD_LEADER, 5), term: Term(6), leader: Some(NEW_LEADER), me: LOCAL };
+            KnownLeader { coordinator: coordinator(OLD_LEADER, 5), term: Term(6), leader: Some(NEW_LEADER), me: LOCAL };
         assert_eq!(raft_ahead.redirect_target(Some(NEW_LEADER)), Some(NEW_LEADER));
         assert_eq!(
-            LeaderView { coordinator: coordinator(LOCAL, 5), ..raft_ahead }.redirect_target(Some(NEW_LEADER)),
+            KnownLeader { coordinator: coordinator(LOCAL, 5), ..raft_ahead }.redirect_target(Some(NEW_LEADER)),
             Some(NEW_LEADER)
         );
         // This node is leader but rejected the request, because it is transferring leadership and has no successor yet.
-        let transferring = LeaderView { coordinator: coordinator(LOCAL, 6), leader: Some(LOCAL), ..raft_ahead };
+        let transferring = KnownLeader { coordinator: coordinator(LOCAL, 6), leader: Some(LOCAL), ..raft_ahead };
         assert_eq!(transferring.redirect_target(None), None);
         // The term has no leader yet.
-        assert_eq!(LeaderView { leader: None, ..raft_ahead }.redirect_target(None), None);
+        assert_eq!(KnownLeader { leader: None, ..raft_ahead }.redirect_target(None), None);
     }
 }

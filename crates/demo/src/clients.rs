@@ -9,31 +9,31 @@ use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message, ResponseFuture};
 use image_cloud_base::time::{MonotonicTime, now};
-use image_cloud_client::{Attempt, Cluster, Job, JobOutput};
+use image_cloud_client::{Cluster, Job, JobAttempt, JobOutput};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::images::InputImage;
-use crate::record::{AttemptRecord, RequestError, RequestOutcome, RequestRecord};
-use crate::request_plan::{LoadPlan, PlannedRequest};
-use crate::share::{self, ShareWorkload, VerificationInput, WorkloadResponse};
-use crate::verifier::{VerificationJob, VerificationQueue, VerifyMode};
+use crate::record::{FailedRequestError, LoadRequestOutcome, LoadRequestRecord, RequestAttemptRecord};
+use crate::request_plan::{LoadTestPlan, PlannedRequest};
+use crate::share::{self, SealedImageCheck, ShareWorkload, WorkloadResponse};
+use crate::verifier::{ResponseVerifyMode, VerificationJob, VerificationQueue};
 
 /// The target of the load: the cluster, or a fake in tests.
-pub trait Service: Send + Sync + 'static {
+pub trait LoadTestTarget: Send + Sync + 'static {
     /// Runs one logical request, including retries.
-    fn run(&self, job: Job) -> impl Future<Output = Result<JobOutput, RequestError>> + Send;
+    fn run(&self, job: Job) -> impl Future<Output = Result<JobOutput, FailedRequestError>> + Send;
 }
 
-impl Service for Cluster {
-    async fn run(&self, job: Job) -> Result<JobOutput, RequestError> {
-        Cluster::run(self, job).await.map_err(RequestError::from)
+impl LoadTestTarget for Cluster {
+    async fn run(&self, job: Job) -> Result<JobOutput, FailedRequestError> {
+        Cluster::run(self, job).await.map_err(FailedRequestError::from)
     }
 }
 
 /// Determines when requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum LoadModel {
+pub enum RequestArrivalModel {
     /// Closed loop: a client sends its next request when the previous one completes.
     Closed,
     /// Open loop: requests are sent at a fixed rate, regardless of outstanding responses.
@@ -50,7 +50,7 @@ pub const MAX_SEND_DELAY: Duration = Duration::from_secs(30);
 
 /// Live counters for a run.
 #[derive(Debug, Default)]
-pub struct Counters {
+pub struct LoadTestCounters {
     /// Completed requests, including failures.
     pub done: AtomicU64,
     /// Failed requests.
@@ -60,55 +60,55 @@ pub struct Counters {
 }
 
 /// State shared by all clients of a run.
-pub struct LoadContext<S> {
+pub struct LoadTestContext<S> {
     pub service: Arc<S>,
-    pub plan: LoadPlan,
+    pub plan: LoadTestPlan,
     pub pictures: Vec<InputImage>,
-    pub model: LoadModel,
+    pub model: RequestArrivalModel,
     /// Selects the responses to verify.
-    pub verify: VerifyMode,
+    pub verify: ResponseVerifyMode,
     /// Queue of responses awaiting verification.
     pub queue: VerificationQueue,
-    pub counters: Arc<Counters>,
+    pub counters: Arc<LoadTestCounters>,
     /// Set to `true` to stop sending requests.
     pub stop: watch::Receiver<bool>,
     /// Receives one record per request.
-    pub records: mpsc::Sender<RequestRecord>,
+    pub records: mpsc::Sender<LoadRequestRecord>,
     pub start: MonotonicTime,
     /// With `--op share`, generates and sends the requests instead of the plan's jobs.
     pub share: Option<Arc<ShareWorkload>>,
 }
 
-pub struct LoadClient<S> {
+pub struct LoadTestClient<S> {
     client_index: u32,
-    load: Arc<LoadContext<S>>,
+    load: Arc<LoadTestContext<S>>,
 }
 
-impl<S: Service> LoadClient<S> {
+impl<S: LoadTestTarget> LoadTestClient<S> {
     /// Creates the client with the given zero-based index.
-    pub fn new(client_index: u32, load: Arc<LoadContext<S>>) -> Self {
-        LoadClient { client_index, load }
+    pub fn new(client_index: u32, load: Arc<LoadTestContext<S>>) -> Self {
+        LoadTestClient { client_index, load }
     }
 }
 
-impl<S: Service> Actor for LoadClient<S> {
+impl<S: LoadTestTarget> Actor for LoadTestClient<S> {
     type Context = Context<Self>;
 }
 
 /// Makes a client send all its requests. Resolves when all have completed.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
-pub struct SendAll;
+pub struct SendAllRequests;
 
-impl<S: Service> Handler<SendAll> for LoadClient<S> {
+impl<S: LoadTestTarget> Handler<SendAllRequests> for LoadTestClient<S> {
     type Result = ResponseFuture<()>;
 
-    fn handle(&mut self, _: SendAll, _: &mut Self::Context) -> Self::Result {
+    fn handle(&mut self, _: SendAllRequests, _: &mut Self::Context) -> Self::Result {
         let (load, client_index) = (self.load.clone(), self.client_index);
         Box::pin(async move {
             match load.model {
-                LoadModel::Closed => run_closed_loop(load, client_index).await,
-                LoadModel::Open { rate } => run_open_loop(load, client_index, rate).await,
+                RequestArrivalModel::Closed => run_closed_loop(load, client_index).await,
+                RequestArrivalModel::Open { rate } => run_open_loop(load, client_index, rate).await,
             }
         })
     }
@@ -116,13 +116,13 @@ impl<S: Service> Handler<SendAll> for LoadClient<S> {
 
 /// Runs a closed-loop client with one request in flight, or several with `--op share` so that recipients race for
 /// views.
-async fn run_closed_loop<S: Service>(load: Arc<LoadContext<S>>, client_index: u32) {
+async fn run_closed_loop<S: LoadTestTarget>(load: Arc<LoadTestContext<S>>, client_index: u32) {
     let lanes = if load.share.is_some() { share::REQUESTS_IN_FLIGHT_PER_CLIENT } else { 1 };
     futures::future::join_all((0..lanes).map(|lane| send_sequentially(load.clone(), client_index, lane, lanes))).await;
 }
 
 /// Sends requests `first`, `first + step`, `first + 2 * step` and so on, one at a time.
-async fn send_sequentially<S: Service>(load: Arc<LoadContext<S>>, client_index: u32, first: u32, step: u32) {
+async fn send_sequentially<S: LoadTestTarget>(load: Arc<LoadTestContext<S>>, client_index: u32, first: u32, step: u32) {
     for sequence in (first..load.plan.requests_each).step_by(step as usize) {
         if *load.stop.borrow() {
             return;
@@ -136,7 +136,7 @@ async fn send_sequentially<S: Service>(load: Arc<LoadContext<S>>, client_index: 
     }
 }
 
-async fn run_open_loop<S: Service>(load: Arc<LoadContext<S>>, client_index: u32, rate: f64) {
+async fn run_open_loop<S: LoadTestTarget>(load: Arc<LoadTestContext<S>>, client_index: u32, rate: f64) {
     let mut in_flight = JoinSet::new();
     for sequence in 0..load.plan.requests_each {
         let planned = load.plan.request(client_index, sequence);
@@ -165,7 +165,7 @@ async fn run_open_loop<S: Service>(load: Arc<LoadContext<S>>, client_index: u32,
 }
 
 /// Awaits `work`. After a stop signal, `work` gets a one-second grace period and is then dropped.
-async fn until_done_or_stopped<S>(load: &LoadContext<S>, work: impl Future<Output = ()>) {
+async fn until_done_or_stopped<S>(load: &LoadTestContext<S>, work: impl Future<Output = ()>) {
     let mut stop = load.stop.clone();
     let stopped = async {
         let _ = stop.wait_for(|stopped| *stopped).await;
@@ -177,7 +177,7 @@ async fn until_done_or_stopped<S>(load: &LoadContext<S>, work: impl Future<Outpu
     }
 }
 
-impl<S: Service> LoadContext<S> {
+impl<S: LoadTestTarget> LoadTestContext<S> {
     /// Sends one request, records the result and queues the response for verification. `intended` is the scheduled send
     /// time in the open-loop model, and `None` in the closed-loop model.
     async fn send(self: Arc<Self>, planned: PlannedRequest, sequence: u32, intended: Option<MonotonicTime>) {
@@ -195,12 +195,13 @@ impl<S: Service> LoadContext<S> {
             Ok(output) => {
                 record.attempts = output.attempts.iter().map(attempt_record).collect();
                 let bytes_out = output.image.len() as u64;
-                record.outcome = RequestOutcome::Answered { node: output.node, job_time: output.job_time, bytes_out };
+                record.outcome =
+                    LoadRequestOutcome::Answered { node: output.node, job_time: output.job_time, bytes_out };
                 Some(output.image)
             }
             Err(failure) => {
                 record.attempts = failure.attempts.iter().map(attempt_record).collect();
-                record.outcome = RequestOutcome::Failed { reason: failure.reason, detail: failure.detail };
+                record.outcome = LoadRequestOutcome::Failed { reason: failure.reason, detail: failure.detail };
                 self.counters.failed.fetch_add(1, Ordering::Relaxed);
                 None
             }
@@ -222,7 +223,7 @@ impl<S: Service> LoadContext<S> {
         }
     }
 
-    /// Like [`send`](LoadContext::send), for `--op share`. A recipient may have to wait for the first image; that wait
+    /// Like [`send`](LoadTestContext::send), for `--op share`. A recipient may have to wait for the first image; that wait
     /// precedes the recorded send time.
     async fn send_share_request(
         &self,
@@ -244,17 +245,17 @@ impl<S: Service> LoadContext<S> {
                 let WorkloadResponse { kind, node, job_time, bytes_in, bytes_out, attempts, check } = response;
                 (record.kind, record.bytes_in, to_check) = (kind, bytes_in, check);
                 record.attempts = attempts.iter().map(attempt_record).collect();
-                record.outcome = RequestOutcome::Answered { node, job_time, bytes_out };
+                record.outcome = LoadRequestOutcome::Answered { node, job_time, bytes_out };
             }
             Err(failure) => {
                 record.attempts = failure.attempts.iter().map(attempt_record).collect();
-                record.outcome = RequestOutcome::Failed { reason: failure.reason, detail: failure.detail };
+                record.outcome = LoadRequestOutcome::Failed { reason: failure.reason, detail: failure.detail };
                 self.counters.failed.fetch_add(1, Ordering::Relaxed);
             }
         }
         self.counters.done.fetch_add(1, Ordering::Relaxed);
         let _ = self.records.send(record).await;
-        if let Some(VerificationInput { sealed, picture, work, key }) = to_check
+        if let Some(SealedImageCheck { sealed, picture, work, key }) = to_check
             && self.verify.includes(planned.index, self.plan.total())
         {
             let check = VerificationJob { index: planned.index, work, picture, answer: sealed, key };
@@ -271,15 +272,15 @@ impl<S: Service> LoadContext<S> {
         let _ = self.records.send(self.new_record(planned, intended, timestamp, timestamp)).await;
     }
 
-    /// Returns a record with [`RequestOutcome::NotSent`] and no attempts, for the caller to complete.
+    /// Returns a record with [`LoadRequestOutcome::NotSent`] and no attempts, for the caller to complete.
     fn new_record(
         &self,
         planned: &PlannedRequest,
         intended: MonotonicTime,
         sent_at: MonotonicTime,
         finished_at: MonotonicTime,
-    ) -> RequestRecord {
-        RequestRecord {
+    ) -> LoadRequestRecord {
+        LoadRequestRecord {
             index: planned.index,
             client: planned.client,
             kind: planned.work.operation().into(),
@@ -289,13 +290,13 @@ impl<S: Service> LoadContext<S> {
             finished: finished_at.since(self.start),
             bytes_in: self.pictures[planned.picture].bytes.len() as u64,
             attempts: Vec::new(),
-            outcome: RequestOutcome::NotSent,
+            outcome: LoadRequestOutcome::NotSent,
         }
     }
 }
 
-fn attempt_record(attempt: &Attempt) -> AttemptRecord {
-    AttemptRecord {
+fn attempt_record(attempt: &JobAttempt) -> RequestAttemptRecord {
+    RequestAttemptRecord {
         node: attempt.node,
         placed_by: attempt.placed_by,
         took: attempt.took,

@@ -12,11 +12,11 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::config::secrets::{KeyBytes, NodeSecrets, SecretsError};
+use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsError};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, JobsConfig};
 use image_cloud_base::id::NodeId;
 use image_cloud_client::ClientSettings;
-use image_cloud_client::runner::{CombinedLog, NodeProcesses, StdinHandles, find_free_addresses};
+use image_cloud_client::runner::{CombinedNodeLog, NodeProcesses, StdinHandles, find_free_addresses};
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::daemon::{self, NodeOptions};
 use parking_lot::{Mutex, MutexGuard};
@@ -31,7 +31,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error starting the cluster or controlling one of its nodes.
 #[derive(Debug, Error)]
-pub enum ClusterError {
+pub enum LocalClusterError {
     #[error("cannot start the nodes: {what}: {source}")]
     System { what: String, source: std::io::Error },
     #[error("no free loopback ports for the nodes between 10000 and 31000")]
@@ -44,14 +44,14 @@ pub enum ClusterError {
     Secrets(#[from] SecretsError),
 }
 
-fn system_error(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> ClusterError {
+fn system_error(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> LocalClusterError {
     let context = context.into();
-    |source| ClusterError::System { what: context, source }
+    |source| LocalClusterError::System { what: context, source }
 }
 
 /// Settings for a new cluster.
 #[derive(Clone, Debug)]
-pub struct ClusterPlan {
+pub struct LocalClusterSettings {
     /// Number of nodes.
     pub nodes: u16,
     /// Image workers per node.
@@ -65,12 +65,12 @@ pub struct ClusterPlan {
     /// Directory for node logs.
     pub logs: PathBuf,
     /// Whether node logs are also printed.
-    pub echo: Echo,
+    pub echo: NodeLogEcho,
 }
 
 /// Whether node logs are echoed in addition to being written to files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Echo {
+pub enum NodeLogEcho {
     /// Echo to stderr, prefixed with the node ID.
     On,
     /// Write to the log files only.
@@ -79,9 +79,9 @@ pub enum Echo {
 
 /// A shared handle to the cluster, which the live page also uses to kill and restart nodes.
 #[derive(Clone, Debug)]
-pub struct SharedCluster(Arc<Mutex<LocalCluster>>);
+pub struct SharedLocalCluster(Arc<Mutex<LocalCluster>>);
 
-impl SharedCluster {
+impl SharedLocalCluster {
     /// Locks the cluster. Hold the guard only briefly.
     pub fn lock(&self) -> MutexGuard<'_, LocalCluster> {
         self.0.lock()
@@ -92,15 +92,15 @@ impl SharedCluster {
     pub fn killer(
         &self,
         restart_delay: Duration,
-    ) -> impl Fn(NodeId) -> Result<(), ClusterError> + Send + Sync + 'static {
+    ) -> impl Fn(NodeId) -> Result<(), LocalClusterError> + Send + Sync + 'static {
         let cluster = Arc::downgrade(&self.0);
         move |node| {
-            let Some(shared) = cluster.upgrade().map(SharedCluster) else { return Ok(()) };
+            let Some(shared) = cluster.upgrade().map(SharedLocalCluster) else { return Ok(()) };
             shared.lock().kill(node)?;
             let cluster = cluster.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(restart_delay).await;
-                let result = cluster.upgrade().map(|shared| SharedCluster(shared).lock().restart(node));
+                let result = cluster.upgrade().map(|shared| SharedLocalCluster(shared).lock().restart(node));
                 if let Some(Err(error)) = result {
                     log::warn!("cannot restart node {node} after killing it: {error}");
                 }
@@ -110,9 +110,9 @@ impl SharedCluster {
     }
 }
 
-impl From<LocalCluster> for SharedCluster {
+impl From<LocalCluster> for SharedLocalCluster {
     fn from(cluster: LocalCluster) -> Self {
-        SharedCluster(Arc::new(Mutex::new(cluster)))
+        SharedLocalCluster(Arc::new(Mutex::new(cluster)))
     }
 }
 
@@ -121,9 +121,9 @@ impl From<LocalCluster> for SharedCluster {
 pub struct LocalCluster {
     directory: PathBuf,
     config: ClusterConfig,
-    plan: ClusterPlan,
+    plan: LocalClusterSettings,
     program: PathBuf,
-    log: CombinedLog,
+    log: CombinedNodeLog,
     /// Created before the nodes start so that the demo's clients can use them too.
     secrets: NodeSecrets,
     processes: NodeProcesses,
@@ -134,15 +134,15 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if there are no free ports, or a directory or process cannot be created.
-    pub fn start(plan: &ClusterPlan) -> Result<LocalCluster, ClusterError> {
+    pub fn start(plan: &LocalClusterSettings) -> Result<LocalCluster, LocalClusterError> {
         let node = |id: u16| {
-            let addresses = find_free_addresses().ok_or(ClusterError::NoPorts)?;
+            let addresses = find_free_addresses().ok_or(LocalClusterError::NoPorts)?;
             Ok(ConfiguredNode { id: NodeId(id), http: addresses.http, peer: Some(addresses.peer) })
         };
-        let nodes = (1..=plan.nodes).map(node).collect::<Result<_, ClusterError>>()?;
+        let nodes = (1..=plan.nodes).map(node).collect::<Result<_, LocalClusterError>>()?;
         let log = match plan.echo {
-            Echo::On => CombinedLog::new(std::io::stderr()),
-            Echo::Off => CombinedLog::new(std::io::sink()),
+            NodeLogEcho::On => CombinedNodeLog::new(std::io::stderr()),
+            NodeLogEcho::Off => CombinedNodeLog::new(std::io::sink()),
         };
         let log = log.map_err(system_error("spawning the log thread"))?;
         let program = std::env::current_exe().map_err(system_error("locating the current executable"))?;
@@ -181,7 +181,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if the process cannot be spawned or its log file cannot be opened.
-    pub fn restart(&mut self, node: NodeId) -> Result<(), ClusterError> {
+    pub fn restart(&mut self, node: NodeId) -> Result<(), LocalClusterError> {
         let path = self.log_path(node);
         let file = OpenOptions::new().append(true).open(&path).map_err(system_error(path.display().to_string()))?;
         let seed = self.plan.seed.wrapping_mul(1_000_003).wrapping_add(u64::from(node.0));
@@ -207,7 +207,7 @@ impl LocalCluster {
     }
 
     /// Returns the cluster key, which the demo uses to verify sealed images.
-    pub fn key(&self) -> &KeyBytes {
+    pub fn key(&self) -> &ClusterKeyBytes {
         &self.secrets.cluster_key
     }
 
@@ -215,10 +215,10 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Reports the exited node with its exit status and the tail of its log.
-    pub fn check(&mut self) -> Result<(), ClusterError> {
+    pub fn check(&mut self) -> Result<(), LocalClusterError> {
         match self.processes.reap().first() {
             None => Ok(()),
-            Some((node, status)) => Err(ClusterError::Ended {
+            Some((node, status)) => Err(LocalClusterError::Ended {
                 node: *node,
                 status: status.to_string(),
                 log: self.log_path(*node).display().to_string(),
@@ -232,7 +232,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if the node is not running or the signal cannot be sent.
-    pub fn kill(&mut self, node: NodeId) -> Result<(), ClusterError> {
+    pub fn kill(&mut self, node: NodeId) -> Result<(), LocalClusterError> {
         self.processes.kill(node).map(|_| ()).map_err(system_error(format!("killing node {node}")))
     }
 

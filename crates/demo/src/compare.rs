@@ -11,7 +11,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use image_cloud_client::web::dashboard::replay::RecordingError;
+use image_cloud_client::web::dashboard::replay::RecordedRunError;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -29,7 +29,7 @@ const MIN_SECONDS: usize = 5;
 #[command(before_help = "\
 Examples:
   demo compare runs/20261121-031446-7f3a runs/latest")]
-pub struct Arguments {
+pub struct CompareArguments {
     /// Directory of the baseline run
     #[arg(value_name = "RUN_A")]
     pub before: PathBuf,
@@ -40,50 +40,50 @@ pub struct Arguments {
 
 /// The subset of a report needed for comparison.
 #[derive(Clone, Debug, Deserialize)]
-pub struct RunSummary {
-    tool: SettingsMap,
-    run: SettingsMap,
-    host: SettingsMap,
-    metrics: Metrics,
-    totals: Totals,
-    by_operation: BTreeMap<String, Latencies>,
-    timeline: Vec<TimelineSample>,
+pub struct ComparedRunReport {
+    tool: RunSettingsMap,
+    run: RunSettingsMap,
+    host: RunSettingsMap,
+    metrics: ComparedRunMetrics,
+    totals: ComparedRequestTotals,
+    by_operation: BTreeMap<String, OperationLatencies>,
+    timeline: Vec<ComparedTimelineSample>,
 }
 
-type SettingsMap = BTreeMap<String, Value>;
+type RunSettingsMap = BTreeMap<String, Value>;
 
 #[derive(Clone, Debug, Deserialize)]
-struct Metrics {
+struct ComparedRunMetrics {
     success_rate: f64,
     requests_per_sec: f64,
-    latency_ms: Option<LatencyMs>,
+    latency_ms: Option<ComparedLatencyPercentiles>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Totals {
+struct ComparedRequestTotals {
     requests: u64,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Latencies {
-    latency_ms: Option<LatencyMs>,
+struct OperationLatencies {
+    latency_ms: Option<ComparedLatencyPercentiles>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct LatencyMs {
+struct ComparedLatencyPercentiles {
     p50: f64,
     p99: f64,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct TimelineSample {
+struct ComparedTimelineSample {
     completed: f64,
     p50: Option<f64>,
     p99: Option<f64>,
 }
 
 /// Prints the comparison table.
-pub fn run(arguments: &Arguments) -> ExitCode {
+pub fn run(arguments: &CompareArguments) -> ExitCode {
     let runs = read_report(&arguments.before).and_then(|before| Ok((before, read_report(&arguments.after)?)));
     match runs {
         Ok((before, after)) => {
@@ -93,9 +93,9 @@ pub fn run(arguments: &Arguments) -> ExitCode {
         Err(error) => {
             eprintln!("demo: {error}");
             ExitCode::from(match error {
-                RecordingError::NotFound(_) => 3,
-                RecordingError::File { .. } => 1,
-                RecordingError::Damaged { .. } | RecordingError::OtherFormat { .. } => 6,
+                RecordedRunError::NotFound(_) => 3,
+                RecordedRunError::File { .. } => 1,
+                RecordedRunError::Damaged { .. } | RecordedRunError::OtherFormat { .. } => 6,
             })
         }
     }
@@ -105,29 +105,29 @@ pub fn run(arguments: &Arguments) -> ExitCode {
 ///
 /// # Errors
 /// Fails if the report is missing, corrupt or has a different schema version.
-pub fn read_report(directory: &Path) -> Result<RunSummary, RecordingError> {
+pub fn read_report(directory: &Path) -> Result<ComparedRunReport, RecordedRunError> {
     let path = directory.join("report.json");
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) => {
             return Err(match error.kind() {
-                ErrorKind::NotFound | ErrorKind::NotADirectory => RecordingError::NotFound(directory.to_owned()),
-                ErrorKind::InvalidData => RecordingError::Damaged { path, why: error.to_string() },
-                _ => RecordingError::File { path, source: error },
+                ErrorKind::NotFound | ErrorKind::NotADirectory => RecordedRunError::NotFound(directory.to_owned()),
+                ErrorKind::InvalidData => RecordedRunError::Damaged { path, why: error.to_string() },
+                _ => RecordedRunError::File { path, source: error },
             });
         }
     };
-    let to_error = |error: serde_json::Error| RecordingError::Damaged { path: path.clone(), why: error.to_string() };
+    let to_error = |error: serde_json::Error| RecordedRunError::Damaged { path: path.clone(), why: error.to_string() };
     let report: Value = serde_json::from_str(&text).map_err(to_error)?;
     let version = &report["schema_version"];
     if version.as_u64() != Some(SCHEMA_VERSION.into()) {
-        return Err(RecordingError::OtherFormat { found: version.to_string(), path });
+        return Err(RecordedRunError::OtherFormat { found: version.to_string(), path });
     }
     serde_json::from_value(report).map_err(to_error)
 }
 
 /// Formats one row per metric, followed by the settings that differ.
-pub fn format_comparison(before: &RunSummary, after: &RunSummary) -> String {
+pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) -> String {
     let mut table = format!("{:<22}{:>11}{:>11}{:>10}\n", "", "RUN_A", "RUN_B", "change");
     let mut add_row = |name: &str, (a, b): (f64, f64), noise: Option<f64>, format_value: &dyn Fn(f64) -> String| {
         let change = if a > 0.0 { b / a - 1.0 } else { 0.0 };
@@ -146,11 +146,11 @@ pub fn format_comparison(before: &RunSummary, after: &RunSummary) -> String {
             change * 100.0
         );
     };
-    let pair = |metric: fn(&RunSummary) -> f64| (metric(before), metric(after));
+    let pair = |metric: fn(&ComparedRunReport) -> f64| (metric(before), metric(after));
     add_row("success rate", pair(|run| run.metrics.success_rate), Some(success_rate_noise(before, after)), &|rate| {
         text::format_percent(rate)
     });
-    let noise_of = |metric: fn(&TimelineSample) -> Option<f64>| {
+    let noise_of = |metric: fn(&ComparedTimelineSample) -> Option<f64>| {
         relative_noise(&before.per_second_values(metric), &after.per_second_values(metric))
     };
     add_row(
@@ -178,15 +178,15 @@ pub fn format_comparison(before: &RunSummary, after: &RunSummary) -> String {
     table
 }
 
-impl RunSummary {
+impl ComparedRunReport {
     /// Returns one value per second, omitting the last, incomplete second.
-    fn per_second_values(&self, metric: fn(&TimelineSample) -> Option<f64>) -> Vec<f64> {
+    fn per_second_values(&self, metric: fn(&ComparedTimelineSample) -> Option<f64>) -> Vec<f64> {
         let complete = self.timeline.split_last().map_or(&[][..], |(_, complete)| complete);
         complete.iter().filter_map(metric).collect()
     }
 
     /// Describes the settings that differ, ignoring those that always do, such as the ID.
-    fn differing_settings(&self, other: &RunSummary) -> Vec<String> {
+    fn differing_settings(&self, other: &ComparedRunReport) -> Vec<String> {
         const ALWAYS_DIFFERENT: [&str; 4] = ["id", "started_unix_ms", "seed", "partial"];
         let pairs = [(&self.run, &other.run), (&self.tool, &other.tool), (&self.host, &other.host)];
         let settings = pairs.into_iter().flat_map(|(left, right)| {
@@ -215,8 +215,8 @@ fn relative_noise(before: &[f64], after: &[f64]) -> Option<f64> {
 }
 
 /// Returns the random variation expected between two success rates: two standard errors of the difference.
-fn success_rate_noise(before: &RunSummary, after: &RunSummary) -> f64 {
-    let variance = |run: &RunSummary| {
+fn success_rate_noise(before: &ComparedRunReport, after: &ComparedRunReport) -> f64 {
+    let variance = |run: &ComparedRunReport| {
         let rate = run.metrics.success_rate;
         rate * (1.0 - rate) / run.totals.requests.max(1) as f64
     };

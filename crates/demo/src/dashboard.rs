@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_client::ClientSettings;
-use image_cloud_client::web::dashboard::actions::{Buttons, KillFn};
-use image_cloud_client::web::dashboard::request_stats::ResponseStats;
-use image_cloud_client::web::dashboard::{self, LivePage};
+use image_cloud_client::web::dashboard::actions::{DashboardButtonSet, KillNodeFn};
+use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
+use image_cloud_client::web::dashboard::{self, DashboardServer};
 
-use crate::cluster::SharedCluster;
-use crate::observer::Observer;
-use crate::progress::Progress;
+use crate::cluster::SharedLocalCluster;
+use crate::observer::DemoClusterObserver;
+use crate::progress::ProgressDisplay;
 use crate::terminal;
 
 /// Delay before a killed node is restarted.
@@ -20,15 +20,15 @@ const RESTART_DELAY: Duration = Duration::from_secs(8);
 /// Serves the page and prints its URL. Failure injection buttons are shown only for the demo's own cluster.
 pub fn open(
     settings: ClientSettings,
-    live_stats: &ResponseStats,
-    local_cluster: Option<&SharedCluster>,
-    observer: &Arc<Observer>,
-    progress: &Progress,
-) -> Option<LivePage> {
-    let buttons = local_cluster.map_or_else(Buttons::default, |local_cluster| {
+    live_stats: &SharedRequestStats,
+    local_cluster: Option<&SharedLocalCluster>,
+    observer: &Arc<DemoClusterObserver>,
+    progress: &ProgressDisplay,
+) -> Option<DashboardServer> {
+    let buttons = local_cluster.map_or_else(DashboardButtonSet::default, |local_cluster| {
         let killer = Arc::new(local_cluster.killer(RESTART_DELAY));
         let observer = observer.clone();
-        let kill: KillFn = Arc::new(move |node| {
+        let kill: KillNodeFn = Arc::new(move |node| {
             let (killer, observer) = (killer.clone(), observer.clone());
             Box::pin(async move {
                 killer(node).map_err(|error| error.to_string())?;
@@ -36,7 +36,7 @@ pub fn open(
                 Ok(format!("killed node {node}; it will restart in {} s", RESTART_DELAY.as_secs()))
             })
         });
-        Buttons::All(Some(kill))
+        DashboardButtonSet::All(Some(kill))
     });
     // Non-interactive demos may run concurrently, so use any free port.
     let port = if terminal::is_terminal() { dashboard::DEFAULT_PORT } else { 0 };

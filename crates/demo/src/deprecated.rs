@@ -1,21 +1,21 @@
 //! Forwarders that keep the released names of renamed methods working. New code must not call them.
 
-use crate::cluster::{ClusterError, LocalCluster};
+use crate::cluster::{LocalCluster, LocalClusterError};
 use crate::images::InputImage;
-use crate::observer::{ClusterSnapshot, Observer};
-use crate::options::RunOptions;
-use crate::outages::ResponseTimeline;
-use crate::progress::{MovingRate, Progress};
-use crate::record::RequestRecord;
-use crate::report::{Report, ReportInputs, ThresholdRow, ToolInfo};
+use crate::observer::{DemoClusterObserver, PolledClusterState};
+use crate::options::DemoRunOptions;
+use crate::outages::ResponseTimestamps;
+use crate::progress::{ProgressDisplay, RequestRateMeter};
+use crate::record::LoadRequestRecord;
+use crate::report::{LoadTestReport, ReportInputs, ThresholdResult, ToolVersion};
 use crate::share::ShareWorkload;
-use crate::share::plan::SharePlan;
-use crate::share::reconcile::{ImageAccounting, RightsProof};
-use crate::statistics::{Metrics, Statistics};
-use crate::threshold::Threshold;
+use crate::share::plan::ShareWorkloadPlan;
+use crate::share::reconcile::{ImageViewAccounting, ViewReconciliationTotals};
+use crate::statistics::{LoadTestMetrics, RequestStatistics};
+use crate::threshold::MetricThreshold;
 use anyhow::Result;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::event::Event;
+use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_client::api::Cluster;
 use std::time::Duration;
 
@@ -26,16 +26,16 @@ impl LocalCluster {
     }
 }
 
-impl ClusterSnapshot {
+impl PolledClusterState {
     #[deprecated(note = "renamed to `compact_line`")]
     pub fn marks(&self) -> String {
         self.compact_line()
     }
 }
 
-impl Observer {
+impl DemoClusterObserver {
     #[deprecated(note = "renamed to `poll`")]
-    pub async fn look(&self) -> Vec<Event> {
+    pub async fn look(&self) -> Vec<NodeEvent> {
         self.poll().await
     }
 
@@ -48,8 +48,8 @@ impl Observer {
     pub async fn until_settled(
         &self,
         expected: usize,
-        on_poll: impl FnMut(&[Event]) -> Result<(), ClusterError>,
-    ) -> Result<ClusterSnapshot, ClusterError> {
+        on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>,
+    ) -> Result<PolledClusterState, LocalClusterError> {
         self.wait_until_settled(expected, on_poll).await
     }
 
@@ -59,56 +59,56 @@ impl Observer {
     }
 }
 
-impl RunOptions {
+impl DemoRunOptions {
     #[deprecated(note = "renamed to `MAX_TOTAL_REQUESTS`")]
     pub const TOTAL_LIMIT: u64 = Self::MAX_TOTAL_REQUESTS;
 }
 
-impl ResponseTimeline {
+impl ResponseTimestamps {
     #[deprecated(note = "renamed to `from_records`")]
-    pub fn of(records: &[RequestRecord]) -> ResponseTimeline {
+    pub fn of(records: &[LoadRequestRecord]) -> ResponseTimestamps {
         Self::from_records(records)
     }
 }
 
-impl Progress {
+impl ProgressDisplay {
     #[deprecated(note = "renamed to `println`")]
     pub fn say(&self, text: &str) {
         self.println(text)
     }
 }
 
-impl MovingRate {
+impl RequestRateMeter {
     #[deprecated(note = "renamed to `record`")]
     pub fn look(&mut self, elapsed: Duration, done: u64) -> f64 {
         self.record(elapsed, done)
     }
 }
 
-impl RequestRecord {
+impl LoadRequestRecord {
     #[deprecated(note = "renamed to `successful_node`")]
     pub fn answered_by(&self) -> Option<NodeId> {
         self.successful_node()
     }
 }
 
-impl ToolInfo {
+impl ToolVersion {
     #[deprecated(note = "renamed to `current`")]
-    pub const fn this() -> ToolInfo {
+    pub const fn this() -> ToolVersion {
         Self::current()
     }
 }
 
-impl ThresholdRow {
+impl ThresholdResult {
     #[deprecated(note = "renamed to `evaluate_all`")]
-    pub fn all(thresholds: &[Threshold], metrics: &Metrics) -> Vec<ThresholdRow> {
+    pub fn all(thresholds: &[MetricThreshold], metrics: &LoadTestMetrics) -> Vec<ThresholdResult> {
         Self::evaluate_all(thresholds, metrics)
     }
 }
 
-impl Report {
+impl LoadTestReport {
     #[deprecated(note = "renamed to `new`")]
-    pub fn of(statistics: &Statistics, inputs: ReportInputs) -> Report {
+    pub fn of(statistics: &RequestStatistics, inputs: ReportInputs) -> LoadTestReport {
         Self::new(statistics, inputs)
     }
 
@@ -121,7 +121,7 @@ impl Report {
 impl ShareWorkload {
     #[deprecated(note = "renamed to `setup`")]
     pub async fn begin(
-        plan: SharePlan,
+        plan: ShareWorkloadPlan,
         cluster: Cluster,
         originals: Vec<InputImage>,
         run_id: &str,
@@ -130,9 +130,9 @@ impl ShareWorkload {
     }
 }
 
-impl RightsProof {
+impl ViewReconciliationTotals {
     #[deprecated(note = "renamed to `from_accounts`")]
-    pub fn of(accounts: &[ImageAccounting]) -> RightsProof {
+    pub fn of(accounts: &[ImageViewAccounting]) -> ViewReconciliationTotals {
         Self::from_accounts(accounts)
     }
 
@@ -142,16 +142,16 @@ impl RightsProof {
     }
 }
 
-impl Statistics {
+impl RequestStatistics {
     #[deprecated(note = "renamed to `from_records`")]
-    pub fn of(records: &[RequestRecord]) -> Statistics {
+    pub fn of(records: &[LoadRequestRecord]) -> RequestStatistics {
         Self::from_records(records)
     }
 }
 
-impl Threshold {
+impl MetricThreshold {
     #[deprecated(note = "renamed to `is_met`")]
-    pub fn is_kept(&self, metrics: &Metrics) -> bool {
+    pub fn is_kept(&self, metrics: &LoadTestMetrics) -> bool {
         self.is_met(metrics)
     }
 }

@@ -1,4 +1,4 @@
-//! Executes the commands of the pure [`Scenario`] and updates the progress bar.
+//! Executes the commands of the pure [`FailureScenario`] and updates the progress bar.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_client::runner::StdinHandles;
-use image_cloud_client::{Cluster, FailTarget};
+use image_cloud_client::{Cluster, SimulatedFailureTarget};
 
-use crate::clients::Counters;
-use crate::failure_scenario::{FailureCommand, Observation, Scenario};
-use crate::observer::{ClusterSnapshot, Observer, format_event};
-use crate::progress::{MovingRate, Progress};
+use crate::clients::LoadTestCounters;
+use crate::failure_scenario::{FailureCommand, FailureScenario, ScenarioObservation};
+use crate::observer::{DemoClusterObserver, PolledClusterState, format_event};
+use crate::progress::{ProgressDisplay, RequestRateMeter};
 use crate::report::text;
 
 /// How often the observer polls the nodes.
@@ -22,7 +22,7 @@ const LATE_EVENT_THRESHOLD_MS: u64 = 1000;
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Polls the nodes indefinitely and prints their events above the progress bar.
-pub async fn watch_nodes(observer: Arc<Observer>, progress: Progress, start_unix_ms: u64) {
+pub async fn watch_nodes(observer: Arc<DemoClusterObserver>, progress: ProgressDisplay, start_unix_ms: u64) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -38,18 +38,18 @@ pub async fn watch_nodes(observer: Arc<Observer>, progress: Progress, start_unix
 }
 
 /// Runs the failure scenario concurrently with the load.
-pub struct ScenarioDriver {
+pub struct FailureScenarioDriver {
     /// Client for sending commands to the nodes.
     pub cluster: Cluster,
     /// Stdin handles of the demo's nodes, which work even during a simulated failure. `None` for an attached cluster.
     pub inputs: Option<StdinHandles>,
     /// Tracks node states.
-    pub observer: Arc<Observer>,
+    pub observer: Arc<DemoClusterObserver>,
     /// Counts of completed and failed requests.
-    pub counters: Arc<Counters>,
-    pub progress: Progress,
+    pub counters: Arc<LoadTestCounters>,
+    pub progress: ProgressDisplay,
     /// Decides which nodes fail and when. `None` disables failure injection.
-    pub scenario: Option<Scenario>,
+    pub scenario: Option<FailureScenario>,
     pub start: MonotonicTime,
     /// Error messages from failed commands, for the report.
     pub troubles: Vec<String>,
@@ -57,13 +57,13 @@ pub struct ScenarioDriver {
     pub commanded: u32,
 }
 
-impl ScenarioDriver {
+impl FailureScenarioDriver {
     /// Runs the scenario and updates the progress bar indefinitely. The caller drops the future when the clients
     /// finish.
     pub async fn drive(&mut self) {
         let mut ticks = tokio::time::interval(STEP_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut rate = MovingRate::default();
+        let mut rate = RequestRateMeter::default();
         loop {
             ticks.tick().await;
             let (elapsed, done) = (now().since(self.start), self.counters.done.load(Ordering::Relaxed));
@@ -77,7 +77,7 @@ impl ScenarioDriver {
     }
 
     /// Advances the scenario by one step and executes its commands.
-    pub async fn step(&mut self, done: u64, snapshot: &ClusterSnapshot) {
+    pub async fn step(&mut self, done: u64, snapshot: &PolledClusterState) {
         let Some(scenario) = &mut self.scenario else { return };
         let observed = build_observation(now().since(self.start), done, snapshot);
         for command in scenario.step(&observed) {
@@ -94,13 +94,13 @@ impl ScenarioDriver {
 
     /// Returns whether an injected failure is still in progress.
     pub fn is_failing(&self) -> bool {
-        self.scenario.as_ref().is_some_and(Scenario::is_failing)
+        self.scenario.as_ref().is_some_and(FailureScenario::is_failing)
     }
 }
 
-/// Builds the input for [`Scenario`] and for the random failures after the report.
-pub fn build_observation(elapsed: Duration, done: u64, snapshot: &ClusterSnapshot) -> Observation {
-    Observation {
+/// Builds the input for [`FailureScenario`] and for the random failures after the report.
+pub fn build_observation(elapsed: Duration, done: u64, snapshot: &PolledClusterState) -> ScenarioObservation {
+    ScenarioObservation {
         now: elapsed,
         done,
         nodes: snapshot.nodes.clone(),
@@ -120,7 +120,7 @@ pub async fn execute_command(
     match command {
         FailureCommand::Fail { node, duration } => {
             let seconds = duration.as_secs_f64();
-            match cluster.fail(FailTarget::Node(*node), *duration).await {
+            match cluster.fail(SimulatedFailureTarget::Node(*node), *duration).await {
                 Ok(_) => Ok(format!("injecting a failure into node {node} for up to {seconds:.1} s")),
                 Err(error) => Err(format!("cannot inject a failure into node {node} for {seconds:.1} s: {error}")),
             }

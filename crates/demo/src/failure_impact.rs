@@ -3,13 +3,13 @@
 use image_cloud_base::id::NodeId;
 use serde::Serialize;
 
-use crate::outages::{Failure, ResponseTimeline};
-use crate::record::RequestRecord;
-use crate::write_probe::WriteSample;
+use crate::outages::{NodeFailureReport, ResponseTimestamps};
+use crate::record::LoadRequestRecord;
+use crate::write_probe::WriteProbeSample;
 
 /// Metrics for normal operation, or for one failure up to the node becoming Active again.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Period {
+pub struct FailurePeriodMetrics {
     /// The failed node. `None` for normal operation.
     pub failed: Option<NodeId>,
     /// Duration in seconds, truncated at the end of the load.
@@ -23,12 +23,12 @@ pub struct Period {
     /// Longest gap between responses.
     pub longest_silence_ms: Option<f64>,
     /// Key-value write statistics. `None` if there were no writes.
-    pub writes: Option<WriteStats>,
+    pub writes: Option<ProbeWriteStats>,
 }
 
 /// Statistics of the sequential probe writes to the key-value store.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct WriteStats {
+pub struct ProbeWriteStats {
     /// Number of acknowledged writes.
     pub done: u64,
     /// Number of failed writes.
@@ -38,12 +38,16 @@ pub struct WriteStats {
 }
 
 /// Start and end, in seconds since the load started.
-type Span = (f64, f64);
+type TimeRangeSecs = (f64, f64);
 
 /// Returns normal operation first, then each failure that overlaps the load.
-pub fn compute_periods(failures: &[Failure], records: &[RequestRecord], writes: &[WriteSample]) -> Vec<Period> {
-    let timeline = ResponseTimeline::from_records(records);
-    let outages: Vec<(NodeId, Span)> = failures
+pub fn compute_periods(
+    failures: &[NodeFailureReport],
+    records: &[LoadRequestRecord],
+    writes: &[WriteProbeSample],
+) -> Vec<FailurePeriodMetrics> {
+    let timeline = ResponseTimestamps::from_records(records);
+    let outages: Vec<(NodeId, TimeRangeSecs)> = failures
         .iter()
         .map(|failure| {
             (failure.node, (failure.from_s.max(0.0), failure.active_again_s.unwrap_or(timeline.end).min(timeline.end)))
@@ -72,7 +76,7 @@ pub fn compute_periods(failures: &[Failure], records: &[RequestRecord], writes: 
     periods
 }
 
-fn overlaps((from, until): Span, start: f64, finished: f64) -> bool {
+fn overlaps((from, until): TimeRangeSecs, start: f64, finished: f64) -> bool {
     start <= until && finished >= from
 }
 
@@ -81,17 +85,17 @@ fn overlaps((from, until): Span, start: f64, finished: f64) -> bool {
 /// overlaps none.
 fn summarize_period(
     failed: Option<NodeId>,
-    spans: &[Span],
-    timeline: &ResponseTimeline,
-    records: &[RequestRecord],
-    writes: &[WriteSample],
+    spans: &[TimeRangeSecs],
+    timeline: &ResponseTimestamps,
+    records: &[LoadRequestRecord],
+    writes: &[WriteProbeSample],
     overlaps_period: impl Fn(f64, f64) -> bool,
-) -> Period {
+) -> FailurePeriodMetrics {
     let successes = || records.iter().filter(|record| record.successful_node().is_some());
     let is_within = |at: f64| spans.iter().any(|(from, until)| (*from..=*until).contains(&at));
     let response_count = successes().filter(|record| is_within(record.finished.as_secs_f64())).count() as u64;
     let seconds: f64 = spans.iter().map(|(from, until)| until - from).sum();
-    let was_pending = |record: &&RequestRecord| {
+    let was_pending = |record: &&LoadRequestRecord| {
         let finished = record.finished.as_secs_f64();
         overlaps_period(finished - record.latency().as_secs_f64(), finished)
     };
@@ -99,13 +103,15 @@ fn summarize_period(
         successes().filter(was_pending).map(|record| record.latency().as_secs_f64() * 1000.0).collect();
     latencies.sort_by(f64::total_cmp);
     let gaps = spans.iter().filter_map(|(from, until)| timeline.longest_gap_ms(*from, *until));
-    let write_overlaps = |write: &&WriteSample| overlaps_period(write.sent.as_secs_f64(), write.finished.as_secs_f64());
+    let write_overlaps =
+        |write: &&WriteProbeSample| overlaps_period(write.sent.as_secs_f64(), write.finished.as_secs_f64());
     let longest_write =
         writes.iter().filter(write_overlaps).map(|write| write.finished.saturating_sub(write.sent)).max();
     // Count each write once, in the period in which it started.
-    let started_writes: Vec<&WriteSample> = writes.iter().filter(|write| is_within(write.sent.as_secs_f64())).collect();
+    let started_writes: Vec<&WriteProbeSample> =
+        writes.iter().filter(|write| is_within(write.sent.as_secs_f64())).collect();
     let done = started_writes.iter().filter(|write| write.is_done).count() as u64;
-    Period {
+    FailurePeriodMetrics {
         failed,
         seconds,
         answers: response_count,
@@ -113,7 +119,7 @@ fn summarize_period(
         p50_ms: latencies.get(latencies.len().div_ceil(2).saturating_sub(1)).copied(),
         max_ms: latencies.last().copied(),
         longest_silence_ms: gaps.reduce(f64::max),
-        writes: longest_write.map(|longest| WriteStats {
+        writes: longest_write.map(|longest| ProbeWriteStats {
             done,
             failed: started_writes.len() as u64 - done,
             max_ms: longest.as_secs_f64() * 1000.0,
@@ -134,8 +140,9 @@ mod tests {
         // Ten responses per second until 6 s, with a gap from 2.0 s (node 1 fails) to 2.5 s. Node 1 is Active again at
         // 4.14 s.
         let timestamps = (1..=60).map(|index| index * 100).filter(|at| !(2001..2500).contains(at));
-        let records: Vec<RequestRecord> = timestamps.map(|at| fixture::success_record(at, 2, at - 40, at)).collect();
-        let write = |sent, finished, is_done| WriteSample {
+        let records: Vec<LoadRequestRecord> =
+            timestamps.map(|at| fixture::success_record(at, 2, at - 40, at)).collect();
+        let write = |sent, finished, is_done| WriteProbeSample {
             sent: Duration::from_millis(sent),
             finished: Duration::from_millis(finished),
             is_done,
@@ -148,8 +155,8 @@ mod tests {
         assert_eq!((normal.p50_ms, failure.max_ms), (Some(40.0), Some(40.0)));
         assert!(failure.longest_silence_ms.is_some_and(|gap| (gap - 500.0).abs() < 1.0), "{failure:?}");
         assert!(normal.longest_silence_ms.is_some_and(|gap| gap < 101.0), "{normal:?}");
-        assert_eq!(failure.writes, Some(WriteStats { done: 1, failed: 0, max_ms: 250.0 }));
-        assert_eq!(normal.writes, Some(WriteStats { done: 1, failed: 1, max_ms: 10.0 }));
+        assert_eq!(failure.writes, Some(ProbeWriteStats { done: 1, failed: 0, max_ms: 250.0 }));
+        assert_eq!(normal.writes, Some(ProbeWriteStats { done: 1, failed: 1, max_ms: 10.0 }));
     }
 
     #[test]

@@ -28,7 +28,7 @@ const FAILURE_SPAN_PERCENT: u64 = 20;
 
 /// How a failure ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecoveryMode {
+pub enum FailureEndTrigger {
     /// The node receives [`FailureCommand::Recover`].
     OnCommand,
     /// The node recovers on its own after the duration in [`FailureCommand::Fail`].
@@ -36,15 +36,15 @@ pub enum RecoveryMode {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct ScenarioSettings {
+pub struct FailureScenarioSettings {
     /// Total number of requests in the run.
     pub total: u64,
-    pub ending: RecoveryMode,
+    pub ending: FailureEndTrigger,
 }
 
 /// A snapshot of the run's progress and node states.
 #[derive(Clone, Debug)]
-pub struct Observation {
+pub struct ScenarioObservation {
     /// Time since the load started.
     pub now: Duration,
     /// Number of completed requests.
@@ -54,7 +54,7 @@ pub struct Observation {
     pub coordinator: Option<NodeId>,
 }
 
-impl Observation {
+impl ScenarioObservation {
     /// Returns whether every node is Active.
     pub fn all_active(&self) -> bool {
         self.nodes.values().all(|state| *state == Some(NodeState::Active))
@@ -75,58 +75,60 @@ pub enum FailureCommand {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum FailureScenarioPhase {
     Waiting { completed_failures: u64 },
     Failing { completed_failures: u64, node: NodeId, since: Duration, duration: Duration },
 }
 
 /// State machine for the failure scenario.
 #[derive(Clone, Debug)]
-pub struct Scenario {
-    settings: ScenarioSettings,
-    phase: Phase,
+pub struct FailureScenario {
+    settings: FailureScenarioSettings,
+    phase: FailureScenarioPhase,
     last_failed: Option<NodeId>,
 }
 
-impl Scenario {
+impl FailureScenario {
     /// Creates a scenario with no failures yet.
-    pub fn new(settings: ScenarioSettings) -> Self {
-        Scenario { settings, phase: Phase::Waiting { completed_failures: 0 }, last_failed: None }
+    pub fn new(settings: FailureScenarioSettings) -> Self {
+        FailureScenario { settings, phase: FailureScenarioPhase::Waiting { completed_failures: 0 }, last_failed: None }
     }
 
     /// Returns whether an injected failure is still in progress.
     pub fn is_failing(&self) -> bool {
-        matches!(self.phase, Phase::Failing { .. })
+        matches!(self.phase, FailureScenarioPhase::Failing { .. })
     }
 
     /// Advances the scenario and returns the commands that are due.
-    pub fn step(&mut self, observed: &Observation) -> Vec<FailureCommand> {
+    pub fn step(&mut self, observed: &ScenarioObservation) -> Vec<FailureCommand> {
         match self.phase {
-            Phase::Waiting { completed_failures } => self.try_start_failure(completed_failures, observed),
-            Phase::Failing { completed_failures, node, since, duration } => {
+            FailureScenarioPhase::Waiting { completed_failures } => {
+                self.try_start_failure(completed_failures, observed)
+            }
+            FailureScenarioPhase::Failing { completed_failures, node, since, duration } => {
                 let elapsed = observed.now.saturating_sub(since);
                 let is_over = match self.settings.ending {
-                    RecoveryMode::OnCommand => {
+                    FailureEndTrigger::OnCommand => {
                         let is_span_complete = self.percent_done(observed)
                             >= Self::start_percent(completed_failures) + FAILURE_SPAN_PERCENT;
                         elapsed >= MAX_FAILURE_DURATION || (elapsed >= MIN_FAILURE_DURATION && is_span_complete)
                     }
-                    RecoveryMode::Estimated => elapsed >= duration,
+                    FailureEndTrigger::Estimated => elapsed >= duration,
                 };
                 if !is_over {
                     return Vec::new();
                 }
                 self.last_failed = Some(node);
-                self.phase = Phase::Waiting { completed_failures: completed_failures + 1 };
+                self.phase = FailureScenarioPhase::Waiting { completed_failures: completed_failures + 1 };
                 match self.settings.ending {
-                    RecoveryMode::OnCommand => vec![FailureCommand::Recover { node }],
-                    RecoveryMode::Estimated => Vec::new(),
+                    FailureEndTrigger::OnCommand => vec![FailureCommand::Recover { node }],
+                    FailureEndTrigger::Estimated => Vec::new(),
                 }
             }
         }
     }
 
-    fn try_start_failure(&mut self, completed_failures: u64, observed: &Observation) -> Vec<FailureCommand> {
+    fn try_start_failure(&mut self, completed_failures: u64, observed: &ScenarioObservation) -> Vec<FailureCommand> {
         let is_due = completed_failures < 2 && self.percent_done(observed) >= Self::start_percent(completed_failures);
         // A failure would have no effect once all requests have completed.
         if !is_due || !observed.all_active() || observed.done >= self.settings.total {
@@ -140,10 +142,10 @@ impl Scenario {
         };
         let Some(node) = victim else { return Vec::new() };
         let duration = match self.settings.ending {
-            RecoveryMode::OnCommand => MAX_FAILURE_DURATION,
-            RecoveryMode::Estimated => self.estimate_duration(observed),
+            FailureEndTrigger::OnCommand => MAX_FAILURE_DURATION,
+            FailureEndTrigger::Estimated => self.estimate_duration(observed),
         };
-        self.phase = Phase::Failing { completed_failures, node, since: observed.now, duration };
+        self.phase = FailureScenarioPhase::Failing { completed_failures, node, since: observed.now, duration };
         vec![FailureCommand::Fail { node, duration }]
     }
 
@@ -151,12 +153,12 @@ impl Scenario {
         if completed_failures == 0 { FIRST_FAILURE_PERCENT } else { SECOND_FAILURE_PERCENT }
     }
 
-    fn percent_done(&self, observed: &Observation) -> u64 {
+    fn percent_done(&self, observed: &ScenarioObservation) -> u64 {
         observed.done * 100 / self.settings.total.max(1)
     }
 
     /// Estimates how long the next 20% of the requests will take at the current rate with one node down.
-    fn estimate_duration(&self, observed: &Observation) -> Duration {
+    fn estimate_duration(&self, observed: &ScenarioObservation) -> Duration {
         let nodes = observed.nodes.len().max(2) as f64;
         let span_requests = self.settings.total as f64 * FAILURE_SPAN_PERCENT as f64 / 100.0;
         let seconds = observed.now.as_secs_f64() / observed.done.max(1) as f64 * span_requests * nodes / (nodes - 1.0);
@@ -167,23 +169,23 @@ impl Scenario {
 /// Random failures after the report: every 30 seconds, each Active node has a 20% chance of failing for 10 to 20
 /// seconds.
 #[derive(Debug)]
-pub struct RandomFailures {
+pub struct RandomFailureScheduler {
     rng: Xoshiro256PlusPlus,
     next_draw: Duration,
 }
 
-impl RandomFailures {
+impl RandomFailureScheduler {
     const DRAW_INTERVAL: Duration = Duration::from_secs(30);
     const PROBABILITY: f64 = 0.2;
     const DURATION_MS: std::ops::RangeInclusive<u64> = 10_000..=20_000;
 
     /// Creates the schedule. The first draw is 30 seconds after `now`.
     pub fn new(seed: u64, now: Duration) -> Self {
-        RandomFailures { rng: Xoshiro256PlusPlus::seed_from_u64(seed), next_draw: now + Self::DRAW_INTERVAL }
+        RandomFailureScheduler { rng: Xoshiro256PlusPlus::seed_from_u64(seed), next_draw: now + Self::DRAW_INTERVAL }
     }
 
     /// Returns the commands that are due.
-    pub fn step(&mut self, observed: &Observation) -> Vec<FailureCommand> {
+    pub fn step(&mut self, observed: &ScenarioObservation) -> Vec<FailureCommand> {
         if observed.now < self.next_draw {
             return Vec::new();
         }
@@ -207,13 +209,13 @@ mod tests {
 
     const ACTIVE: Option<NodeState> = Some(NodeState::Active);
 
-    fn observe(now_ms: u64, done: u64, coordinator: u16, states: [Option<NodeState>; 3]) -> Observation {
+    fn observe(now_ms: u64, done: u64, coordinator: u16, states: [Option<NodeState>; 3]) -> ScenarioObservation {
         let nodes = (1..).map(NodeId).zip(states).collect();
-        Observation { now: Duration::from_millis(now_ms), done, nodes, coordinator: Some(NodeId(coordinator)) }
+        ScenarioObservation { now: Duration::from_millis(now_ms), done, nodes, coordinator: Some(NodeId(coordinator)) }
     }
 
-    fn run(ending: RecoveryMode, observations: &[Observation]) -> Vec<Vec<FailureCommand>> {
-        let mut scenario = Scenario::new(ScenarioSettings { total: 1000, ending });
+    fn run(ending: FailureEndTrigger, observations: &[ScenarioObservation]) -> Vec<Vec<FailureCommand>> {
+        let mut scenario = FailureScenario::new(FailureScenarioSettings { total: 1000, ending });
         observations.iter().map(|observation| scenario.step(observation)).collect()
     }
 
@@ -228,7 +230,7 @@ mod tests {
     #[test]
     fn coordinator_fails_at_25_percent_and_another_node_at_65() {
         let commands = run(
-            RecoveryMode::OnCommand,
+            FailureEndTrigger::OnCommand,
             &[
                 observe(0, 0, 2, [ACTIVE; 3]),
                 observe(2490, 249, 2, [ACTIVE; 3]),
@@ -263,7 +265,7 @@ mod tests {
     #[test]
     fn failure_lasts_between_one_and_five_seconds() {
         let fast = run(
-            RecoveryMode::OnCommand,
+            FailureEndTrigger::OnCommand,
             &[
                 observe(100, 250, 1, [ACTIVE; 3]),
                 observe(1099, 900, 2, [None, ACTIVE, ACTIVE]),
@@ -272,7 +274,7 @@ mod tests {
         );
         assert_eq!(fast, [fail(1, 5000), vec![], recover(1)]);
         let slow = run(
-            RecoveryMode::OnCommand,
+            FailureEndTrigger::OnCommand,
             &[
                 observe(100, 250, 1, [ACTIVE; 3]),
                 observe(5099, 260, 2, [None, ACTIVE, ACTIVE]),
@@ -286,7 +288,7 @@ mod tests {
     fn duration_is_estimated_without_recover_command() {
         // 250 requests took 2 s, so 200 more take 1.6 s with three nodes and 1.5 times as long with two.
         let commands = run(
-            RecoveryMode::Estimated,
+            FailureEndTrigger::Estimated,
             &[
                 observe(2000, 250, 1, [ACTIVE; 3]),
                 observe(4399, 420, 2, [None, ACTIVE, ACTIVE]),
@@ -301,27 +303,27 @@ mod tests {
     fn no_failure_without_coordinator_or_remaining_requests() {
         let mut no_coordinator = observe(2500, 250, 1, [ACTIVE; 3]);
         no_coordinator.coordinator = None;
-        assert_eq!(run(RecoveryMode::OnCommand, &[no_coordinator]), [vec![]]);
-        assert_eq!(run(RecoveryMode::OnCommand, &[observe(900, 1000, 1, [ACTIVE; 3])]), [vec![]]);
+        assert_eq!(run(FailureEndTrigger::OnCommand, &[no_coordinator]), [vec![]]);
+        assert_eq!(run(FailureEndTrigger::OnCommand, &[observe(900, 1000, 1, [ACTIVE; 3])]), [vec![]]);
     }
 
     #[test]
     fn single_node_fails_only_once() {
-        let single_node = |now_ms, done| Observation {
+        let single_node = |now_ms, done| ScenarioObservation {
             now: Duration::from_millis(now_ms),
             done,
             nodes: [(NodeId(1), ACTIVE)].into(),
             coordinator: Some(NodeId(1)),
         };
         let commands =
-            run(RecoveryMode::OnCommand, &[single_node(100, 250), single_node(1200, 450), single_node(2000, 700)]);
+            run(FailureEndTrigger::OnCommand, &[single_node(100, 250), single_node(1200, 450), single_node(2000, 700)]);
         assert_eq!(commands, [fail(1, 5000), recover(1), vec![]]);
     }
 
     #[test]
     fn random_failures_are_seeded_and_match_documented_distribution() {
         let commands_for = |seed| {
-            let mut failures = RandomFailures::new(seed, Duration::ZERO);
+            let mut failures = RandomFailureScheduler::new(seed, Duration::ZERO);
             (1..=400u64).map(|tick| failures.step(&observe(tick * 15_000, 0, 1, [ACTIVE; 3]))).collect::<Vec<_>>()
         };
         assert_eq!(commands_for(5), commands_for(5));
@@ -334,6 +336,6 @@ mod tests {
             };
             assert!((10.0..=20.0).contains(&duration.as_secs_f64()));
         }
-        assert!(RandomFailures::new(5, Duration::ZERO).step(&observe(29_999, 0, 1, [ACTIVE; 3])).is_empty());
+        assert!(RandomFailureScheduler::new(5, Duration::ZERO).step(&observe(29_999, 0, 1, [ACTIVE; 3])).is_empty());
     }
 }

@@ -6,25 +6,25 @@ use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_node::actor::process_stats;
 use sysinfo::System;
 
-use crate::report::{HostInfo, ResourceUsage};
+use crate::report::{HostMachineSpecs, ResourceUsage};
 
-pub fn host_info() -> HostInfo {
+pub fn host_info() -> HostMachineSpecs {
     let mut system = System::new();
     system.refresh_memory();
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    HostInfo { cores, memory_bytes: system.total_memory(), os: std::env::consts::OS }
+    HostMachineSpecs { cores, memory_bytes: system.total_memory(), os: std::env::consts::OS }
 }
 
 /// Measures this process's resource usage from a starting point.
 #[derive(Debug)]
-pub struct UsageMeter {
+pub struct ProcessUsageMeter {
     started_at: MonotonicTime,
     cpu_before: Duration,
 }
 
-impl UsageMeter {
-    pub fn start() -> UsageMeter {
-        UsageMeter { started_at: now(), cpu_before: process_stats::usage().cpu }
+impl ProcessUsageMeter {
+    pub fn start() -> ProcessUsageMeter {
+        ProcessUsageMeter { started_at: now(), cpu_before: process_stats::usage().cpu }
     }
 
     /// Returns the usage so far. Memory is sampled only here, since it peaks at the end when all records are held.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use image_cloud_image::synthetic_photo::{EncodingError, generate_photos};
-use image_cloud_image::{Format, Limits, capacity, probe};
+use image_cloud_image::{ImageFileFormat, ImageSizeLimits, capacity, probe};
 use thiserror::Error;
 
 /// An image file that the clients send.
@@ -51,7 +51,8 @@ pub fn generate(seed: u64) -> Result<Vec<InputImage>, InputImageError> {
     let generated = generate_photos(seed)?.into_iter().zip(1..);
     Ok(generated
         .map(|(photograph, number)| {
-            let (format, extension) = if photograph.format == Format::Jpeg { ("jpeg", "jpg") } else { ("png", "png") };
+            let (format, extension) =
+                if photograph.format == ImageFileFormat::Jpeg { ("jpeg", "jpg") } else { ("png", "png") };
             let (size, bytes) = (photograph.size, photograph.bytes.into());
             InputImage { name: format!("demo-{number}.{extension}"), format, size, takes_label: true, bytes }
         })
@@ -89,7 +90,7 @@ pub fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages
         if total_bytes > MAX_TOTAL_BYTES {
             return Err(InputImageError::TooMuch { path: directory.to_owned() });
         }
-        match fs::read(&path).ok().and_then(|bytes| Some((Format::detect(&bytes)?, bytes))) {
+        match fs::read(&path).ok().and_then(|bytes| Some((ImageFileFormat::detect(&bytes)?, bytes))) {
             Some((format, bytes)) => loaded.pictures.push(build_input_image(name, format, bytes, check_label_capacity)),
             None => loaded.skipped.push(name),
         }
@@ -100,8 +101,8 @@ pub fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages
     Ok(loaded)
 }
 
-fn build_input_image(name: String, format: Format, bytes: Vec<u8>, check_label_capacity: bool) -> InputImage {
-    let limits = Limits::default();
+fn build_input_image(name: String, format: ImageFileFormat, bytes: Vec<u8>, check_label_capacity: bool) -> InputImage {
+    let limits = ImageSizeLimits::default();
     let media_type = format.media_type();
     let has_capacity =
         || capacity(&bytes, &limits).is_ok_and(|capacity| capacity.label_bytes >= MIN_LABEL_CAPACITY_BYTES);

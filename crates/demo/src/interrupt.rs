@@ -5,28 +5,28 @@ use std::future::Future;
 
 use tokio::sync::watch;
 
-use image_cloud_base::signals::ShutdownListener;
 pub use image_cloud_base::signals::ShutdownSignal;
+use image_cloud_base::signals::ShutdownSignalListener;
 
 /// Broadcasts the first signal received.
-pub struct Signals(watch::Receiver<Option<ShutdownSignal>>);
+pub struct ShutdownSignalWatcher(watch::Receiver<Option<ShutdownSignal>>);
 
 /// Installs the signal handlers.
 ///
 /// # Errors
 /// Fails if a handler cannot be registered.
-pub fn listen() -> std::io::Result<Signals> {
-    let mut signals = ShutdownListener::listen()?;
+pub fn listen() -> std::io::Result<ShutdownSignalWatcher> {
+    let mut signals = ShutdownSignalListener::listen()?;
     let (sender, receiver) = watch::channel(None);
     tokio::spawn(async move {
         // If all receivers are gone, the run is already over.
         let _ = sender.send(Some(signals.next().await));
         std::process::exit(i32::from(signals.next().await.exit_code()));
     });
-    Ok(Signals(receiver))
+    Ok(ShutdownSignalWatcher(receiver))
 }
 
-impl Signals {
+impl ShutdownSignalWatcher {
     /// Runs `work`, canceling it on a signal. If a signal was already received, `work` is never polled.
     ///
     /// # Errors
@@ -54,7 +54,7 @@ mod tests {
     #[tokio::test]
     async fn signal_cancels_running_and_later_work() {
         let (sender, receiver) = watch::channel(None);
-        let signals = Signals(receiver);
+        let signals = ShutdownSignalWatcher(receiver);
         assert_eq!(signals.run_until_interrupted(async { 7 }).await, Ok(7));
         let pending_work = signals.run_until_interrupted(async {
             sender.send(Some(ShutdownSignal::Terminated)).unwrap();

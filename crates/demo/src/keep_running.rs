@@ -6,12 +6,12 @@ use std::time::Duration;
 use image_cloud_base::time::{now, unix_millis};
 
 use crate::driver::{POLL_INTERVAL, build_observation, execute_command};
-use crate::failure_scenario::RandomFailures;
+use crate::failure_scenario::RandomFailureScheduler;
 use crate::observer::format_event;
-use crate::options::FailureMode;
+use crate::options::FailureInjectionMode;
 use crate::outages::seconds_since;
 use crate::report::text;
-use crate::setup::PreparedRun;
+use crate::setup::PreparedLoadTest;
 use crate::terminal;
 
 /// Idle time after which the node states are printed.
@@ -19,13 +19,13 @@ const STATE_LINE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Injects failures and prints events until the output is closed. The caller drops the future on Ctrl-C. Printed times
 /// are relative to `start_unix_ms`, the start of the load.
-pub async fn keep_running(prepared: &PreparedRun, start_unix_ms: u64) {
-    let PreparedRun { options, cluster, observer, own, .. } = prepared;
+pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
+    let PreparedLoadTest { options, cluster, observer, own, .. } = prepared;
     let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
     // Inject failures into an attached cluster only on request. With `--failures random`, the demo's nodes simulate
     // failures themselves.
-    let may_fail = own.is_some() || options.arguments.failures.is_some_and(|mode| mode != FailureMode::None);
-    let injects_failures = may_fail && options.failures != FailureMode::Random;
+    let may_fail = own.is_some() || options.arguments.failures.is_some_and(|mode| mode != FailureInjectionMode::None);
+    let injects_failures = may_fail && options.failures != FailureInjectionMode::Random;
     let start = now();
     let failure_note = if injects_failures {
         "and the demo will occasionally inject a failure"
@@ -35,7 +35,7 @@ pub async fn keep_running(prepared: &PreparedRun, start_unix_ms: u64) {
     if !terminal::print(&format!("\nThe nodes are still running, {failure_note}. Press Ctrl-C to stop them.\n")) {
         return;
     }
-    let mut random_failures = RandomFailures::new(options.seed, Duration::ZERO);
+    let mut random_failures = RandomFailureScheduler::new(options.seed, Duration::ZERO);
     let mut next_state_line = STATE_LINE_INTERVAL;
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -8,38 +8,38 @@ use std::time::Duration;
 use actix::Actor;
 use anyhow::{Context, Result};
 use image_cloud_base::time::{now, unix_millis};
-use image_cloud_client::web::dashboard::request_stats::ResponseStats;
-use image_cloud_image::{ClusterKey, Limits};
+use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
+use image_cloud_image::{ClusterKey, ImageSizeLimits};
 use tokio::sync::{mpsc, watch};
 
-use crate::clients::{Counters, LoadClient, LoadContext, LoadModel, SendAll};
-use crate::driver::{POLL_INTERVAL, ScenarioDriver, watch_nodes};
-use crate::failure_scenario::{RecoveryMode, Scenario, ScenarioSettings};
-use crate::host_info::UsageMeter;
-use crate::interrupt::{ShutdownSignal, Signals};
-use crate::options::FailureMode;
-use crate::record::{RequestOutcome, RequestRecord};
+use crate::clients::{LoadTestClient, LoadTestContext, LoadTestCounters, RequestArrivalModel, SendAllRequests};
+use crate::driver::{FailureScenarioDriver, POLL_INTERVAL, watch_nodes};
+use crate::failure_scenario::{FailureEndTrigger, FailureScenario, FailureScenarioSettings};
+use crate::host_info::ProcessUsageMeter;
+use crate::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
+use crate::options::FailureInjectionMode;
+use crate::record::{LoadRequestOutcome, LoadRequestRecord};
 use crate::report::{ResourceUsage, VerificationStats};
-use crate::request_plan::{LoadPlan, WorkMix};
+use crate::request_plan::{LoadTestPlan, OperationMix};
 use crate::response_check::ImageChecker;
-use crate::setup::PreparedRun;
+use crate::setup::PreparedLoadTest;
 use crate::share;
-use crate::share::reconcile::RightsProof;
+use crate::share::reconcile::ViewReconciliationTotals;
 use crate::verifier::{self, VerificationResults};
-use crate::write_probe::{WriteProbe, WriteSample};
+use crate::write_probe::{WriteProbe, WriteProbeSample};
 
 /// How long to wait after the load for every node to become Active again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The results of the load phase.
-pub struct LoadResult {
+pub struct LoadTestResult {
     /// One record per request, in plan order.
-    pub records: Vec<RequestRecord>,
+    pub records: Vec<LoadRequestRecord>,
     /// Verification counts and cost.
     pub verification: VerificationStats,
     pub start_unix_ms: u64,
     /// Probe writes to the key-value store during the load. Empty for an attached cluster.
-    pub writes: Vec<WriteSample>,
+    pub writes: Vec<WriteProbeSample>,
     /// CPU time and memory of the demo process.
     pub demo_process: ResourceUsage,
     /// Notes for the report.
@@ -49,16 +49,17 @@ pub struct LoadResult {
     /// Whether all nodes recovered in time.
     pub all_back: bool,
     /// The rights proof, with `--op share`.
-    pub rights: Option<RightsProof>,
+    pub rights: Option<ViewReconciliationTotals>,
 }
 
 /// Sends the planned requests until all complete or the user interrupts.
 ///
 /// # Errors
 /// Fails if a thread cannot be spawned or a task panics.
-pub async fn run_load(prepared: &mut PreparedRun, signals: &Signals) -> Result<LoadResult> {
-    let PreparedRun { options, run, host, pictures, progress, cluster, observer, share, answers, own, .. } = &*prepared;
-    let plan = LoadPlan {
+pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalWatcher) -> Result<LoadTestResult> {
+    let PreparedLoadTest { options, run, host, pictures, progress, cluster, observer, share, answers, own, .. } =
+        &*prepared;
+    let plan = LoadTestPlan {
         seed: options.seed,
         run_id: run.id.clone(),
         clients: run.clients,
@@ -72,22 +73,22 @@ pub async fn run_load(prepared: &mut PreparedRun, signals: &Signals) -> Result<L
     let cluster_key = local_key.or_else(|| options.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)));
     // Leave half the cores to the nodes, which need them more than verification does.
     let verify_workers = (host.cores / 2).max(1);
-    let checker = Arc::new(ImageChecker { cluster_key, limits: Limits::default() });
+    let checker = Arc::new(ImageChecker { cluster_key, limits: ImageSizeLimits::default() });
     let (queue, workers) = verifier::spawn_workers(checker, verify_workers)?;
     let (records, receiver) = mpsc::channel(1024);
     let collector = tokio::spawn(collect_records(receiver, answers.clone()));
     let (stop_sender, stop) = watch::channel(false);
-    let counters = Arc::new(Counters::default());
+    let counters = Arc::new(LoadTestCounters::default());
 
     observer.poll().await;
     observer.start_measuring();
-    let usage_meter = UsageMeter::start();
+    let usage_meter = ProcessUsageMeter::start();
     let (start, start_unix_ms) = (now(), unix_millis());
-    let context = Arc::new(LoadContext {
+    let context = Arc::new(LoadTestContext {
         service: Arc::new(cluster.clone()),
         plan,
         pictures: pictures.clone(),
-        model: run.rate.map_or(LoadModel::Closed, |rate| LoadModel::Open { rate }),
+        model: run.rate.map_or(RequestArrivalModel::Closed, |rate| RequestArrivalModel::Open { rate }),
         verify: options.arguments.verify,
         queue,
         counters: counters.clone(),
@@ -96,16 +97,16 @@ pub async fn run_load(prepared: &mut PreparedRun, signals: &Signals) -> Result<L
         start,
         share: share.clone(),
     });
-    let clients: Vec<_> = (0..run.clients).map(|index| LoadClient::new(index, context.clone()).start()).collect();
+    let clients: Vec<_> = (0..run.clients).map(|index| LoadTestClient::new(index, context.clone()).start()).collect();
     drop(context);
 
     // Never write keys to an attached cluster.
     let writer = own.as_ref().map(|_| WriteProbe::start(cluster.clone(), start));
     let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
-    let ending = if inputs.is_some() { RecoveryMode::OnCommand } else { RecoveryMode::Estimated };
-    let scenario =
-        (options.failures == FailureMode::Scenario).then(|| Scenario::new(ScenarioSettings { total, ending }));
-    let mut driver = ScenarioDriver {
+    let ending = if inputs.is_some() { FailureEndTrigger::OnCommand } else { FailureEndTrigger::Estimated };
+    let scenario = (options.failures == FailureInjectionMode::Scenario)
+        .then(|| FailureScenario::new(FailureScenarioSettings { total, ending }));
+    let mut driver = FailureScenarioDriver {
         cluster: cluster.clone(),
         inputs,
         observer: observer.clone(),
@@ -117,7 +118,8 @@ pub async fn run_load(prepared: &mut PreparedRun, signals: &Signals) -> Result<L
         commanded: 0,
     };
     let watcher = tokio::spawn(watch_nodes(observer.clone(), progress.clone(), start_unix_ms));
-    let mut clients_done = Box::pin(futures::future::join_all(clients.iter().map(|client| client.send(SendAll))));
+    let mut clients_done =
+        Box::pin(futures::future::join_all(clients.iter().map(|client| client.send(SendAllRequests))));
     let load_phase = signals.run_until_interrupted(async {
         tokio::select! {
             _ = &mut clients_done => {}
@@ -163,10 +165,23 @@ pub async fn run_load(prepared: &mut PreparedRun, signals: &Signals) -> Result<L
         workers: verify_workers,
     };
     let records = apply_findings(records, findings);
-    Ok(LoadResult { records, verification, start_unix_ms, writes, demo_process, notes, cut_short_by, all_back, rights })
+    Ok(LoadTestResult {
+        records,
+        verification,
+        start_unix_ms,
+        writes,
+        demo_process,
+        notes,
+        cut_short_by,
+        all_back,
+        rights,
+    })
 }
 
-async fn collect_records(mut receiver: mpsc::Receiver<RequestRecord>, live_stats: ResponseStats) -> Vec<RequestRecord> {
+async fn collect_records(
+    mut receiver: mpsc::Receiver<LoadRequestRecord>,
+    live_stats: SharedRequestStats,
+) -> Vec<LoadRequestRecord> {
     let mut records = Vec::new();
     while let Some(record) = receiver.recv().await {
         live_stats.record(record.successful_node().map(|node| (node, record.latency())));
@@ -176,21 +191,21 @@ async fn collect_records(mut receiver: mpsc::Receiver<RequestRecord>, live_stats
 }
 
 /// Sorts the records into plan order and marks the responses that failed verification.
-fn apply_findings(mut records: Vec<RequestRecord>, findings: VerificationResults) -> Vec<RequestRecord> {
+fn apply_findings(mut records: Vec<LoadRequestRecord>, findings: VerificationResults) -> Vec<LoadRequestRecord> {
     records.sort_by_key(|record| record.index);
     for (index, why) in findings.wrong {
         if let Ok(position) = records.binary_search_by_key(&index, |record| record.index)
-            && let RequestOutcome::Answered { node, .. } = records[position].outcome
+            && let LoadRequestOutcome::Answered { node, .. } = records[position].outcome
         {
-            records[position].outcome = RequestOutcome::Wrong { node, why };
+            records[position].outcome = LoadRequestOutcome::Wrong { node, why };
         }
     }
     records
 }
 
 /// Waits until every node is Active again, so that the report includes the last recovery. Returns `false` on timeout.
-async fn wait_for_recovery(driver: &mut ScenarioDriver, failures: FailureMode, total: u64) -> bool {
-    if failures == FailureMode::None {
+async fn wait_for_recovery(driver: &mut FailureScenarioDriver, failures: FailureInjectionMode, total: u64) -> bool {
+    if failures == FailureInjectionMode::None {
         driver.observer.poll().await;
         return true;
     }
@@ -210,8 +225,13 @@ async fn wait_for_recovery(driver: &mut ScenarioDriver, failures: FailureMode, t
     }
 }
 
-fn report_notes(driver: &ScenarioDriver, prepared: &mut PreparedRun, total: u64, is_interrupted: bool) -> Vec<String> {
-    let PreparedRun { options, run, host, notes, own, .. } = prepared;
+fn report_notes(
+    driver: &FailureScenarioDriver,
+    prepared: &mut PreparedLoadTest,
+    total: u64,
+    is_interrupted: bool,
+) -> Vec<String> {
+    let PreparedLoadTest { options, run, host, notes, own, .. } = prepared;
     let mut notes = std::mem::take(notes);
     match own {
         Some(local_cluster) => {
@@ -228,7 +248,7 @@ fn report_notes(driver: &ScenarioDriver, prepared: &mut PreparedRun, total: u64,
             driver.commanded
         ));
     }
-    if options.arguments.op == WorkMix::Share {
+    if options.arguments.op == OperationMix::Share {
         if run.rate.is_none() {
             notes.push(format!(
                 "each client is a user with {} requests in flight, as if using several devices concurrently",

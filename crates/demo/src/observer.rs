@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::{Load, NodeId};
-use image_cloud_base::protocol::event::{Event, EventKind};
-use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
+use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
-use image_cloud_client::observe::{self, PollResult};
+use image_cloud_client::observe::{self, ClusterPollResult};
 use image_cloud_client::{ClientError, ClientSettings, Cluster};
 use parking_lot::Mutex;
 
-use crate::cluster::ClusterError;
+use crate::cluster::LocalClusterError;
 use crate::outages::{self, UnresponsivePeriod};
-use crate::report::{NodeRow, ResourceUsage, text};
+use crate::report::{NodeReportRow, ResourceUsage, text};
 
 /// Maximum number of events retained for the report. Later events are still printed.
 const MAX_EVENTS: usize = 100_000;
@@ -26,14 +26,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The cluster's state at the last poll.
 #[derive(Clone, Debug, Default)]
-pub struct ClusterSnapshot {
+pub struct PolledClusterState {
     /// Every node that has ever responded, with its state, or `None` if it missed the last poll.
     pub nodes: BTreeMap<NodeId, Option<NodeState>>,
     /// The confirmed coordinator with the highest term reported by any node.
-    pub coordinator: Option<Leadership>,
+    pub coordinator: Option<ElectedCoordinator>,
 }
 
-impl ClusterSnapshot {
+impl PolledClusterState {
     /// Returns whether at least `expected` nodes have responded, all are Active, and one of them is the coordinator.
     pub fn is_settled(&self, expected: usize) -> bool {
         let active = self.nodes.values().filter(|state| **state == Some(NodeState::Active)).count();
@@ -59,7 +59,7 @@ impl ClusterSnapshot {
 
 /// A node's counters accumulated since the load started. Unlike the node's own counters, they survive restarts.
 #[derive(Clone, Copy, Debug, Default)]
-struct CounterSums {
+struct AccumulatedNodeCounters {
     cpu_ms: u64,
     jobs_done: u64,
     jobs_refused: u64,
@@ -67,7 +67,7 @@ struct CounterSums {
     placements: u64,
 }
 
-impl CounterSums {
+impl AccumulatedNodeCounters {
     /// Adds the delta between two statuses. If the node restarted in between, adds the new process's full counts.
     fn add(&mut self, previous: Option<&NodeStatus>, status: &NodeStatus) {
         let previous = previous.filter(|previous| previous.uptime_ms <= status.uptime_ms);
@@ -90,20 +90,20 @@ struct ObservedNode {
     last_response_unix_ms: u64,
     /// Wall-clock time of the first missed poll since the last response. `None` if the node responded to the last poll.
     first_miss_unix_ms: Option<u64>,
-    sums: CounterSums,
+    sums: AccumulatedNodeCounters,
     load_sum: f64,
     samples: u64,
-    load_max: Load,
+    load_max: NodeLoad,
     memory_max: u64,
 }
 
 #[derive(Debug, Default)]
-struct Observations {
+struct AccumulatedObservations {
     nodes: BTreeMap<NodeId, ObservedNode>,
-    coordinator: Option<Leadership>,
-    events: Vec<Event>,
+    coordinator: Option<ElectedCoordinator>,
+    events: Vec<NodeEvent>,
     /// Synthetic events for killed nodes, returned by the next poll.
-    killed: Vec<Event>,
+    killed: Vec<NodeEvent>,
     /// Completed periods of unresponsiveness.
     unresponsive_periods: Vec<UnresponsivePeriod>,
     /// Wall-clock time of the last poll.
@@ -112,30 +112,30 @@ struct Observations {
 }
 
 /// Observes the nodes of one cluster for the demo.
-pub struct Observer {
-    poller: tokio::sync::Mutex<observe::Observer>,
-    observations: Mutex<Observations>,
+pub struct DemoClusterObserver {
+    poller: tokio::sync::Mutex<observe::ClusterObserver>,
+    observations: Mutex<AccumulatedObservations>,
 }
 
-impl Observer {
+impl DemoClusterObserver {
     /// Creates an observer with its own client.
     ///
     /// # Errors
     /// Fails if the client settings are invalid.
-    pub fn new(settings: ClientSettings) -> Result<Observer, ClientError> {
+    pub fn new(settings: ClientSettings) -> Result<DemoClusterObserver, ClientError> {
         // Use a short timeout so that an unresponsive node does not stall the poll.
         let settings = ClientSettings { query_timeout: Duration::from_millis(300), ..settings };
-        let poller = tokio::sync::Mutex::new(observe::Observer::new(Cluster::new(settings)?));
-        Ok(Observer { poller, observations: Mutex::default() })
+        let poller = tokio::sync::Mutex::new(observe::ClusterObserver::new(Cluster::new(settings)?));
+        Ok(DemoClusterObserver { poller, observations: Mutex::default() })
     }
 
-    fn observations(&self) -> parking_lot::MutexGuard<'_, Observations> {
+    fn observations(&self) -> parking_lot::MutexGuard<'_, AccumulatedObservations> {
         self.observations.lock()
     }
 
     /// Polls all nodes once and returns the new events, oldest first.
-    pub async fn poll(&self) -> Vec<Event> {
-        let PollResult { reports, overview, mut events } = self.poller.lock().await.poll().await;
+    pub async fn poll(&self) -> Vec<NodeEvent> {
+        let ClusterPollResult { reports, overview, mut events } = self.poller.lock().await.poll().await;
         let (polled_at, now_unix_ms) = (now(), unix_millis());
         let mut observations = self.observations();
         events.splice(..0, observations.killed.drain(..));
@@ -172,10 +172,16 @@ impl Observer {
         else {
             return;
         };
-        let kind = EventKind::StateChanged { from: status.state, to: NodeState::Failed, why: reason.to_owned() };
+        let kind = NodeEventKind::StateChanged { from: status.state, to: NodeState::Failed, why: reason.to_owned() };
         // Sequence number 0 sorts this event before those of the node's next process.
-        let event =
-            Event { seq: 0, at_unix_ms: unix_millis(), node, term: status.term, state: NodeState::Failed, what: kind };
+        let event = NodeEvent {
+            seq: 0,
+            at_unix_ms: unix_millis(),
+            node,
+            term: status.term,
+            state: NodeState::Failed,
+            what: kind,
+        };
         observations.killed.push(event);
     }
 
@@ -183,12 +189,12 @@ impl Observer {
     /// `on_poll`, which can abort the wait by returning an error.
     ///
     /// # Errors
-    /// Returns [`ClusterError::NotReady`] after 30 seconds, or the error from `on_poll`.
+    /// Returns [`LocalClusterError::NotReady`] after 30 seconds, or the error from `on_poll`.
     pub async fn wait_until_settled(
         &self,
         expected: usize,
-        mut on_poll: impl FnMut(&[Event]) -> Result<(), ClusterError>,
-    ) -> Result<ClusterSnapshot, ClusterError> {
+        mut on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>,
+    ) -> Result<PolledClusterState, LocalClusterError> {
         let deadline = now() + STARTUP_TIMEOUT;
         loop {
             on_poll(&self.poll().await)?;
@@ -199,7 +205,7 @@ impl Observer {
             if now() >= deadline {
                 let status =
                     if snapshot.nodes.is_empty() { "no node is reachable".to_owned() } else { snapshot.line() };
-                return Err(ClusterError::NotReady(format!(
+                return Err(LocalClusterError::NotReady(format!(
                     "timed out after {} s: {status}",
                     STARTUP_TIMEOUT.as_secs()
                 )));
@@ -208,10 +214,10 @@ impl Observer {
         }
     }
 
-    pub fn snapshot(&self) -> ClusterSnapshot {
+    pub fn snapshot(&self) -> PolledClusterState {
         let observations = self.observations();
         let nodes = observations.nodes.iter().map(|(node, observed)| (*node, observed.state)).collect();
-        ClusterSnapshot { nodes, coordinator: observations.coordinator }
+        PolledClusterState { nodes, coordinator: observations.coordinator }
     }
 
     /// Resets the load, CPU and memory measurements at the start of the load.
@@ -219,13 +225,13 @@ impl Observer {
         let mut observations = self.observations();
         observations.load_started_at = Some(now());
         for observed in observations.nodes.values_mut() {
-            (observed.sums, observed.load_sum, observed.samples) = (CounterSums::default(), 0.0, 0);
-            (observed.load_max, observed.memory_max) = (Load::default(), 0);
+            (observed.sums, observed.load_sum, observed.samples) = (AccumulatedNodeCounters::default(), 0.0, 0);
+            (observed.load_max, observed.memory_max) = (NodeLoad::default(), 0);
         }
     }
 
     /// Returns the events so far, up to 100,000.
-    pub fn events(&self) -> Vec<Event> {
+    pub fn events(&self) -> Vec<NodeEvent> {
         self.observations().events.clone()
     }
 
@@ -240,14 +246,15 @@ impl Observer {
     }
 
     /// Returns one report row per node, with the response counts left at zero.
-    pub fn rows(&self) -> Vec<NodeRow> {
+    pub fn rows(&self) -> Vec<NodeReportRow> {
         let observations = self.observations();
         let row = |(node, observed): (&NodeId, &ObservedNode)| {
-            let CounterSums { cpu_ms, jobs_done, jobs_refused, repeats_answered, placements } = observed.sums;
+            let AccumulatedNodeCounters { cpu_ms, jobs_done, jobs_refused, repeats_answered, placements } =
+                observed.sums;
             let started_at = observations.load_started_at.unwrap_or_default();
             let elapsed =
                 observed.last.as_ref().map_or(0.0, |(_, polled_at)| polled_at.since(started_at).as_secs_f64());
-            NodeRow {
+            NodeReportRow {
                 node: *node,
                 address: observed.address.clone(),
                 state: observed.state,
@@ -293,18 +300,18 @@ impl ObservedNode {
 
 /// Formats an event for live output, or returns `None` for a minor event. Times are relative to `start_unix_ms`, the
 /// start of the load.
-pub fn format_event(event: &Event, start_unix_ms: u64) -> Option<String> {
+pub fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
     let timestamp = text::format_offset(outages::seconds_since(start_unix_ms, event.at_unix_ms));
     let node = event.node;
     match &event.what {
-        EventKind::Elected(_) => {
+        NodeEventKind::Elected(_) => {
             let elections = outages::extract_elections(std::slice::from_ref(event), start_unix_ms);
             elections.first().map(text::election)
         }
-        EventKind::Suspected { .. }
-        | EventKind::CoordinatorKnown { .. }
-        | EventKind::HandedOver { .. }
-        | EventKind::Recovered { .. } => None,
+        NodeEventKind::Suspected { .. }
+        | NodeEventKind::CoordinatorKnown { .. }
+        | NodeEventKind::HandedOver { .. }
+        | NodeEventKind::Recovered { .. } => None,
         kind => Some(format!("{timestamp}  node {node}: {kind}")),
     }
 }
@@ -319,9 +326,11 @@ mod tests {
     #[test]
     fn settled_requires_active_nodes_and_coordinator() {
         let active = Some(NodeState::Active);
-        let leadership = Leadership { term: Term(1), node: NodeId(2) };
-        let mut snapshot =
-            ClusterSnapshot { nodes: [(NodeId(1), active), (NodeId(2), active)].into(), coordinator: Some(leadership) };
+        let leadership = ElectedCoordinator { term: Term(1), node: NodeId(2) };
+        let mut snapshot = PolledClusterState {
+            nodes: [(NodeId(1), active), (NodeId(2), active)].into(),
+            coordinator: Some(leadership),
+        };
         assert!(snapshot.is_settled(2) && !snapshot.is_settled(3));
         assert_eq!(snapshot.line(), "1 Active  2* Active");
         snapshot.nodes.insert(NodeId(3), None);

@@ -1,4 +1,4 @@
-//! The demo's command line: [`Arguments`] holds the parsed flags and [`RunOptions`] the validated settings.
+//! The demo's command line: [`DemoArguments`] holds the parsed flags and [`DemoRunOptions`] the validated settings.
 
 use std::path::{Path, PathBuf};
 
@@ -9,9 +9,9 @@ use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::ClientCredentials;
 use thiserror::Error;
 
-use crate::request_plan::WorkMix;
-use crate::threshold::Threshold;
-use crate::verifier::VerifyMode;
+use crate::request_plan::OperationMix;
+use crate::threshold::MetricThreshold;
+use crate::verifier::ResponseVerifyMode;
 use crate::{compare, lesson, tour};
 
 const EXAMPLES: &str = "Examples:\n  demo                             3 nodes, 50 clients, two failures, a report\n  demo \
@@ -31,10 +31,10 @@ const EXIT_CODES: &str = "Exit codes: 0 success, 1 a request failed or a respons
 #[derive(Clone, Debug, Parser)]
 #[command(name = "demo", version, before_help = EXAMPLES, after_help = EXIT_CODES)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct Arguments {
+pub struct DemoArguments {
     /// Subcommand to run instead of a load test.
     #[command(subcommand)]
-    pub command: Option<Command>,
+    pub command: Option<DemoSubcommand>,
     /// Number of concurrent clients
     #[arg(long, short = 'c', default_value_t = 50, value_name = "N", value_parser = integer_parser::<u32>(1..=10_000))]
     pub clients: u32,
@@ -45,8 +45,8 @@ pub struct Arguments {
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = integer_parser(1..=MAX_MEMBERS as u16), conflicts_with = "attach")]
     pub nodes: u16,
     /// Operation to request
-    #[arg(long, value_enum, default_value_t = WorkMix::Seal)]
-    pub op: WorkMix,
+    #[arg(long, value_enum, default_value_t = OperationMix::Seal)]
+    pub op: OperationMix,
     /// Use the image files in this directory (not recursive) [default: eight images generated from the seed]
     #[arg(long, value_name = "DIR")]
     pub images: Option<PathBuf>,
@@ -55,16 +55,16 @@ pub struct Arguments {
     pub rate: Option<f64>,
     /// Failure injection mode [default: scenario, or none with --attach]
     #[arg(long, value_enum)]
-    pub failures: Option<FailureMode>,
+    pub failures: Option<FailureInjectionMode>,
     /// Random seed, printed at the start of the run [default: generated]
     #[arg(long, value_name = "SEED")]
     pub seed: Option<u64>,
     /// Responses to verify: all, none, or a sample of about N
     #[arg(long, default_value = "all", value_name = "all|none|N")]
-    pub verify: VerifyMode,
+    pub verify: ResponseVerifyMode,
     /// Pass/fail threshold, e.g. 'p95<250ms' or 'success_rate>=1'; can be repeated; exits with code 99 if missed
     #[arg(long, value_name = "EXPR")]
-    pub threshold: Vec<Threshold>,
+    pub threshold: Vec<MetricThreshold>,
     /// Use a running cluster instead of starting one: the HTTP address of one or more of its nodes
     #[arg(long, value_name = "URL,...", value_delimiter = ',')]
     pub attach: Vec<String>,
@@ -96,19 +96,19 @@ pub struct Arguments {
 
 /// Alternatives to the default load test.
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum Command {
+pub enum DemoSubcommand {
     /// Follow one photo through encryption, step by step, with illustrations
     Tour(tour::TourArgs),
     /// Run five guided experiments with node failures and network partitions
-    Lesson(lesson::Arguments),
+    Lesson(lesson::LessonArguments),
     /// Compare two runs and show whether the differences exceed noise
-    Compare(compare::Arguments),
+    Compare(compare::CompareArguments),
 }
 
 /// How failures are injected during the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum FailureMode {
+pub enum FailureInjectionMode {
     /// No failures
     None,
     /// The coordinator fails at 25% of the requests, and another node at 65%
@@ -119,13 +119,13 @@ pub enum FailureMode {
 
 /// Invalid or conflicting arguments (exit code 2). Each message names the flags involved.
 #[derive(Debug, Error, PartialEq, Eq)]
-pub enum UsageError {
+pub enum CliUsageError {
     #[error("--rate {0} is out of range; hint: use a rate from 0.1 to 100000 req/s")]
     Rate(String),
     /// The run's records would not fit in memory.
     #[error(
         "--clients {clients} × --requests {requests} = {total} requests, but a run is limited to {}",
-        RunOptions::MAX_TOTAL_REQUESTS
+        DemoRunOptions::MAX_TOTAL_REQUESTS
     )]
     TooMany { clients: u32, requests: u32, total: u64 },
     #[error("--op share requires at least two clients; hint: use --clients 2 or more")]
@@ -158,7 +158,7 @@ pub enum ClusterTarget {
     },
 }
 
-impl Arguments {
+impl DemoArguments {
     /// Returns the total number of requests across all clients.
     pub fn total(&self) -> u64 {
         u64::from(self.clients) * u64::from(self.requests)
@@ -167,19 +167,19 @@ impl Arguments {
 
 /// Validated arguments with defaults applied.
 #[derive(Clone, Debug)]
-pub struct RunOptions {
+pub struct DemoRunOptions {
     /// The raw arguments.
-    pub arguments: Arguments,
+    pub arguments: DemoArguments,
     pub target: ClusterTarget,
-    pub failures: FailureMode,
+    pub failures: FailureInjectionMode,
     pub seed: u64,
     /// The attached cluster's key, if verification needs it.
-    pub cluster_key: Option<secrets::KeyBytes>,
+    pub cluster_key: Option<secrets::ClusterKeyBytes>,
     /// Admin token and trusted CAs for an attached cluster.
     pub credentials: ClientCredentials,
 }
 
-impl RunOptions {
+impl DemoRunOptions {
     /// Maximum requests per run, bounded by the memory needed to hold their records until the report.
     pub const MAX_TOTAL_REQUESTS: u64 = 5_000_000;
     /// Default cluster key path for a cluster on this machine.
@@ -191,18 +191,18 @@ impl RunOptions {
     ///
     /// # Errors
     /// Fails on invalid or conflicting arguments.
-    pub fn resolve(arguments: Arguments, fresh_seed: u64) -> Result<RunOptions, UsageError> {
+    pub fn resolve(arguments: DemoArguments, fresh_seed: u64) -> Result<DemoRunOptions, CliUsageError> {
         if let Some(rate) = arguments.rate
             && !(0.1..=100_000.0).contains(&rate)
         {
-            return Err(UsageError::Rate(rate.to_string()));
+            return Err(CliUsageError::Rate(rate.to_string()));
         }
         let total = arguments.total();
         if total > Self::MAX_TOTAL_REQUESTS {
-            return Err(UsageError::TooMany { clients: arguments.clients, requests: arguments.requests, total });
+            return Err(CliUsageError::TooMany { clients: arguments.clients, requests: arguments.requests, total });
         }
-        if arguments.op == WorkMix::Share && arguments.clients < 2 {
-            return Err(UsageError::Alone);
+        if arguments.op == OperationMix::Share && arguments.clients < 2 {
+            return Err(CliUsageError::Alone);
         }
         let target = if arguments.attach.is_empty() {
             ClusterTarget::Own { nodes: arguments.nodes }
@@ -212,11 +212,11 @@ impl RunOptions {
             }
         };
         let is_attached = matches!(target, ClusterTarget::Attached { .. });
-        let default_failures = if is_attached { FailureMode::None } else { FailureMode::Scenario };
-        let needs_cluster_key = arguments.op != WorkMix::Label && arguments.verify != VerifyMode::None;
+        let default_failures = if is_attached { FailureInjectionMode::None } else { FailureInjectionMode::Scenario };
+        let needs_cluster_key = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
         let cluster_key = if is_attached && needs_cluster_key {
             let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(Self::DEFAULT_KEY));
-            let key = secrets::read_cluster_key(path).map_err(|error| UsageError::NoKey {
+            let key = secrets::read_cluster_key(path).map_err(|error| CliUsageError::NoKey {
                 verify: arguments.verify.to_string(),
                 looked_at: path.display().to_string(),
                 why: error.to_string(),
@@ -225,7 +225,7 @@ impl RunOptions {
         } else {
             None
         };
-        Ok(RunOptions {
+        Ok(DemoRunOptions {
             target,
             failures: arguments.failures.unwrap_or(default_failures),
             seed: arguments.seed.unwrap_or(fresh_seed),
@@ -238,17 +238,17 @@ impl RunOptions {
 
 /// Loads the CA certificate and admin token for an attached cluster. Explicitly specified files must exist; the default
 /// token is optional.
-fn load_credentials(arguments: &Arguments) -> Result<ClientCredentials, UsageError> {
-    let flag_error = |flag| move |error: SecretsError| UsageError::Secret { flag, why: error.to_string() };
+fn load_credentials(arguments: &DemoArguments) -> Result<ClientCredentials, CliUsageError> {
+    let flag_error = |flag| move |error: SecretsError| CliUsageError::Secret { flag, why: error.to_string() };
     let ca_certs = arguments.ca.as_deref().map(secrets::read_certificates).transpose().map_err(flag_error("--ca"))?;
-    let default = Path::new(RunOptions::DEFAULT_TOKEN);
+    let default = Path::new(DemoRunOptions::DEFAULT_TOKEN);
     let token = arguments.admin_token_file.as_deref().or(Some(default).filter(|path| path.exists()));
     let token = token.map(AdminToken::read).transpose().map_err(flag_error("--admin-token-file"))?;
     Ok(ClientCredentials { authorities: ca_certs.unwrap_or_default(), token, cluster: None })
 }
 
-fn parse_address(text: &str) -> Result<String, UsageError> {
-    let invalid = || UsageError::Address(text.to_owned());
+fn parse_address(text: &str) -> Result<String, CliUsageError> {
+    let invalid = || CliUsageError::Address(text.to_owned());
     let trimmed = text.trim().trim_end_matches('/');
     let with_scheme = if trimmed.contains("://") { trimmed.to_owned() } else { format!("http://{trimmed}") };
     let authority = with_scheme.strip_prefix("https://").or(with_scheme.strip_prefix("http://")).ok_or_else(invalid)?;
@@ -261,14 +261,14 @@ fn parse_address(text: &str) -> Result<String, UsageError> {
 mod tests {
     use super::*;
 
-    fn resolve(line: &[&str]) -> Result<RunOptions, UsageError> {
-        let arguments = Arguments::try_parse_from(std::iter::once(&"demo").chain(line)).unwrap();
-        RunOptions::resolve(arguments, 99)
+    fn resolve(line: &[&str]) -> Result<DemoRunOptions, CliUsageError> {
+        let arguments = DemoArguments::try_parse_from(std::iter::once(&"demo").chain(line)).unwrap();
+        DemoRunOptions::resolve(arguments, 99)
     }
 
     #[test]
     fn help_starts_with_examples_and_ends_with_exit_codes() {
-        let help = Arguments::try_parse_from(["demo", "--help"]).unwrap_err().to_string();
+        let help = DemoArguments::try_parse_from(["demo", "--help"]).unwrap_err().to_string();
         assert!(help.starts_with("Examples:\n  demo "), "{help}");
         // Help text is wrapped to the terminal width, so normalize whitespace.
         let words: Vec<&str> = help.split_whitespace().collect();
@@ -282,7 +282,7 @@ mod tests {
         assert_eq!(options.target, ClusterTarget::Own { nodes: 3 });
         assert_eq!(
             (options.failures, options.arguments.verify, options.seed),
-            (FailureMode::Scenario, VerifyMode::All, 99)
+            (FailureInjectionMode::Scenario, ResponseVerifyMode::All, 99)
         );
     }
 
@@ -291,9 +291,9 @@ mod tests {
         let options = resolve(&["--attach", "127.0.0.1:8001,http://127.0.0.1:8002/", "--verify", "none"]).unwrap();
         let addresses = vec!["http://127.0.0.1:8001".to_owned(), "http://127.0.0.1:8002".to_owned()];
         assert_eq!(options.target, ClusterTarget::Attached { addresses });
-        assert_eq!(options.failures, FailureMode::None);
+        assert_eq!(options.failures, FailureInjectionMode::None);
         let explicit = resolve(&["--attach", "127.0.0.1:8001", "--verify", "none", "--failures", "scenario"]).unwrap();
-        assert_eq!(explicit.failures, FailureMode::Scenario);
+        assert_eq!(explicit.failures, FailureInjectionMode::Scenario);
     }
 
     #[test]
@@ -317,7 +317,7 @@ mod tests {
         for line in
             [["--clients", "0"], ["--verify", "some"], ["--threshold", "p95<250"], ["--nodes", "0"], ["--nodes", "32"]]
         {
-            let error = Arguments::try_parse_from(["demo", line[0], line[1]]).unwrap_err();
+            let error = DemoArguments::try_parse_from(["demo", line[0], line[1]]).unwrap_err();
             assert!(error.exit_code() == 2 && error.to_string().contains(line[0]), "{error}");
         }
     }
@@ -326,10 +326,10 @@ mod tests {
     fn verification_sample_is_exact_and_evenly_spread() {
         for (sample_size, total) in [(1, 10), (3, 10), (10, 10), (99, 10), (7, 10_000)] {
             let sampled: Vec<u64> =
-                (0..total).filter(|index| VerifyMode::Sample(sample_size).includes(*index, total)).collect();
+                (0..total).filter(|index| ResponseVerifyMode::Sample(sample_size).includes(*index, total)).collect();
             assert_eq!(sampled.len() as u64, sample_size.min(total), "{sample_size} of {total}");
         }
-        let sampled: Vec<u64> = (0..100).filter(|index| VerifyMode::Sample(4).includes(*index, 100)).collect();
+        let sampled: Vec<u64> = (0..100).filter(|index| ResponseVerifyMode::Sample(4).includes(*index, 100)).collect();
         assert_eq!(sampled, [24, 49, 74, 99]);
     }
 }

@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::{Event, EventKind};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::NodeState;
 use serde::Serialize;
 
-use crate::record::RequestRecord;
+use crate::record::LoadRequestRecord;
 
 /// A confirmed election. Times are seconds since the load started, so the first election's time is negative.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -37,7 +37,7 @@ impl Election {
 /// How a node became unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum FailureKind {
+pub enum NodeUnavailabilityKind {
     /// The demo or an operator killed the node or injected a simulated failure.
     Failed,
     /// The node was partitioned from all its peers.
@@ -46,24 +46,24 @@ pub enum FailureKind {
     Silent,
 }
 
-impl FailureKind {
+impl NodeUnavailabilityKind {
     /// Returns the verb phrase for a sentence such as "node 1 failed".
     pub const fn verb(self) -> &'static str {
         match self {
-            FailureKind::Failed => "failed",
-            FailureKind::CutOff => "was partitioned",
-            FailureKind::Silent => "stopped responding",
+            NodeUnavailabilityKind::Failed => "failed",
+            NodeUnavailabilityKind::CutOff => "was partitioned",
+            NodeUnavailabilityKind::Silent => "stopped responding",
         }
     }
 }
 
 /// One failure of one node. Times are seconds since the load started.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Failure {
+pub struct NodeFailureReport {
     /// The node that failed.
     pub node: NodeId,
     /// The kind of failure.
-    pub loss: FailureKind,
+    pub loss: NodeUnavailabilityKind,
     /// Whether the node was the coordinator when it failed.
     pub was_coordinator: bool,
     /// The reason reported by the node. It includes the requested duration, although the failure may have ended sooner.
@@ -82,12 +82,12 @@ pub struct Failure {
     /// The longest wait. `None` if no affected request succeeded.
     pub longest_wait_ms: Option<f64>,
     /// How the node caught up.
-    pub recovery: Option<Recovery>,
+    pub recovery: Option<NodeCatchUpStats>,
 }
 
 /// How a node caught up after a failure.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Recovery {
+pub struct NodeCatchUpStats {
     /// The node that served the `StateSync`.
     pub from: Option<NodeId>,
     /// Number of log entries the node had missed.
@@ -113,11 +113,11 @@ pub struct UnresponsivePeriod {
 
 /// Returns the run's elections, oldest first. Of those before the load, only the last is kept, since it determined the
 /// initial coordinator.
-pub fn extract_elections(events: &[Event], start_unix_ms: u64) -> Vec<Election> {
+pub fn extract_elections(events: &[NodeEvent], start_unix_ms: u64) -> Vec<Election> {
     let mut elections: Vec<Election> = events
         .iter()
         .filter_map(|event| match &event.what {
-            EventKind::Elected(result) => {
+            NodeEventKind::Elected(result) => {
                 Some(Election { at_s: seconds_since(start_unix_ms, event.at_unix_ms), result: result.clone() })
             }
             _ => None,
@@ -133,67 +133,69 @@ pub fn extract_elections(events: &[Event], start_unix_ms: u64) -> Vec<Election> 
 /// Returns the run's failures, oldest first. Most come from node events; the rest are inferred from unresponsive
 /// periods.
 pub fn extract_failures(
-    events: &[Event],
+    events: &[NodeEvent],
     unresponsive: &[UnresponsivePeriod],
-    records: &[RequestRecord],
+    records: &[LoadRequestRecord],
     start_unix_ms: u64,
-) -> Vec<Failure> {
-    let mut sorted: Vec<&Event> = events.iter().collect();
+) -> Vec<NodeFailureReport> {
+    let mut sorted: Vec<&NodeEvent> = events.iter().collect();
     sorted.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
-    let mut outages: Vec<Outage> = sorted.iter().filter_map(|event| reported_outage(event, &sorted)).collect();
+    let mut outages: Vec<NodeOutage> = sorted.iter().filter_map(|event| reported_outage(event, &sorted)).collect();
     outages.extend(partition_outages(&sorted));
     let is_unexplained = |period: &&UnresponsivePeriod| {
         let period_end = period.until_unix_ms.unwrap_or(u64::MAX);
-        let overlaps_period = |outage: &Outage| {
+        let overlaps_period = |outage: &NodeOutage| {
             let until = outage.active_again.unwrap_or(u64::MAX);
             outage.node == period.node && outage.from <= period_end && period.from_unix_ms <= until
         };
         !outages.iter().any(overlaps_period)
     };
-    let unexplained: Vec<Outage> =
+    let unexplained: Vec<NodeOutage> =
         unresponsive.iter().filter(is_unexplained).map(|period| unreported_outage(*period, &sorted)).collect();
     outages.extend(unexplained);
     outages.retain(|outage| outage.active_again.is_none_or(|at| at > start_unix_ms));
     outages.sort_by_key(|outage| (outage.from, outage.node));
 
-    let timeline = ResponseTimeline::from_records(records);
+    let timeline = ResponseTimestamps::from_records(records);
     outages.into_iter().map(|outage| measure_impact(outage, &sorted, &timeline, records, start_unix_ms)).collect()
 }
 
 /// A period during which a node was unavailable. Times are Unix milliseconds.
-struct Outage {
+struct NodeOutage {
     node: NodeId,
-    kind: FailureKind,
+    kind: NodeUnavailabilityKind,
     reason: String,
     from: u64,
     until: Option<u64>,
     active_again: Option<u64>,
-    recovery: Option<Recovery>,
+    recovery: Option<NodeCatchUpStats>,
 }
 
 /// Reconstructs the outage that starts at `start` from the failed node's events. Returns `None` if `start` is not a
 /// failure.
-fn reported_outage(start: &Event, sorted: &[&Event]) -> Option<Outage> {
-    let EventKind::StateChanged { to: NodeState::Failed, why, .. } = &start.what else { return None };
+fn reported_outage(start: &NodeEvent, sorted: &[&NodeEvent]) -> Option<NodeOutage> {
+    let NodeEventKind::StateChanged { to: NodeState::Failed, why, .. } = &start.what else { return None };
     // Order by time first: sequence numbers restart after a node is killed.
-    let order = |event: &Event| (event.at_unix_ms, event.seq);
+    let order = |event: &NodeEvent| (event.at_unix_ms, event.seq);
     let later = || sorted.iter().filter(|event| event.node == start.node && order(event) > order(start));
-    let is_failure = |event: &Event| matches!(event.what, EventKind::StateChanged { to: NodeState::Failed, .. });
+    let is_failure =
+        |event: &NodeEvent| matches!(event.what, NodeEventKind::StateChanged { to: NodeState::Failed, .. });
     let during_outage = || later().take_while(|event| !is_failure(event));
     let change_to = |state: NodeState| {
-        let is_transition = |event: &Event| matches!(event.what, EventKind::StateChanged { to, .. } if to == state);
+        let is_transition =
+            |event: &NodeEvent| matches!(event.what, NodeEventKind::StateChanged { to, .. } if to == state);
         during_outage().find(|event| is_transition(event)).map(|event| event.at_unix_ms)
     };
     let recovery = during_outage().find_map(|event| match event.what {
-        EventKind::Recovered { from, entries, took_ms } => Some(Recovery { from, entries, took_ms }),
+        NodeEventKind::Recovered { from, entries, took_ms } => Some(NodeCatchUpStats { from, entries, took_ms }),
         _ => None,
     });
     // Failing again before becoming Active ends this outage and starts a new one.
     let next_failure = later().find(|event| is_failure(event)).map(|event| event.at_unix_ms);
     let active_again = change_to(NodeState::Active).or(next_failure);
-    Some(Outage {
+    Some(NodeOutage {
         node: start.node,
-        kind: FailureKind::Failed,
+        kind: NodeUnavailabilityKind::Failed,
         reason: why.clone(),
         from: start.at_unix_ms,
         // A killed node restarts in the Recovering state without emitting an event, so fall back to when it became
@@ -205,14 +207,14 @@ fn reported_outage(start: &Event, sorted: &[&Event]) -> Option<Outage> {
 }
 
 /// Returns the outages of nodes partitioned from all peers. Such an outage ends when the first link is restored.
-fn partition_outages(sorted: &[&Event]) -> Vec<Outage> {
+fn partition_outages(sorted: &[&NodeEvent]) -> Vec<NodeOutage> {
     let nodes: BTreeSet<NodeId> = sorted.iter().map(|event| event.node).collect();
-    let mut outages: Vec<Outage> = Vec::new();
+    let mut outages: Vec<NodeOutage> = Vec::new();
     for event in sorted {
         let cut = match &event.what {
-            EventKind::LinkFaults { faults } => faults.iter().filter(|fault| fault.is_cut()).count(),
+            NodeEventKind::LinkFaults { faults } => faults.iter().filter(|fault| fault.is_cut()).count(),
             // A restarted process has no link faults and emits no event for that.
-            EventKind::StateChanged { to: NodeState::Active, .. } => 0,
+            NodeEventKind::StateChanged { to: NodeState::Active, .. } => 0,
             _ => continue,
         };
         let is_isolated = nodes.len() > 2 && cut + 1 >= nodes.len();
@@ -221,9 +223,9 @@ fn partition_outages(sorted: &[&Event]) -> Vec<Outage> {
             (Some(outage), false) => {
                 (outage.until, outage.active_again) = (Some(event.at_unix_ms), Some(event.at_unix_ms));
             }
-            (None, true) => outages.push(Outage {
+            (None, true) => outages.push(NodeOutage {
                 node: event.node,
-                kind: FailureKind::CutOff,
+                kind: NodeUnavailabilityKind::CutOff,
                 reason: "partitioned from all other nodes".to_owned(),
                 from: event.at_unix_ms,
                 until: None,
@@ -237,15 +239,15 @@ fn partition_outages(sorted: &[&Event]) -> Vec<Outage> {
 }
 
 /// Builds the outage of a node that stopped responding without an explanatory event.
-fn unreported_outage(period: UnresponsivePeriod, sorted: &[&Event]) -> Outage {
-    let becomes_active = |event: &&&Event| {
+fn unreported_outage(period: UnresponsivePeriod, sorted: &[&NodeEvent]) -> NodeOutage {
+    let becomes_active = |event: &&&NodeEvent| {
         let is_same_node_later = event.node == period.node && event.at_unix_ms >= period.from_unix_ms;
-        is_same_node_later && matches!(event.what, EventKind::StateChanged { to: NodeState::Active, .. })
+        is_same_node_later && matches!(event.what, NodeEventKind::StateChanged { to: NodeState::Active, .. })
     };
     let active = sorted.iter().find(becomes_active).map(|event| event.at_unix_ms);
-    Outage {
+    NodeOutage {
         node: period.node,
-        kind: FailureKind::Silent,
+        kind: NodeUnavailabilityKind::Silent,
         reason: "stopped responding".to_owned(),
         from: period.from_unix_ms,
         until: period.until_unix_ms,
@@ -256,16 +258,16 @@ fn unreported_outage(period: UnresponsivePeriod, sorted: &[&Event]) -> Outage {
 
 /// Computes the impact of an outage on requests.
 fn measure_impact(
-    outage: Outage,
-    sorted: &[&Event],
-    timeline: &ResponseTimeline,
-    records: &[RequestRecord],
+    outage: NodeOutage,
+    sorted: &[&NodeEvent],
+    timeline: &ResponseTimestamps,
+    records: &[LoadRequestRecord],
     start_unix_ms: u64,
-) -> Failure {
+) -> NodeFailureReport {
     let seconds = |at: u64| seconds_since(start_unix_ms, at);
-    let Outage { node, kind: loss, reason: why, from, until, active_again, recovery } = outage;
+    let NodeOutage { node, kind: loss, reason: why, from, until, active_again, recovery } = outage;
     let (from_s, active_again_s) = (seconds(from), active_again.map(seconds));
-    let mut failure = Failure {
+    let mut failure = NodeFailureReport {
         node,
         loss,
         was_coordinator: coordinator_at(sorted, from) == Some(node),
@@ -285,13 +287,13 @@ fn measure_impact(
 
 /// Returns the coordinator with the highest term in all events up to the given time, including the failed node's
 /// events.
-fn coordinator_at(sorted: &[&Event], at_unix_ms: u64) -> Option<NodeId> {
+fn coordinator_at(sorted: &[&NodeEvent], at_unix_ms: u64) -> Option<NodeId> {
     sorted
         .iter()
         .take_while(|event| event.at_unix_ms <= at_unix_ms)
         .filter_map(|event| match &event.what {
-            EventKind::Elected(result) => Some(result.coordinator),
-            EventKind::CoordinatorKnown { coordinator } => Some(*coordinator),
+            NodeEventKind::Elected(result) => Some(result.coordinator),
+            NodeEventKind::CoordinatorKnown { coordinator } => Some(*coordinator),
             _ => None,
         })
         .max_by_key(|leadership| leadership.term)
@@ -299,20 +301,20 @@ fn coordinator_at(sorted: &[&Event], at_unix_ms: u64) -> Option<NodeId> {
 }
 
 /// Completion times of successful requests, in seconds since the load started.
-pub struct ResponseTimeline {
+pub struct ResponseTimestamps {
     /// Sorted in ascending order.
     timestamps: Vec<f64>,
     /// When the last request succeeded or failed.
     pub end: f64,
 }
 
-impl ResponseTimeline {
-    pub fn from_records(records: &[RequestRecord]) -> ResponseTimeline {
+impl ResponseTimestamps {
+    pub fn from_records(records: &[LoadRequestRecord]) -> ResponseTimestamps {
         let successful = records.iter().filter(|record| record.successful_node().is_some());
         let mut timestamps: Vec<f64> = successful.map(|record| record.finished.as_secs_f64()).collect();
         timestamps.sort_by(f64::total_cmp);
         let end = records.iter().map(|record| record.finished.as_secs_f64()).fold(0.0, f64::max);
-        ResponseTimeline { timestamps, end }
+        ResponseTimestamps { timestamps, end }
     }
 
     /// Returns the longest gap between responses from `from_s` to `until_s` or the end of the load, whichever is
@@ -333,7 +335,7 @@ impl ResponseTimeline {
     }
 }
 
-fn count_affected(failure: &mut Failure, records: &[RequestRecord]) {
+fn count_affected(failure: &mut NodeFailureReport, records: &[LoadRequestRecord]) {
     let until = failure.until_s.unwrap_or(f64::INFINITY);
     for record in records {
         let (sent, finished) = (record.sent.as_secs_f64(), record.finished.as_secs_f64());
@@ -356,8 +358,8 @@ fn count_affected(failure: &mut Failure, records: &[RequestRecord]) {
 #[cfg(test)]
 mod tests {
     use image_cloud_base::protocol::election::ElectionCause;
-    use image_cloud_base::protocol::network_faults::LinkFault;
-    use image_cloud_client::PlacedBy;
+    use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+    use image_cloud_client::JobPlacementSource;
 
     use super::*;
     use crate::fixture::{self, START_UNIX_MS};
@@ -376,14 +378,14 @@ mod tests {
     #[test]
     fn failure_reports_span_window_affected_requests_and_recovery() {
         // Responses arrive every 100 ms until the failure at 2.0 s, pause until 2.35 s, then resume until 5 s.
-        let mut records: Vec<RequestRecord> =
+        let mut records: Vec<LoadRequestRecord> =
             (0..20).map(|index| fixture::success_record(index, 1, index * 100, index * 100 + 50)).collect();
         records.extend(
             (0..27).map(|index| fixture::success_record(20 + index, 2, 2300 + index * 100, 2350 + index * 100)),
         );
         // Two requests were in flight on node 1 when it failed. One succeeded on node 3 at 3.2 s; the other timed out.
         let mut retried = fixture::success_record(90, 3, 1900, 3200);
-        retried.attempts.insert(0, fixture::attempt(Some(1), PlacedBy::Coordinator, Some("timeout")));
+        retried.attempts.insert(0, fixture::attempt(Some(1), JobPlacementSource::Coordinator, Some("timeout")));
         records.push(retried);
         records.push(fixture::failed_record(91, "timeout", 1950, 3300));
         let failures = extract_failures(&fixture::events(), &[], &records, START_UNIX_MS);
@@ -397,7 +399,7 @@ mod tests {
         assert!(approx_eq(failure.cluster_window_ms, 350.0), "{:?}", failure.cluster_window_ms);
         assert_eq!((failure.touched, failure.touched_and_failed), (2, 1));
         assert!(approx_eq(failure.longest_wait_ms, 1200.0), "{:?}", failure.longest_wait_ms);
-        assert_eq!(failure.recovery, Some(Recovery { from: Some(NodeId(2)), entries: 12, took_ms: 140 }));
+        assert_eq!(failure.recovery, Some(NodeCatchUpStats { from: Some(NodeId(2)), entries: 12, took_ms: 140 }));
     }
 
     #[test]
@@ -409,7 +411,7 @@ mod tests {
             fixture::state_change(1, 2, 3200, Recovering, Active),
         ];
         let failures = extract_failures(&events, &[], &[], START_UNIX_MS);
-        let Failure { from_s, until_s, active_again_s, .. } = failures[0];
+        let NodeFailureReport { from_s, until_s, active_again_s, .. } = failures[0];
         assert_eq!((from_s, until_s, active_again_s), (1.0, Some(3.2), Some(3.2)));
     }
 
@@ -439,7 +441,8 @@ mod tests {
 
     #[test]
     fn window_ends_at_recovery_or_end_of_load() {
-        let gap = |at: &[f64], end, until| ResponseTimeline { timestamps: at.to_vec(), end }.longest_gap_ms(2.0, until);
+        let gap =
+            |at: &[f64], end, until| ResponseTimestamps { timestamps: at.to_vec(), end }.longest_gap_ms(2.0, until);
         assert!(approx_eq(gap(&[1.0, 9.0], 9.0, 4.0), 2000.0));
         assert!(approx_eq(gap(&[1.0, 2.5, 3.0, 9.0], 9.0, 4.0), 1000.0));
         assert_eq!(gap(&[1.0], 1.0, 4.0), None);
@@ -461,8 +464,9 @@ mod tests {
     #[test]
     fn externally_killed_or_partitioned_nodes_count_as_failed() {
         let cut = |peers: &[u16]| {
-            let fault = |peer: &u16| LinkFault { cut_in: true, cut_out: true, ..LinkFault::none(NodeId(*peer)) };
-            EventKind::LinkFaults { faults: peers.iter().map(fault).collect() }
+            let fault =
+                |peer: &u16| NetworkLinkFault { cut_in: true, cut_out: true, ..NetworkLinkFault::none(NodeId(*peer)) };
+            NodeEventKind::LinkFaults { faults: peers.iter().map(fault).collect() }
         };
         let (unix_ms, active) = (|ms: i64| START_UNIX_MS.saturating_add_signed(ms), NodeState::Active);
         let events = [
@@ -489,7 +493,10 @@ mod tests {
             .collect();
         assert_eq!(
             actual,
-            [(1, FailureKind::Silent, true, 1.0, Some(5.0)), (2, FailureKind::CutOff, true, 7.0, Some(9.0))],
+            [
+                (1, NodeUnavailabilityKind::Silent, true, 1.0, Some(5.0)),
+                (2, NodeUnavailabilityKind::CutOff, true, 7.0, Some(9.0))
+            ],
             "an unresponsive period before the load should be ignored"
         );
     }

@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// Whether to draw the progress bar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BarVisibility {
+pub enum ProgressBarVisibility {
     /// Draw it if stderr is a terminal.
     Shown,
     /// Never draw it.
@@ -16,21 +16,21 @@ pub enum BarVisibility {
 
 /// The progress bar and the status lines above it.
 #[derive(Clone, Debug)]
-pub struct Progress {
+pub struct ProgressDisplay {
     bar: ProgressBar,
 }
 
-impl Progress {
+impl ProgressDisplay {
     /// Creates a progress bar for `total` requests.
-    pub fn new(total: u64, visibility: BarVisibility) -> Progress {
+    pub fn new(total: u64, visibility: ProgressBarVisibility) -> ProgressDisplay {
         let target = match visibility {
-            BarVisibility::Shown => ProgressDrawTarget::stderr(),
-            BarVisibility::Hidden => ProgressDrawTarget::hidden(),
+            ProgressBarVisibility::Shown => ProgressDrawTarget::stderr(),
+            ProgressBarVisibility::Hidden => ProgressDrawTarget::hidden(),
         };
         let bar = ProgressBar::with_draw_target(Some(total), target);
         let template = "{bar:20} {pos}/{len}  {wide_msg}";
         bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()));
-        Progress { bar }
+        ProgressDisplay { bar }
     }
 
     /// Prints a line, above the bar if there is one.
@@ -51,11 +51,11 @@ impl Progress {
 
 /// Measures requests per second over a sliding window of one second.
 #[derive(Debug, Default)]
-pub struct MovingRate {
+pub struct RequestRateMeter {
     samples: std::collections::VecDeque<(Duration, u64)>,
 }
 
-impl MovingRate {
+impl RequestRateMeter {
     const WINDOW: Duration = Duration::from_secs(1);
 
     /// Records that `done` requests have completed by `elapsed`, and returns the current rate.
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn rate_covers_last_second_and_decays_to_zero() {
-        let mut rate = MovingRate::default();
+        let mut rate = RequestRateMeter::default();
         let rates: Vec<f64> =
             (0..=20u64).map(|tick| rate.record(Duration::from_millis(tick * 100), tick.min(10) * 5)).collect();
         assert_eq!((rates[0], rates[5], rates[10]), (0.0, 50.0, 50.0));

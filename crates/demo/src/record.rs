@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::Operation;
-use image_cloud_client::{Attempt, JobError, PlacedBy};
+use image_cloud_base::protocol::job::ImageJobKind;
+use image_cloud_client::{JobAttempt, JobError, JobPlacementSource};
 
 /// The result of one request. Times are relative to the start of the load.
 #[derive(Clone, Debug, PartialEq)]
-pub struct RequestRecord {
+pub struct LoadRequestRecord {
     /// Zero-based index of the request in the run.
     pub index: u64,
     /// Zero-based index of the sending client.
     pub client: u32,
     /// The request kind. For a view, it also indicates whether the view was granted.
-    pub kind: RequestKind,
+    pub kind: LoadRequestKind,
     /// Index of the input image.
     pub picture: usize,
     /// The scheduled send time in the open-loop model; the actual send time in the closed-loop model.
@@ -25,13 +25,13 @@ pub struct RequestRecord {
     /// Size of the input image.
     pub bytes_in: u64,
     /// Every attempt, in order.
-    pub attempts: Vec<AttemptRecord>,
-    pub outcome: RequestOutcome,
+    pub attempts: Vec<RequestAttemptRecord>,
+    pub outcome: LoadRequestOutcome,
 }
 
 /// The kind of request. Views are split by result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestKind {
+pub enum LoadRequestKind {
     /// A seal job.
     Seal,
     /// A label job.
@@ -42,38 +42,38 @@ pub enum RequestKind {
     Refusal,
 }
 
-impl RequestKind {
+impl LoadRequestKind {
     /// Returns the name used in reports.
     pub const fn name(self) -> &'static str {
         match self {
-            RequestKind::Seal => "seal",
-            RequestKind::Label => "label",
-            RequestKind::View => "view",
-            RequestKind::Refusal => "refusal",
+            LoadRequestKind::Seal => "seal",
+            LoadRequestKind::Label => "label",
+            LoadRequestKind::View => "view",
+            LoadRequestKind::Refusal => "refusal",
         }
     }
 
     /// Returns whether this is an image job, which is placed on a chosen node. Other requests go to the coordinator.
     pub const fn is_job(self) -> bool {
-        matches!(self, RequestKind::Seal | RequestKind::Label)
+        matches!(self, LoadRequestKind::Seal | LoadRequestKind::Label)
     }
 }
 
-impl From<Operation> for RequestKind {
-    fn from(operation: Operation) -> RequestKind {
+impl From<ImageJobKind> for LoadRequestKind {
+    fn from(operation: ImageJobKind) -> LoadRequestKind {
         match operation {
-            Operation::Seal => RequestKind::Seal,
-            Operation::Label => RequestKind::Label,
+            ImageJobKind::Seal => LoadRequestKind::Seal,
+            ImageJobKind::Label => LoadRequestKind::Label,
         }
     }
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct AttemptRecord {
+pub struct RequestAttemptRecord {
     /// The node that was tried. `None` if no node could be chosen.
     pub node: Option<NodeId>,
     /// Whether the coordinator or the client chose the node.
-    pub placed_by: PlacedBy,
+    pub placed_by: JobPlacementSource,
     pub took: Duration,
     /// Why the attempt failed, if it did.
     pub failure: Option<String>,
@@ -81,7 +81,7 @@ pub struct AttemptRecord {
 
 /// The final result of a request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum RequestOutcome {
+pub enum LoadRequestOutcome {
     /// Succeeded and passed verification, if it was verified.
     Answered {
         /// The node that responded.
@@ -108,7 +108,7 @@ pub enum RequestOutcome {
     NotSent,
 }
 
-impl RequestRecord {
+impl LoadRequestRecord {
     /// Returns the time from the scheduled send to the result, as a user would experience it.
     pub fn latency(&self) -> Duration {
         self.finished.saturating_sub(self.intended)
@@ -122,7 +122,7 @@ impl RequestRecord {
     /// Returns the node that responded, if the request succeeded.
     pub fn successful_node(&self) -> Option<NodeId> {
         match self.outcome {
-            RequestOutcome::Answered { node, .. } => Some(node),
+            LoadRequestOutcome::Answered { node, .. } => Some(node),
             _ => None,
         }
     }
@@ -130,26 +130,26 @@ impl RequestRecord {
     /// Returns the failure code, or `None` if the request succeeded.
     pub fn failure(&self) -> Option<&str> {
         match &self.outcome {
-            RequestOutcome::Answered { .. } => None,
-            RequestOutcome::Wrong { .. } => Some("wrong_answer"),
-            RequestOutcome::Failed { reason, .. } => Some(reason),
-            RequestOutcome::NotSent => Some("not_sent"),
+            LoadRequestOutcome::Answered { .. } => None,
+            LoadRequestOutcome::Wrong { .. } => Some("wrong_answer"),
+            LoadRequestOutcome::Failed { reason, .. } => Some(reason),
+            LoadRequestOutcome::NotSent => Some("not_sent"),
         }
     }
 }
 
 /// A request that failed after all attempts.
 #[derive(Clone, Debug)]
-pub struct RequestError {
+pub struct FailedRequestError {
     /// Short code for grouping failures.
     pub reason: String,
     /// Human-readable description.
     pub detail: String,
-    pub attempts: Vec<Attempt>,
+    pub attempts: Vec<JobAttempt>,
 }
 
-impl From<JobError> for RequestError {
-    fn from(error: JobError) -> RequestError {
-        RequestError { reason: error.last.code(), detail: error.to_string(), attempts: error.attempts }
+impl From<JobError> for FailedRequestError {
+    fn from(error: JobError) -> FailedRequestError {
+        FailedRequestError { reason: error.last.code(), detail: error.to_string(), attempts: error.attempts }
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use image_cloud_base::protocol::kv::StateHash;
+use image_cloud_base::protocol::kv::StateHashResponse;
 use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
 
@@ -15,12 +15,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// Fails if the hashes differ or the nodes do not converge in time.
-pub async fn wait_for_convergence(cluster: &Cluster) -> Result<StateHash> {
+pub async fn wait_for_convergence(cluster: &Cluster) -> Result<StateHashResponse> {
     let deadline = now() + CATCH_UP_TIMEOUT;
     loop {
         let responses = cluster.state_hashes().await;
         let node_count = responses.len();
-        let hashes: Vec<StateHash> = responses.into_iter().filter_map(|(_, response)| response.ok()).collect();
+        let hashes: Vec<StateHashResponse> = responses.into_iter().filter_map(|(_, response)| response.ok()).collect();
         if let Some(first) = hashes.first()
             && hashes.len() == node_count
             && hashes.iter().all(|state| state.commit == first.commit)

@@ -2,13 +2,13 @@
 //! on the run ID.
 
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::job::{Label, SealFormat};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_client::JobSpec;
 
 /// The operations that the clients request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum WorkMix {
+pub enum OperationMix {
     /// Encrypt images
     Seal,
     /// Label images
@@ -21,14 +21,14 @@ pub enum WorkMix {
 
 /// The inputs from which all requests of a run are derived.
 #[derive(Clone, Debug)]
-pub struct LoadPlan {
+pub struct LoadTestPlan {
     pub seed: u64,
     /// Makes request IDs differ between runs with the same seed, so that no node serves a cached response from an
     /// earlier run.
     pub run_id: String,
     pub clients: u32,
     pub requests_each: u32,
-    pub mix: WorkMix,
+    pub mix: OperationMix,
     /// Number of input images, all of which can be sealed.
     pub pictures: usize,
     /// Indices of the images that can also be labeled.
@@ -48,7 +48,7 @@ pub struct PlannedRequest {
     pub work: JobSpec,
 }
 
-impl LoadPlan {
+impl LoadTestPlan {
     /// Returns the number of requests in the run.
     pub fn total(&self) -> u64 {
         u64::from(self.clients) * u64::from(self.requests_each)
@@ -72,17 +72,17 @@ impl LoadPlan {
             u64::from_le_bytes(choice_hash.as_bytes()[..8].try_into().expect("the slice is exactly 8 bytes long"));
         let pick_index = |count: usize| (random % count.max(1) as u64) as usize;
         let is_label = match self.mix {
-            // With `--op share`, the clients follow `SharePlan` and use only this request's ID and image.
-            WorkMix::Seal | WorkMix::Share => false,
-            WorkMix::Label => true,
-            WorkMix::Mix => !index.is_multiple_of(2),
+            // With `--op share`, the clients follow `ShareWorkloadPlan` and use only this request's ID and image.
+            OperationMix::Seal | OperationMix::Share => false,
+            OperationMix::Label => true,
+            OperationMix::Mix => !index.is_multiple_of(2),
         };
         let (image_index, work) = match self.labelled.get(pick_index(self.labelled.len())) {
             Some(image_index) if is_label => {
                 let usernames = vec![format!("client-{}", client + 1), "alice".to_owned(), "bob".to_owned()];
-                (*image_index, JobSpec::Label(Label { usernames, quota: index + 1 }))
+                (*image_index, JobSpec::Label(ImageLabel { usernames, quota: index + 1 }))
             }
-            _ => (pick_index(self.pictures), JobSpec::Seal(SealFormat::Compact)),
+            _ => (pick_index(self.pictures), JobSpec::Seal(SealedImageEncoding::Compact)),
         };
         PlannedRequest { index, client, id: RequestId(id), picture: image_index, work }
     }
@@ -92,24 +92,24 @@ impl LoadPlan {
 mod tests {
     use std::collections::BTreeSet;
 
-    use image_cloud_base::protocol::job::Operation;
+    use image_cloud_base::protocol::job::ImageJobKind;
 
     use super::*;
 
-    fn plan(seed: u64, run_id: &str) -> LoadPlan {
+    fn plan(seed: u64, run_id: &str) -> LoadTestPlan {
         let labelable = (0..8).collect();
-        LoadPlan {
+        LoadTestPlan {
             seed,
             run_id: run_id.into(),
             clients: 5,
             requests_each: 40,
-            mix: WorkMix::Mix,
+            mix: OperationMix::Mix,
             pictures: 8,
             labelled: labelable,
         }
     }
 
-    fn all_requests(plan: &LoadPlan) -> Vec<PlannedRequest> {
+    fn all_requests(plan: &LoadTestPlan) -> Vec<PlannedRequest> {
         (0..plan.requests_each)
             .flat_map(|sequence| (0..plan.clients).map(move |client| plan.request(client, sequence)))
             .collect()
@@ -136,18 +136,18 @@ mod tests {
         assert_eq!(indices, (0..200).collect::<Vec<_>>());
         let images: BTreeSet<_> = requests.iter().map(|request| request.picture).collect();
         assert_eq!(images.len(), 8);
-        assert_eq!(requests.iter().filter(|request| request.work.operation() == Operation::Seal).count(), 100);
+        assert_eq!(requests.iter().filter(|request| request.work.operation() == ImageJobKind::Seal).count(), 100);
     }
 
     #[test]
     fn only_suitable_images_are_labeled_and_all_are_sealed() {
         let images_for = |labelable: &[usize], operation| -> BTreeSet<usize> {
-            let requests = all_requests(&LoadPlan { labelled: labelable.to_vec(), ..plan(7, "a") });
+            let requests = all_requests(&LoadTestPlan { labelled: labelable.to_vec(), ..plan(7, "a") });
             let matching = requests.iter().filter(|request| request.work.operation() == operation);
             matching.map(|request| request.picture).collect()
         };
-        assert_eq!(images_for(&[1, 4], Operation::Label), [1, 4].into());
-        assert_eq!(images_for(&[1, 4], Operation::Seal), (0..8).collect());
-        assert_eq!(images_for(&[], Operation::Label), [].into());
+        assert_eq!(images_for(&[1, 4], ImageJobKind::Label), [1, 4].into());
+        assert_eq!(images_for(&[1, 4], ImageJobKind::Seal), (0..8).collect());
+        assert_eq!(images_for(&[], ImageJobKind::Label), [].into());
     }
 }

@@ -2,7 +2,7 @@
 //! bytes.
 
 use image_cloud_client::JobSpec;
-use image_cloud_image::{ClusterKey, Limits, read_label, unseal};
+use image_cloud_image::{ClusterKey, ImageSizeLimits, read_label, unseal};
 
 use crate::images::InputImage;
 use crate::verifier::{ResponseChecker, compare_bytes};
@@ -10,7 +10,7 @@ use crate::verifier::{ResponseChecker, compare_bytes};
 pub struct ImageChecker {
     /// The cluster key, if known. Required only for verifying sealed images.
     pub cluster_key: Option<ClusterKey>,
-    pub limits: Limits,
+    pub limits: ImageSizeLimits,
 }
 
 impl ResponseChecker for ImageChecker {

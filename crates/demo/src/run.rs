@@ -3,21 +3,21 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use image_cloud_base::protocol::event::Event;
+use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::{config, scheduling};
 use image_cloud_client::web::dashboard::with_report_path;
 
 use crate::cluster::{NODE_ARGUMENT, run_as_node};
 use crate::images::InputImage;
-use crate::load::{LoadResult, run_load};
-use crate::options::{Arguments, Command, RunOptions};
-use crate::record::RequestRecord;
-use crate::report::{ImageRow, Report, ReportInputs, RunSettings, summary, text};
-use crate::setup::{PreparedRun, SetupError, prepare};
-use crate::share::reconcile::RightsProof;
-use crate::statistics::Statistics;
-use crate::threshold::Metric;
+use crate::load::{LoadTestResult, run_load};
+use crate::options::{DemoArguments, DemoRunOptions, DemoSubcommand};
+use crate::record::LoadRequestRecord;
+use crate::report::{InputImageStats, LoadTestReport, LoadTestSettings, ReportInputs, summary, text};
+use crate::setup::{PreparedLoadTest, SetupError, prepare};
+use crate::share::reconcile::ViewReconciliationTotals;
+use crate::statistics::RequestStatistics;
+use crate::threshold::ThresholdMetric;
 use crate::{compare, failure_impact, interrupt, keep_running, lesson, outages, run_directory, terminal, tour};
 
 const EXIT_THRESHOLD_MISSED: u8 = 99;
@@ -28,7 +28,7 @@ pub fn main() -> ExitCode {
     if args.get(1).is_some_and(|arg| arg == NODE_ARGUMENT) {
         return run_as_node(&args[2..]);
     }
-    let arguments: Arguments = config::parse_arguments();
+    let arguments: DemoArguments = config::parse_arguments();
     // Log only the demo's warnings and errors. Nodes log to the run directory.
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn"))
         .format_timestamp_millis()
@@ -44,12 +44,12 @@ pub fn main() -> ExitCode {
             .expect("failed to build the Tokio runtime")
     };
     match arguments.command {
-        Some(Command::Tour(tour)) => return runtime().block_on(tour::run(tour)),
-        Some(Command::Lesson(lesson)) => return runtime().block_on(lesson::run(lesson)),
-        Some(Command::Compare(runs)) => return compare::run(&runs),
+        Some(DemoSubcommand::Tour(tour)) => return runtime().block_on(tour::run(tour)),
+        Some(DemoSubcommand::Lesson(lesson)) => return runtime().block_on(lesson::run(lesson)),
+        Some(DemoSubcommand::Compare(runs)) => return compare::run(&runs),
         None => {}
     }
-    let result = RunOptions::resolve(arguments, fresh_seed)
+    let result = DemoRunOptions::resolve(arguments, fresh_seed)
         .map_err(|error| SetupError::Usage(error.to_string()).into())
         // The client actors run on this thread; their requests run on the runtime's worker threads.
         .and_then(|options| actix::System::with_tokio_rt(runtime).block_on(run(options)));
@@ -62,7 +62,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-async fn run(options: RunOptions) -> Result<u8> {
+async fn run(options: DemoRunOptions) -> Result<u8> {
     let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
     let mut prepared = match signals.run_until_interrupted(prepare(options)).await {
         Ok(prepared) => prepared?,
@@ -70,7 +70,7 @@ async fn run(options: RunOptions) -> Result<u8> {
     };
     let load_result = run_load(&mut prepared, &signals).await?;
     let (interrupted_by, all_recovered) = (load_result.cut_short_by, load_result.all_back);
-    let RunResults { report, statistics, records, events } = evaluate(&prepared, load_result);
+    let LoadTestResults { report, statistics, records, events } = evaluate(&prepared, load_result);
     prepared.progress.end();
     let story = [vec!["The run has finished.".to_owned()], report.story.clone()].concat();
     prepared.answers.finish(with_report_path(story, &prepared.directory));
@@ -100,23 +100,24 @@ async fn run(options: RunOptions) -> Result<u8> {
 }
 
 /// The report and the raw data for the other output files.
-struct RunResults {
-    report: Report,
-    statistics: Statistics,
-    records: Vec<RequestRecord>,
-    events: Vec<Event>,
+struct LoadTestResults {
+    report: LoadTestReport,
+    statistics: RequestStatistics,
+    records: Vec<LoadRequestRecord>,
+    events: Vec<NodeEvent>,
 }
 
-fn evaluate(prepared: &PreparedRun, load_result: LoadResult) -> RunResults {
-    let PreparedRun { options, run, host, directory, pictures, observer, own, .. } = prepared;
-    let LoadResult { records, verification, start_unix_ms, demo_process, notes, cut_short_by, rights, writes, .. } =
-        load_result;
-    let statistics = Statistics::from_records(&records);
+fn evaluate(prepared: &PreparedLoadTest, load_result: LoadTestResult) -> LoadTestResults {
+    let PreparedLoadTest { options, run, host, directory, pictures, observer, own, .. } = prepared;
+    let LoadTestResult {
+        records, verification, start_unix_ms, demo_process, notes, cut_short_by, rights, writes, ..
+    } = load_result;
+    let statistics = RequestStatistics::from_records(&records);
     let mut events = observer.events();
     let failures = outages::extract_failures(&events, &observer.silences(), &records, start_unix_ms);
     let inputs = ReportInputs {
         host: host.clone(),
-        run: RunSettings { started_unix_ms: start_unix_ms, partial: cut_short_by.is_some(), ..run.clone() },
+        run: LoadTestSettings { started_unix_ms: start_unix_ms, partial: cut_short_by.is_some(), ..run.clone() },
         planned: options.arguments.total(),
         pictures: pictures.iter().map(image_row).collect(),
         verification,
@@ -130,16 +131,16 @@ fn evaluate(prepared: &PreparedRun, load_result: LoadResult) -> RunResults {
         notes,
         files: run_directory::REPORT_FILES.iter().map(|name| directory.join(name).display().to_string()).collect(),
     };
-    let report = Report::new(&statistics, inputs);
+    let report = LoadTestReport::new(&statistics, inputs);
     // Drop an attached cluster's earlier events. For a local cluster, keep the first election, which precedes the load.
     if own.is_none() {
         events.retain(|event| event.at_unix_ms >= start_unix_ms);
     }
-    RunResults { report, statistics, records, events }
+    LoadTestResults { report, statistics, records, events }
 }
 
-fn image_row(image: &InputImage) -> ImageRow {
-    ImageRow {
+fn image_row(image: &InputImage) -> InputImageStats {
+    InputImageStats {
         name: image.name.clone(),
         format: image.format,
         width: image.size.0,
@@ -150,13 +151,14 @@ fn image_row(image: &InputImage) -> ImageRow {
     }
 }
 
-fn exit_code(arguments: &Arguments, report: &Report, all_recovered: bool) -> u8 {
+fn exit_code(arguments: &DemoArguments, report: &LoadTestReport, all_recovered: bool) -> u8 {
     if !report.meets_thresholds() {
         return EXIT_THRESHOLD_MISSED;
     }
     // A success rate threshold overrides the default of zero failures. Incorrect responses are never tolerated.
-    let tolerates_failures = arguments.threshold.iter().any(|threshold| threshold.metric == Metric::SuccessRate);
+    let tolerates_failures =
+        arguments.threshold.iter().any(|threshold| threshold.metric == ThresholdMetric::SuccessRate);
     let is_complete = report.totals.failed == 0 || tolerates_failures;
-    let rights_are_consistent = report.rights.as_ref().is_none_or(RightsProof::is_valid);
+    let rights_are_consistent = report.rights.as_ref().is_none_or(ViewReconciliationTotals::is_valid);
     u8::from(!(rights_are_consistent && is_complete && report.totals.wrong == 0 && all_recovered))
 }

@@ -5,11 +5,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use image_cloud_base::protocol::event::Event;
+use image_cloud_base::protocol::event::NodeEvent;
 
-use crate::record::RequestRecord;
-use crate::report::{Report, hdr, html, json, svg, text};
-use crate::statistics::Statistics;
+use crate::record::LoadRequestRecord;
+use crate::report::{LoadTestReport, hdr, html, json, svg, text};
+use crate::statistics::RequestStatistics;
 
 /// Default parent of run directories.
 const RUNS_DIR: &str = "runs";
@@ -75,10 +75,10 @@ fn replace_latest_link(runs: &Path, run_id: &str) {
 /// Fails if a file cannot be written.
 pub fn write_report(
     directory: &Path,
-    report: &Report,
-    statistics: &Statistics,
-    records: &[RequestRecord],
-    events: &[Event],
+    report: &LoadTestReport,
+    statistics: &RequestStatistics,
+    records: &[LoadRequestRecord],
+    events: &[NodeEvent],
 ) -> Result<()> {
     let hlog = hdr::encode_hlog(records, report.run.started_unix_ms).map_err(anyhow::Error::msg).context("run.hlog")?;
     let mut lines = String::new();

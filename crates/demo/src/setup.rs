@@ -6,21 +6,21 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use image_cloud_base::config::FailureConfig;
 use image_cloud_base::time::unix_millis;
-use image_cloud_client::web::dashboard::LivePage;
-use image_cloud_client::web::dashboard::request_stats::ResponseStats;
+use image_cloud_client::web::dashboard::DashboardServer;
+use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{ClientSettings, Cluster};
 use thiserror::Error;
 
-use crate::cluster::{ClusterError, ClusterPlan, Echo, LocalCluster, SharedCluster};
+use crate::cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho, SharedLocalCluster};
 use crate::host_info::host_info;
 use crate::images::{self, InputImage, InputImageError};
-use crate::observer::{Observer, format_event};
-use crate::options::{ClusterTarget, FailureMode, RunOptions};
-use crate::progress::{BarVisibility, Progress};
-use crate::report::{HostInfo, RunSettings, ToolInfo, text};
-use crate::request_plan::WorkMix;
+use crate::observer::{DemoClusterObserver, format_event};
+use crate::options::{ClusterTarget, DemoRunOptions, FailureInjectionMode};
+use crate::progress::{ProgressBarVisibility, ProgressDisplay};
+use crate::report::{HostMachineSpecs, LoadTestSettings, ToolVersion, text};
+use crate::request_plan::OperationMix;
 use crate::share::ShareWorkload;
-use crate::share::plan::SharePlan;
+use crate::share::plan::ShareWorkloadPlan;
 use crate::{dashboard, run_directory, terminal};
 
 /// An error that prevents a run from starting. Each variant has its own exit code.
@@ -45,11 +45,11 @@ impl SetupError {
 }
 
 /// The state of a run that is ready to start its load.
-pub struct PreparedRun {
-    pub options: RunOptions,
+pub struct PreparedLoadTest {
+    pub options: DemoRunOptions,
     /// Run settings, for the report.
-    pub run: RunSettings,
-    pub host: HostInfo,
+    pub run: LoadTestSettings,
+    pub host: HostMachineSpecs,
     /// Output directory.
     pub directory: PathBuf,
     /// The images to send.
@@ -57,32 +57,36 @@ pub struct PreparedRun {
     /// Notes for the report.
     pub notes: Vec<String>,
     /// The progress bar and status lines.
-    pub progress: Progress,
+    pub progress: ProgressDisplay,
     /// Client for sending requests.
     pub cluster: Cluster,
     /// Tracks node states.
-    pub observer: Arc<Observer>,
+    pub observer: Arc<DemoClusterObserver>,
     /// The users and their images, with `--op share`.
     pub share: Option<Arc<ShareWorkload>>,
     /// Response statistics for the live page.
-    pub answers: ResponseStats,
+    pub answers: SharedRequestStats,
     /// The live page, served until dropped.
-    pub page: Option<LivePage>,
+    pub page: Option<DashboardServer>,
     /// The demo's local nodes, stopped on drop. `None` for an attached cluster.
-    pub own: Option<SharedCluster>,
+    pub own: Option<SharedLocalCluster>,
 }
 
 /// Prepares a run. Dropping the future stops everything it has started.
 ///
 /// # Errors
 /// Returns a [`SetupError`] or a system error.
-pub async fn prepare(options: RunOptions) -> Result<PreparedRun> {
+pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
     let arguments = &options.arguments;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let host = host_info();
-    let echo = if std::env::var_os("RUST_LOG").is_some() { Echo::On } else { Echo::Off };
-    let bar = if arguments.no_progress || echo == Echo::On { BarVisibility::Hidden } else { BarVisibility::Shown };
-    let progress = Progress::new(arguments.total(), bar);
+    let echo = if std::env::var_os("RUST_LOG").is_some() { NodeLogEcho::On } else { NodeLogEcho::Off };
+    let bar = if arguments.no_progress || echo == NodeLogEcho::On {
+        ProgressBarVisibility::Hidden
+    } else {
+        ProgressBarVisibility::Shown
+    };
+    let progress = ProgressDisplay::new(arguments.total(), bar);
     let (images, notes) = load_or_generate_images(&options).await?;
     for note in &notes {
         progress.println(note);
@@ -92,8 +96,8 @@ pub async fn prepare(options: RunOptions) -> Result<PreparedRun> {
     let (local_cluster, settings, workers) = match &options.target {
         ClusterTarget::Own { nodes } => {
             let workers = (host.cores / usize::from(*nodes)).max(1);
-            let random = options.failures == FailureMode::Random;
-            let plan = ClusterPlan {
+            let random = options.failures == FailureInjectionMode::Random;
+            let plan = LocalClusterSettings {
                 nodes: *nodes,
                 workers: workers as u32,
                 failures: FailureConfig { random, ..FailureConfig::default() },
@@ -105,7 +109,7 @@ pub async fn prepare(options: RunOptions) -> Result<PreparedRun> {
             let local_cluster =
                 LocalCluster::start(&plan).map_err(|error| SetupError::Unavailable(error.to_string()))?;
             let settings = local_cluster.client_settings(options.seed);
-            (Some(SharedCluster::from(local_cluster)), settings, Some(workers))
+            (Some(SharedLocalCluster::from(local_cluster)), settings, Some(workers))
         }
         ClusterTarget::Attached { addresses } => {
             let nodes = addresses.iter().map(|address| address.parse()).collect::<Result<_, _>>()?;
@@ -115,16 +119,16 @@ pub async fn prepare(options: RunOptions) -> Result<PreparedRun> {
         }
     };
     let run = run_settings(&options, run_id, &settings, workers);
-    terminal::print(&text::render_header(&ToolInfo::current(), &host, &run));
+    terminal::print(&text::render_header(&ToolVersion::current(), &host, &run));
 
     let cluster = Cluster::new(settings.clone()).context("cannot set up the client")?;
-    let live_stats = ResponseStats::default();
-    let observer = Arc::new(Observer::new(settings.clone()).context("cannot set up the client")?);
+    let live_stats = SharedRequestStats::default();
+    let observer = Arc::new(DemoClusterObserver::new(settings.clone()).context("cannot set up the client")?);
     let page = match arguments.no_page {
         true => None,
         false => dashboard::open(settings, &live_stats, local_cluster.as_ref(), &observer, &progress),
     };
-    let mut prepared = PreparedRun {
+    let mut prepared = PreparedLoadTest {
         options,
         run,
         host,
@@ -140,21 +144,21 @@ pub async fn prepare(options: RunOptions) -> Result<PreparedRun> {
         own: local_cluster,
     };
     wait_until_ready(&mut prepared).await?;
-    if prepared.options.arguments.op == WorkMix::Share {
+    if prepared.options.arguments.op == OperationMix::Share {
         prepared.share = Some(Arc::new(register_users(&prepared).await?));
     }
     Ok(prepared)
 }
 
 /// Loads images from the user's directory, or generates them. Also returns a note if non-image files were skipped.
-async fn load_or_generate_images(options: &RunOptions) -> Result<(Vec<InputImage>, Vec<String>)> {
+async fn load_or_generate_images(options: &DemoRunOptions) -> Result<(Vec<InputImage>, Vec<String>)> {
     let (image_dir, seed) = (options.arguments.images.clone(), options.seed);
     let mix = options.arguments.op;
     // Generating the eight images takes about a second of CPU time, so use a blocking thread.
     let task = tokio::task::spawn_blocking(move || match image_dir {
         Some(path) => {
-            let loaded = images::load(&path, matches!(mix, WorkMix::Label | WorkMix::Mix))?;
-            let is_usable = mix != WorkMix::Label || loaded.pictures.iter().any(|image| image.takes_label);
+            let loaded = images::load(&path, matches!(mix, OperationMix::Label | OperationMix::Mix))?;
+            let is_usable = mix != OperationMix::Label || loaded.pictures.iter().any(|image| image.takes_label);
             if is_usable { Ok((loaded.pictures, loaded.skipped)) } else { Err(InputImageError::NoneToLabel { path }) }
         }
         None => images::generate(seed).map(|generated| (generated, Vec::new())),
@@ -182,13 +186,13 @@ async fn discover_nodes(mut settings: ClientSettings) -> Result<ClientSettings> 
 }
 
 fn run_settings(
-    options: &RunOptions,
+    options: &DemoRunOptions,
     id: String,
     settings: &ClientSettings,
     workers_per_node: Option<usize>,
-) -> RunSettings {
+) -> LoadTestSettings {
     let arguments = &options.arguments;
-    RunSettings {
+    LoadTestSettings {
         id,
         started_unix_ms: 0,
         seed: options.seed,
@@ -214,8 +218,8 @@ fn value_name(value: &impl clap::ValueEnum) -> String {
 }
 
 /// Waits until every node is Active and a coordinator is confirmed. For an attached cluster, one Active node is enough.
-async fn wait_until_ready(prepared: &mut PreparedRun) -> Result<()> {
-    let PreparedRun { run, directory, progress, observer, own, .. } = prepared;
+async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
+    let PreparedLoadTest { run, directory, progress, observer, own, .. } = prepared;
     let start_unix_ms = unix_millis();
     progress.println(&format!(
         "waiting for {} to start and elect a coordinator",
@@ -231,17 +235,19 @@ async fn wait_until_ready(prepared: &mut PreparedRun) -> Result<()> {
     });
     let Err(error) = settled.await else { return Ok(()) };
     let hint = match (&error, &own) {
-        (ClusterError::NotReady(_), Some(_)) => format!("; hint: check the node logs in {}", directory.display()),
-        (ClusterError::NotReady(_), None) => "; hint: start them with `cloud-node up`, or omit --attach".to_owned(),
+        (LocalClusterError::NotReady(_), Some(_)) => format!("; hint: check the node logs in {}", directory.display()),
+        (LocalClusterError::NotReady(_), None) => {
+            "; hint: start them with `cloud-node up`, or omit --attach".to_owned()
+        }
         _ => String::new(),
     };
     Err(SetupError::Unavailable(format!("{error}{hint}")).into())
 }
 
 /// Registers a user for each client, for `--op share`.
-async fn register_users(prepared: &PreparedRun) -> Result<ShareWorkload> {
-    let PreparedRun { options, run, pictures, cluster, progress, .. } = prepared;
-    let plan = SharePlan { seed: options.seed, clients: run.clients, requests_each: run.requests_each };
+async fn register_users(prepared: &PreparedLoadTest) -> Result<ShareWorkload> {
+    let PreparedLoadTest { options, run, pictures, cluster, progress, .. } = prepared;
+    let plan = ShareWorkloadPlan { seed: options.seed, clients: run.clients, requests_each: run.requests_each };
     let share = ShareWorkload::setup(plan, cluster.clone(), pictures.clone(), &run.id).await?;
     progress.println(&format!(
         "{} registered; {} of them will encrypt {}",

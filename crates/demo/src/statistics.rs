@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use image_cloud_base::id::NodeId;
-use image_cloud_client::PlacedBy;
+use image_cloud_client::JobPlacementSource;
 use serde::Serialize;
 
-use crate::record::{RequestOutcome, RequestRecord};
+use crate::record::{LoadRequestOutcome, LoadRequestRecord};
 
 /// Upper bound of the histogram. Larger samples saturate, but the reported maximum stays exact.
 const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
@@ -66,10 +66,10 @@ impl LatencyDistribution {
     }
 
     /// Returns the summary statistics, or `None` if there are no samples.
-    pub fn summary(&self) -> Option<LatencyMs> {
+    pub fn summary(&self) -> Option<LatencyPercentilesMs> {
         let count = self.count();
         let percentile = |per_100_000| self.percentile_micros(per_100_000).map(micros_to_millis);
-        Some(LatencyMs {
+        Some(LatencyPercentilesMs {
             min: micros_to_millis(self.min_micros),
             mean: if count == 0 { return None } else { self.sum_micros as f64 / count as f64 / 1000.0 },
             p50: percentile(50_000)?,
@@ -88,18 +88,18 @@ fn micros_to_millis(micros: u64) -> f64 {
 
 /// The report's `metrics` block. Field names and meanings are stable, so scripts can rely on them.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Metrics {
+pub struct LoadTestMetrics {
     /// Fraction of all requests that got a correct response, from 0 to 1.
     pub success_rate: f64,
     /// Correct responses per second, measured from the first send to the last result.
     pub requests_per_sec: f64,
     /// Latency of successful requests, or `None` if there were none.
-    pub latency_ms: Option<LatencyMs>,
+    pub latency_ms: Option<LatencyPercentilesMs>,
 }
 
 /// Latencies in milliseconds.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct LatencyMs {
+pub struct LatencyPercentilesMs {
     pub min: f64,
     pub mean: f64,
     pub p50: f64,
@@ -115,7 +115,7 @@ pub struct LatencyMs {
 pub struct LatencySummary {
     pub count: u64,
     /// `None` if there are no samples.
-    pub latency_ms: Option<LatencyMs>,
+    pub latency_ms: Option<LatencyPercentilesMs>,
 }
 
 impl From<&LatencyDistribution> for LatencySummary {
@@ -152,7 +152,7 @@ pub struct TimelineBucket {
 
 /// Statistics aggregated from a run's request records.
 #[derive(Clone, Debug, Default)]
-pub struct Statistics {
+pub struct RequestStatistics {
     /// Number of recorded requests.
     pub requests: u64,
     /// Number of correct responses.
@@ -192,11 +192,11 @@ pub struct Statistics {
     pub seconds: Vec<TimelineBucket>,
 }
 
-impl Statistics {
+impl RequestStatistics {
     const MAX_FAILURE_EXAMPLES: usize = 5;
 
-    pub fn from_records(records: &[RequestRecord]) -> Statistics {
-        let mut statistics = Statistics::default();
+    pub fn from_records(records: &[LoadRequestRecord]) -> RequestStatistics {
+        let mut statistics = RequestStatistics::default();
         for record in records {
             statistics.add(record);
         }
@@ -207,15 +207,15 @@ impl Statistics {
         statistics
     }
 
-    fn add(&mut self, record: &RequestRecord) {
+    fn add(&mut self, record: &LoadRequestRecord) {
         self.requests += 1;
         for attempt in &record.attempts {
             self.attempts += 1;
             if attempt.node.is_some() && record.kind.is_job() {
                 self.decisions.total += 1;
                 match attempt.placed_by {
-                    PlacedBy::Coordinator => self.decisions.by_coordinator += 1,
-                    PlacedBy::Client => self.decisions.by_clients += 1,
+                    JobPlacementSource::Coordinator => self.decisions.by_coordinator += 1,
+                    JobPlacementSource::Client => self.decisions.by_clients += 1,
                 }
             }
             if let Some(reason) = &attempt.failure {
@@ -232,7 +232,7 @@ impl Statistics {
             }
         }
         match &record.outcome {
-            RequestOutcome::Answered { node, bytes_out, .. } => {
+            LoadRequestOutcome::Answered { node, bytes_out, .. } => {
                 self.successful += 1;
                 self.all.record(record.latency());
                 self.service.record(record.service_time());
@@ -245,16 +245,16 @@ impl Statistics {
                     *totals = (totals.0 + 1, totals.1 + bytes_out);
                 }
             }
-            RequestOutcome::Wrong { .. } => self.wrong += 1,
-            RequestOutcome::NotSent => self.not_sent += 1,
-            RequestOutcome::Failed { .. } => {}
+            LoadRequestOutcome::Wrong { .. } => self.wrong += 1,
+            LoadRequestOutcome::NotSent => self.not_sent += 1,
+            LoadRequestOutcome::Failed { .. } => {}
         }
     }
 
     /// Returns the report's `metrics` block.
-    pub fn metrics(&self) -> Metrics {
+    pub fn metrics(&self) -> LoadTestMetrics {
         let seconds = self.duration.as_secs_f64();
-        Metrics {
+        LoadTestMetrics {
             success_rate: if self.requests == 0 { 0.0 } else { self.successful as f64 / self.requests as f64 },
             requests_per_sec: if seconds > 0.0 { self.successful as f64 / seconds } else { 0.0 },
             latency_ms: self.all.summary(),
@@ -271,18 +271,18 @@ impl Statistics {
     }
 }
 
-fn describe_failure(record: &RequestRecord) -> Option<String> {
+fn describe_failure(record: &LoadRequestRecord) -> Option<String> {
     let number = record.index + 1;
     match &record.outcome {
-        RequestOutcome::Wrong { node, why } => {
+        LoadRequestOutcome::Wrong { node, why } => {
             Some(format!("request {number}: node {node} returned an incorrect response: {why}"))
         }
-        RequestOutcome::Failed { reason, detail } => Some(format!("request {number}: {reason}: {detail}")),
-        RequestOutcome::Answered { .. } | RequestOutcome::NotSent => None,
+        LoadRequestOutcome::Failed { reason, detail } => Some(format!("request {number}: {reason}: {detail}")),
+        LoadRequestOutcome::Answered { .. } | LoadRequestOutcome::NotSent => None,
     }
 }
 
-fn build_timeline(records: &[RequestRecord]) -> Vec<TimelineBucket> {
+fn build_timeline(records: &[LoadRequestRecord]) -> Vec<TimelineBucket> {
     let last = records.iter().map(|record| record.finished.as_secs()).max();
     let Some(last) = last else { return Vec::new() };
     let mut seconds: Vec<TimelineBucket> =
@@ -335,8 +335,8 @@ mod tests {
     #[test]
     fn latency_is_none_without_samples() {
         assert_eq!(LatencyDistribution::default().summary(), None);
-        let metrics = Statistics::from_records(&[]).metrics();
-        assert_eq!(metrics, Metrics { success_rate: 0.0, requests_per_sec: 0.0, latency_ms: None });
+        let metrics = RequestStatistics::from_records(&[]).metrics();
+        assert_eq!(metrics, LoadTestMetrics { success_rate: 0.0, requests_per_sec: 0.0, latency_ms: None });
     }
 
     #[test]
@@ -358,7 +358,7 @@ mod tests {
             fixture::failed_record(2, "timeout", 0, 2000),
             fixture::corrupt_record(3, 1, 0, 700),
         ];
-        let statistics = Statistics::from_records(&records);
+        let statistics = RequestStatistics::from_records(&records);
         let metrics = statistics.metrics();
         assert_eq!((metrics.success_rate, metrics.requests_per_sec), (0.5, 1.0));
         assert_eq!(metrics.latency_ms.unwrap().max, 1000.0);
@@ -371,7 +371,7 @@ mod tests {
     fn open_loop_latency_is_measured_from_scheduled_send_time() {
         let mut record = fixture::success_record(0, 1, 900, 1000);
         record.intended = Duration::from_millis(100);
-        let statistics = Statistics::from_records(&[record]);
+        let statistics = RequestStatistics::from_records(&[record]);
         assert_eq!(statistics.all.summary().unwrap().max, 900.0);
         assert_eq!(statistics.service.summary().unwrap().max, 100.0);
     }
@@ -379,9 +379,9 @@ mod tests {
     #[test]
     fn attempts_are_counted_as_placements_and_retries() {
         let mut record = fixture::success_record(0, 2, 0, 300);
-        record.attempts.insert(0, fixture::attempt(Some(1), PlacedBy::Client, Some("timeout")));
-        record.attempts.insert(0, fixture::attempt(None, PlacedBy::Client, Some("no_node")));
-        let statistics = Statistics::from_records(&[record]);
+        record.attempts.insert(0, fixture::attempt(Some(1), JobPlacementSource::Client, Some("timeout")));
+        record.attempts.insert(0, fixture::attempt(None, JobPlacementSource::Client, Some("no_node")));
+        let statistics = RequestStatistics::from_records(&[record]);
         assert_eq!(statistics.decisions, PlacementCounts { total: 2, by_coordinator: 1, by_clients: 1 });
         assert_eq!(statistics.attempts, 3);
         assert_eq!(statistics.retries, [("no_node".to_owned(), 1), ("timeout".to_owned(), 1)].into());
@@ -390,7 +390,7 @@ mod tests {
     #[test]
     fn timeline_includes_seconds_without_responses() {
         let records = [fixture::success_record(0, 1, 0, 500), fixture::success_record(1, 2, 2000, 2400)];
-        let seconds = Statistics::from_records(&records).seconds;
+        let seconds = RequestStatistics::from_records(&records).seconds;
         assert_eq!(
             seconds.iter().map(|second| (second.t, second.completed)).collect::<Vec<_>>(),
             [(0, 1), (1, 0), (2, 1)]
@@ -405,7 +405,7 @@ mod tests {
             fixture::success_record(1, 2, 0, 1),
             fixture::success_record(2, 3, 0, 1),
         ];
-        assert_eq!(Statistics::from_records(&records).balance(3), Some(1.0));
-        assert_eq!(Statistics::from_records(&records[..1]).balance(3), Some(1.0 / 3.0));
+        assert_eq!(RequestStatistics::from_records(&records).balance(3), Some(1.0));
+        assert_eq!(RequestStatistics::from_records(&records[..1]).balance(3), Some(1.0 / 3.0));
     }
 }

@@ -15,7 +15,7 @@ pub enum ColorMode {
 
 /// A text highlight style.
 #[derive(Clone, Copy)]
-pub enum Style {
+pub enum TerminalTextStyle {
     /// A heading or emphasis.
     Bold,
     /// Success.
@@ -25,14 +25,14 @@ pub enum Style {
 }
 
 /// Applies `style` to `text` if color is enabled.
-pub fn paint(text: &str, style: Style, color: ColorMode) -> String {
+pub fn paint(text: &str, style: TerminalTextStyle, color: ColorMode) -> String {
     if color == ColorMode::Off {
         return text.to_owned();
     }
     let code = match style {
-        Style::Bold => "1",
-        Style::Good => "32",
-        Style::Bad => "1;31",
+        TerminalTextStyle::Bold => "1",
+        TerminalTextStyle::Good => "32",
+        TerminalTextStyle::Bad => "1;31",
     };
     format!("\u{1b}[{code}m{text}\u{1b}[0m")
 }

@@ -6,11 +6,11 @@ use std::str::FromStr;
 
 use image_cloud_base::units::parse::parse_duration;
 
-use crate::statistics::Metrics;
+use crate::statistics::LoadTestMetrics;
 
 /// The metric that a threshold applies to: a field of the report's `metrics` block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Metric {
+pub enum ThresholdMetric {
     /// Fraction of all requests that got a correct response, from 0 to 1.
     SuccessRate,
     /// Correct responses per second.
@@ -33,7 +33,7 @@ pub enum LatencyStatistic {
 
 /// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Comparison {
+pub enum ComparisonOperator {
     Less,
     LessOrEqual,
     Greater,
@@ -41,22 +41,22 @@ pub enum Comparison {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Threshold {
+pub struct MetricThreshold {
     /// The expression as entered by the user.
     pub expression: String,
-    pub metric: Metric,
-    pub comparison: Comparison,
+    pub metric: ThresholdMetric,
+    pub comparison: ComparisonOperator,
     /// A ratio from 0 to 1, a per-second rate or milliseconds, depending on the metric.
     pub limit: f64,
 }
 
-impl Threshold {
+impl MetricThreshold {
     /// Returns the measured value, or `None` if there are no samples.
-    pub fn value(&self, metrics: &Metrics) -> Option<f64> {
+    pub fn value(&self, metrics: &LoadTestMetrics) -> Option<f64> {
         match self.metric {
-            Metric::SuccessRate => Some(metrics.success_rate),
-            Metric::RequestsPerSecond => Some(metrics.requests_per_sec),
-            Metric::Latency(statistic) => metrics.latency_ms.as_ref().map(|latency| match statistic {
+            ThresholdMetric::SuccessRate => Some(metrics.success_rate),
+            ThresholdMetric::RequestsPerSecond => Some(metrics.requests_per_sec),
+            ThresholdMetric::Latency(statistic) => metrics.latency_ms.as_ref().map(|latency| match statistic {
                 LatencyStatistic::Min => latency.min,
                 LatencyStatistic::Mean => latency.mean,
                 LatencyStatistic::P50 => latency.p50,
@@ -70,23 +70,23 @@ impl Threshold {
     }
 
     /// Returns `true` if the run met the threshold. A latency threshold fails if there are no samples.
-    pub fn is_met(&self, metrics: &Metrics) -> bool {
+    pub fn is_met(&self, metrics: &LoadTestMetrics) -> bool {
         self.value(metrics).is_some_and(|value| match self.comparison {
-            Comparison::Less => value < self.limit,
-            Comparison::LessOrEqual => value <= self.limit,
-            Comparison::Greater => value > self.limit,
-            Comparison::GreaterOrEqual => value >= self.limit,
+            ComparisonOperator::Less => value < self.limit,
+            ComparisonOperator::LessOrEqual => value <= self.limit,
+            ComparisonOperator::Greater => value > self.limit,
+            ComparisonOperator::GreaterOrEqual => value >= self.limit,
         })
     }
 }
 
-impl fmt::Display for Threshold {
+impl fmt::Display for MetricThreshold {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(&self.expression)
     }
 }
 
-impl FromStr for Threshold {
+impl FromStr for MetricThreshold {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -95,32 +95,32 @@ impl FromStr for Threshold {
         })?;
         let (name, rest) = text.split_at(position);
         let (comparison, limit) = if let Some(limit) = rest.strip_prefix("<=") {
-            (Comparison::LessOrEqual, limit)
+            (ComparisonOperator::LessOrEqual, limit)
         } else if let Some(limit) = rest.strip_prefix(">=") {
-            (Comparison::GreaterOrEqual, limit)
+            (ComparisonOperator::GreaterOrEqual, limit)
         } else if let Some(limit) = rest.strip_prefix('<') {
-            (Comparison::Less, limit)
+            (ComparisonOperator::Less, limit)
         } else {
-            (Comparison::Greater, &rest[1..])
+            (ComparisonOperator::Greater, &rest[1..])
         };
         let metric = parse_metric(name.trim())?;
         let limit = parse_limit(metric, limit.trim())?;
-        Ok(Threshold { expression: text.trim().to_owned(), metric, comparison, limit })
+        Ok(MetricThreshold { expression: text.trim().to_owned(), metric, comparison, limit })
     }
 }
 
-fn parse_metric(name: &str) -> Result<Metric, String> {
+fn parse_metric(name: &str) -> Result<ThresholdMetric, String> {
     Ok(match name {
-        "success_rate" => Metric::SuccessRate,
-        "requests_per_sec" => Metric::RequestsPerSecond,
-        "min" => Metric::Latency(LatencyStatistic::Min),
-        "mean" => Metric::Latency(LatencyStatistic::Mean),
-        "p50" => Metric::Latency(LatencyStatistic::P50),
-        "p90" => Metric::Latency(LatencyStatistic::P90),
-        "p95" => Metric::Latency(LatencyStatistic::P95),
-        "p99" => Metric::Latency(LatencyStatistic::P99),
-        "p999" => Metric::Latency(LatencyStatistic::P999),
-        "max" => Metric::Latency(LatencyStatistic::Max),
+        "success_rate" => ThresholdMetric::SuccessRate,
+        "requests_per_sec" => ThresholdMetric::RequestsPerSecond,
+        "min" => ThresholdMetric::Latency(LatencyStatistic::Min),
+        "mean" => ThresholdMetric::Latency(LatencyStatistic::Mean),
+        "p50" => ThresholdMetric::Latency(LatencyStatistic::P50),
+        "p90" => ThresholdMetric::Latency(LatencyStatistic::P90),
+        "p95" => ThresholdMetric::Latency(LatencyStatistic::P95),
+        "p99" => ThresholdMetric::Latency(LatencyStatistic::P99),
+        "p999" => ThresholdMetric::Latency(LatencyStatistic::P999),
+        "max" => ThresholdMetric::Latency(LatencyStatistic::Max),
         _ => {
             return Err(format!(
                 "\"{name}\" is not a metric; hint: use success_rate, requests_per_sec, min, mean, p50, p90, p95, \
@@ -130,7 +130,7 @@ fn parse_metric(name: &str) -> Result<Metric, String> {
     })
 }
 
-fn parse_limit(metric: Metric, text: &str) -> Result<f64, String> {
+fn parse_limit(metric: ThresholdMetric, text: &str) -> Result<f64, String> {
     let parse_number = |digits: &str| {
         digits
             .trim()
@@ -140,7 +140,7 @@ fn parse_limit(metric: Metric, text: &str) -> Result<f64, String> {
             .ok_or_else(|| format!("\"{text}\" is not a limit: expected a non-negative number"))
     };
     match metric {
-        Metric::SuccessRate => {
+        ThresholdMetric::SuccessRate => {
             let ratio = match text.strip_suffix('%') {
                 Some(percent) => parse_number(percent)? / 100.0,
                 None => parse_number(text)?,
@@ -152,29 +152,29 @@ fn parse_limit(metric: Metric, text: &str) -> Result<f64, String> {
             }
             Ok(ratio)
         }
-        Metric::RequestsPerSecond => parse_number(text),
-        Metric::Latency(_) => Ok(parse_duration(text)?.as_secs_f64() * 1000.0),
+        ThresholdMetric::RequestsPerSecond => parse_number(text),
+        ThresholdMetric::Latency(_) => Ok(parse_duration(text)?.as_secs_f64() * 1000.0),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::statistics::LatencyMs;
+    use crate::statistics::LatencyPercentilesMs;
 
     #[test]
     fn thresholds_parse_with_every_comparison_and_unit() {
         let cases = [
-            ("p95<250ms", Metric::Latency(LatencyStatistic::P95), Comparison::Less, 250.0),
-            ("p999 <= 1.5s", Metric::Latency(LatencyStatistic::P999), Comparison::LessOrEqual, 1500.0),
-            ("max<2s", Metric::Latency(LatencyStatistic::Max), Comparison::Less, 2000.0),
-            ("min>0ms", Metric::Latency(LatencyStatistic::Min), Comparison::Greater, 0.0),
-            ("success_rate>=1", Metric::SuccessRate, Comparison::GreaterOrEqual, 1.0),
-            ("success_rate >= 99.5%", Metric::SuccessRate, Comparison::GreaterOrEqual, 0.995),
-            ("requests_per_sec>300", Metric::RequestsPerSecond, Comparison::Greater, 300.0),
+            ("p95<250ms", ThresholdMetric::Latency(LatencyStatistic::P95), ComparisonOperator::Less, 250.0),
+            ("p999 <= 1.5s", ThresholdMetric::Latency(LatencyStatistic::P999), ComparisonOperator::LessOrEqual, 1500.0),
+            ("max<2s", ThresholdMetric::Latency(LatencyStatistic::Max), ComparisonOperator::Less, 2000.0),
+            ("min>0ms", ThresholdMetric::Latency(LatencyStatistic::Min), ComparisonOperator::Greater, 0.0),
+            ("success_rate>=1", ThresholdMetric::SuccessRate, ComparisonOperator::GreaterOrEqual, 1.0),
+            ("success_rate >= 99.5%", ThresholdMetric::SuccessRate, ComparisonOperator::GreaterOrEqual, 0.995),
+            ("requests_per_sec>300", ThresholdMetric::RequestsPerSecond, ComparisonOperator::Greater, 300.0),
         ];
         for (text, metric, comparison, limit) in cases {
-            let threshold: Threshold = text.parse().unwrap();
+            let threshold: MetricThreshold = text.parse().unwrap();
             assert_eq!((threshold.metric, threshold.comparison), (metric, comparison), "{text}");
             assert!((threshold.limit - limit).abs() < 1e-9, "{text}: {}", threshold.limit);
         }
@@ -194,21 +194,29 @@ mod tests {
             ("requests_per_sec>NaN", "not a limit"),
         ];
         for (text, reason) in cases {
-            let error = text.parse::<Threshold>().unwrap_err();
+            let error = text.parse::<MetricThreshold>().unwrap_err();
             assert!(error.contains(reason), "{text}: {error}");
         }
     }
 
     #[test]
     fn boundary_value_respects_operator_and_missing_samples_fail() {
-        let latency =
-            LatencyMs { min: 1.0, mean: 2.0, p50: 2.0, p90: 3.0, p95: 250.0, p99: 300.0, p999: 301.0, max: 302.0 };
-        let metrics = Metrics { success_rate: 1.0, requests_per_sec: 10.0, latency_ms: Some(latency) };
-        let passes = |text: &str, metrics: &Metrics| text.parse::<Threshold>().unwrap().is_met(metrics);
+        let latency = LatencyPercentilesMs {
+            min: 1.0,
+            mean: 2.0,
+            p50: 2.0,
+            p90: 3.0,
+            p95: 250.0,
+            p99: 300.0,
+            p999: 301.0,
+            max: 302.0,
+        };
+        let metrics = LoadTestMetrics { success_rate: 1.0, requests_per_sec: 10.0, latency_ms: Some(latency) };
+        let passes = |text: &str, metrics: &LoadTestMetrics| text.parse::<MetricThreshold>().unwrap().is_met(metrics);
         assert!(passes("p95<=250ms", &metrics));
         assert!(!passes("p95<250ms", &metrics));
         assert!(passes("success_rate>=100%", &metrics));
-        let empty = Metrics { success_rate: 0.0, requests_per_sec: 0.0, latency_ms: None };
+        let empty = LoadTestMetrics { success_rate: 0.0, requests_per_sec: 0.0, latency_ms: None };
         assert!(!passes("p95<250ms", &empty));
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use image_cloud_base::time::now;
 use image_cloud_client::JobSpec;
-use image_cloud_image::{DataKey, Limits, unseal_with_data_key};
+use image_cloud_image::{DataKey, ImageSizeLimits, unseal_with_data_key};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -20,7 +20,7 @@ use crate::images::InputImage;
 
 /// Selects the responses to verify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VerifyMode {
+pub enum ResponseVerifyMode {
     /// Every response.
     All,
     /// No responses.
@@ -29,16 +29,16 @@ pub enum VerifyMode {
     Sample(u64),
 }
 
-impl VerifyMode {
+impl ResponseVerifyMode {
     /// Returns `true` if the response to request `index`, out of `total` requests, should be verified.
     pub fn includes(self, index: u64, total: u64) -> bool {
         match self {
-            VerifyMode::All => true,
-            VerifyMode::None => false,
-            VerifyMode::Sample(sample_size) if sample_size >= total => true,
+            ResponseVerifyMode::All => true,
+            ResponseVerifyMode::None => false,
+            ResponseVerifyMode::Sample(sample_size) if sample_size >= total => true,
             // True whenever `index * wanted / total` increments, which happens exactly `sample_size` times at even
             // intervals.
-            VerifyMode::Sample(sample_size) => {
+            ResponseVerifyMode::Sample(sample_size) => {
                 let sampled_before = |number: u64| u128::from(number) * u128::from(sample_size) / u128::from(total);
                 sampled_before(index + 1) > sampled_before(index)
             }
@@ -46,26 +46,26 @@ impl VerifyMode {
     }
 }
 
-impl std::str::FromStr for VerifyMode {
+impl std::str::FromStr for ResponseVerifyMode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
-            "all" => Ok(VerifyMode::All),
-            "none" | "0" => Ok(VerifyMode::None),
-            number => number.parse().map(VerifyMode::Sample).map_err(|_| {
+            "all" => Ok(ResponseVerifyMode::All),
+            "none" | "0" => Ok(ResponseVerifyMode::None),
+            number => number.parse().map(ResponseVerifyMode::Sample).map_err(|_| {
                 format!("invalid value \"{text}\": expected all, none or the number of responses to verify")
             }),
         }
     }
 }
 
-impl std::fmt::Display for VerifyMode {
+impl std::fmt::Display for ResponseVerifyMode {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            VerifyMode::All => formatter.pad("all"),
-            VerifyMode::None => formatter.pad("none"),
-            VerifyMode::Sample(count) => formatter.pad(&count.to_string()),
+            ResponseVerifyMode::All => formatter.pad("all"),
+            ResponseVerifyMode::None => formatter.pad("none"),
+            ResponseVerifyMode::Sample(count) => formatter.pad(&count.to_string()),
         }
     }
 }
@@ -88,7 +88,7 @@ pub trait ResponseChecker: Send + Sync + 'static {
     /// # Errors
     /// Returns a one-line reason if unsealing fails or the result differs from the original.
     fn opens(&self, key: &DataKey, image: &InputImage, sealed: &[u8]) -> Result<(), String> {
-        let unsealed = unseal_with_data_key(sealed, key, &Limits::default());
+        let unsealed = unseal_with_data_key(sealed, key, &ImageSizeLimits::default());
         compare_bytes(&unsealed.map_err(|error| format!("the key does not decrypt the image: {error}"))?, &image.bytes)
     }
 }
@@ -118,12 +118,12 @@ pub struct VerificationResults {
     pub work: Duration,
 }
 
-type QueuedJob = (VerificationJob, OwnedSemaphorePermit);
+type QueuedVerification = (VerificationJob, OwnedSemaphorePermit);
 
 /// A handle for submitting responses to the workers. Clones share one queue.
 #[derive(Clone, Debug)]
 pub struct VerificationQueue {
-    sender: mpsc::Sender<QueuedJob>,
+    sender: mpsc::Sender<QueuedVerification>,
     memory_budget: Arc<Semaphore>,
 }
 
@@ -140,7 +140,7 @@ pub fn spawn_workers(
     checker: Arc<dyn ResponseChecker>,
     count: usize,
 ) -> std::io::Result<(VerificationQueue, VerificationWorkers)> {
-    let (sender, receiver) = mpsc::channel::<QueuedJob>(MAX_QUEUE_LENGTH);
+    let (sender, receiver) = mpsc::channel::<QueuedVerification>(MAX_QUEUE_LENGTH);
     let receiver = Arc::new(Mutex::new(receiver));
     let threads = (0..count)
         .map(|number| {
@@ -156,7 +156,10 @@ pub fn spawn_workers(
     ))
 }
 
-fn run_worker(checker: &dyn ResponseChecker, receiver: &Mutex<mpsc::Receiver<QueuedJob>>) -> VerificationResults {
+fn run_worker(
+    checker: &dyn ResponseChecker,
+    receiver: &Mutex<mpsc::Receiver<QueuedVerification>>,
+) -> VerificationResults {
     let mut results = VerificationResults::default();
     loop {
         // One worker blocks on the channel while the others block on the mutex, which is equivalent.
@@ -229,7 +232,7 @@ pub fn compare_bytes(unsealed: &[u8], original: &[u8]) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::job::SealFormat;
+    use image_cloud_base::protocol::job::SealedImageEncoding;
 
     use super::*;
 
@@ -245,7 +248,13 @@ mod tests {
     fn make_job(index: u64, response: Bytes) -> VerificationJob {
         let bytes = Bytes::from_static(b"the original");
         let image = InputImage { name: "a.png".into(), format: "png", size: (1, 1), takes_label: false, bytes };
-        VerificationJob { index, work: JobSpec::Seal(SealFormat::Compact), picture: image, answer: response, key: None }
+        VerificationJob {
+            index,
+            work: JobSpec::Seal(SealedImageEncoding::Compact),
+            picture: image,
+            answer: response,
+            key: None,
+        }
     }
 
     #[tokio::test]

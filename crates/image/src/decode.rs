@@ -15,9 +15,9 @@ use zune_jpeg::zune_core::options::DecoderOptions;
 
 use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
-use crate::format::Format;
-use crate::limits::Limits;
-use crate::png::Chunks;
+use crate::format::ImageFileFormat;
+use crate::limits::ImageSizeLimits;
+use crate::png::PngChunkIter;
 use crate::probe::ImageInfo;
 
 /// A decoded image.
@@ -58,10 +58,10 @@ pub(crate) fn estimate_memory(probe: &ImageInfo, file_bytes: usize) -> u64 {
     let buffer_bytes = probe.decoded_bytes() * 3;
     let decoder_bytes = match probe.format {
         // The decoder buffers at most two rows.
-        Format::Png => u64::from(probe.width) * 16,
+        ImageFileFormat::Png => u64::from(probe.width) * 16,
         // Progressive decoding buffers all coefficients, 16 bits each.
-        Format::Jpeg if probe.interlaced => pixels * 2 * u64::from(probe.channels),
-        Format::Jpeg => u64::from(probe.width) * 256,
+        ImageFileFormat::Jpeg if probe.interlaced => pixels * 2 * u64::from(probe.channels),
+        ImageFileFormat::Jpeg => u64::from(probe.width) * 256,
         _ => pixels * 4 + 2 * file_bytes as u64,
     };
     buffer_bytes + decoder_bytes + (1 << 20)
@@ -75,20 +75,20 @@ pub(crate) fn estimate_memory(probe: &ImageInfo, file_bytes: usize) -> u64 {
 pub(crate) fn decode(
     file: &[u8],
     probe: &ImageInfo,
-    limits: &Limits,
+    limits: &ImageSizeLimits,
     scratch: &mut BufferPool,
 ) -> Result<DecodedImage, ImageError> {
     // `AssertUnwindSafe` is sound here: the only effect of a panic is that the pool loses a buffer.
     let decoded = catch_unwind(AssertUnwindSafe(|| match probe.format {
-        Format::Png => decode_png(file, probe, scratch),
-        Format::Jpeg => decode_jpeg(file, probe, limits, scratch),
-        Format::WebP => decode_webp(file, probe, limits, scratch),
+        ImageFileFormat::Png => decode_png(file, probe, scratch),
+        ImageFileFormat::Jpeg => decode_jpeg(file, probe, limits, scratch),
+        ImageFileFormat::WebP => decode_webp(file, probe, limits, scratch),
         format => Err(ImageError::NotDecoded { format }),
     }));
     decoded.unwrap_or_else(|_| Err(corruption_error(probe.format, &"decoder panicked")))
 }
 
-pub(crate) fn corruption_error(format: Format, reason: &dyn std::fmt::Display) -> ImageError {
+pub(crate) fn corruption_error(format: ImageFileFormat, reason: &dyn std::fmt::Display) -> ImageError {
     // Decoder messages may span lines, but errors must be a single line.
     let reason = reason.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
     ImageError::Damaged { format, reason }
@@ -103,7 +103,7 @@ pub(crate) fn png_decoder(file: &[u8]) -> png::Decoder<Cursor<&[u8]>> {
 }
 
 fn decode_png(file: &[u8], probe: &ImageInfo, scratch: &mut BufferPool) -> Result<DecodedImage, ImageError> {
-    let to_error = |error: png::DecodingError| corruption_error(Format::Png, &error);
+    let to_error = |error: png::DecodingError| corruption_error(ImageFileFormat::Png, &error);
     let mut reader = png_decoder(file).read_info().map_err(to_error)?;
     let (color_type, bit_depth) = reader.output_color_type();
     let header = reader.info();
@@ -117,11 +117,11 @@ fn decode_png(file: &[u8], probe: &ImageInfo, scratch: &mut BufferPool) -> Resul
     info.coding_independent_code_points = header.coding_independent_code_points;
     let expected_len = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
     if reader.output_buffer_size() != Some(expected_len) {
-        return Err(corruption_error(Format::Png, &"inconsistent header"));
+        return Err(corruption_error(ImageFileFormat::Png, &"inconsistent header"));
     }
     let mut samples = scratch.take(expected_len);
     reader.next_frame(&mut samples).map_err(to_error)?;
-    let exif = Chunks::new(file).find(|chunk| chunk.kind == *b"eXIf" && chunk.has_valid_crc());
+    let exif = PngChunkIter::new(file).find(|chunk| chunk.kind == *b"eXIf" && chunk.has_valid_crc());
     let orientation = exif.map_or(Orientation::NoTransforms, |chunk| parse_orientation(chunk.data));
     Ok(apply_orientation(DecodedImage { info, samples, is_reoriented: false }, orientation))
 }
@@ -129,12 +129,12 @@ fn decode_png(file: &[u8], probe: &ImageInfo, scratch: &mut BufferPool) -> Resul
 fn decode_jpeg(
     file: &[u8],
     probe: &ImageInfo,
-    limits: &Limits,
+    limits: &ImageSizeLimits,
     scratch: &mut BufferPool,
 ) -> Result<DecodedImage, ImageError> {
     let to_error = |error: DecodeErrors| {
         let reason = error.to_string().replace("[strict-mode]: ", "");
-        corruption_error(Format::Jpeg, &reason.trim_matches('"'))
+        corruption_error(ImageFileFormat::Jpeg, &reason.trim_matches('"'))
     };
     let (color_space, color_type) =
         if probe.channels == 1 { (ColorSpace::Luma, ColorType::Grayscale) } else { (ColorSpace::RGB, ColorType::Rgb) };
@@ -148,7 +148,7 @@ fn decode_jpeg(
     info.color_type = color_type;
     let expected_len = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
     if decoder.output_buffer_size() != Some(expected_len) {
-        return Err(corruption_error(Format::Jpeg, &"inconsistent header"));
+        return Err(corruption_error(ImageFileFormat::Jpeg, &"inconsistent header"));
     }
     info.icc_profile = compatible_profile(decoder.icc_profile().map(Cow::Owned), color_type);
     let orientation = decoder.exif().map_or(Orientation::NoTransforms, |exif| parse_orientation(exif));
@@ -160,10 +160,10 @@ fn decode_jpeg(
 fn decode_webp(
     file: &[u8],
     probe: &ImageInfo,
-    limits: &Limits,
+    limits: &ImageSizeLimits,
     scratch: &mut BufferPool,
 ) -> Result<DecodedImage, ImageError> {
-    let to_error = |error: image::ImageError| corruption_error(Format::WebP, &error);
+    let to_error = |error: image::ImageError| corruption_error(ImageFileFormat::WebP, &error);
     let mut decoder = WebPDecoder::new(Cursor::new(file)).map_err(to_error)?;
     let mut decoder_limits = image::Limits::no_limits();
     decoder_limits.max_image_width = Some(limits.side);
@@ -173,7 +173,7 @@ fn decode_webp(
     let color_type = if decoder.color_type().has_alpha() { ColorType::Rgba } else { ColorType::Rgb };
     let expected_len = u64::from(probe.width) * u64::from(probe.height) * color_type.samples() as u64;
     if decoder.dimensions() != (probe.width, probe.height) || decoder.total_bytes() != expected_len {
-        return Err(corruption_error(Format::WebP, &"inconsistent header"));
+        return Err(corruption_error(ImageFileFormat::WebP, &"inconsistent header"));
     }
     let orientation = parse_orientation(&decoder.exif_metadata().map_err(to_error)?.unwrap_or_default());
     let profile = decoder.icc_profile().ok().flatten();

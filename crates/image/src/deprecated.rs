@@ -2,8 +2,8 @@
 
 use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
-use crate::format::Format;
-use crate::limits::Limits;
+use crate::format::ImageFileFormat;
+use crate::limits::ImageSizeLimits;
 
 impl BufferPool {
     #[deprecated(note = "renamed to `pooled_bytes`")]
@@ -24,14 +24,14 @@ impl ImageError {
     }
 }
 
-impl Format {
+impl ImageFileFormat {
     #[deprecated(note = "renamed to `detect`")]
-    pub fn of(file: &[u8]) -> Option<Format> {
+    pub fn of(file: &[u8]) -> Option<ImageFileFormat> {
         Self::detect(file)
     }
 
     #[deprecated(note = "renamed to `from_media_type`")]
-    pub fn of_media_type(media_type: &str) -> Option<Format> {
+    pub fn of_media_type(media_type: &str) -> Option<ImageFileFormat> {
         Self::from_media_type(media_type)
     }
 
@@ -41,7 +41,7 @@ impl Format {
     }
 }
 
-impl Limits {
+impl ImageSizeLimits {
     #[deprecated(note = "renamed to `from_config`")]
     pub fn configured(original_mib: u64, sealed_mib: u64, megapixels: u64, side: u32) -> Self {
         Self::from_config(original_mib, sealed_mib, megapixels, side)

@@ -3,7 +3,7 @@
 use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
 use crate::keys::ClusterKey;
-use crate::limits::Limits;
+use crate::limits::ImageSizeLimits;
 use crate::seal::{SealKeys, SealOptions, seal};
 use crate::unseal::{UnsealedImage, unseal};
 
@@ -11,7 +11,12 @@ use crate::unseal::{UnsealedImage, unseal};
 ///
 /// # Errors
 /// Same as [`seal`].
-pub fn encrypt_image(original: &[u8], name: &str, keys: &SealKeys, limits: &Limits) -> Result<Vec<u8>, ImageError> {
+pub fn encrypt_image(
+    original: &[u8],
+    name: &str,
+    keys: &SealKeys,
+    limits: &ImageSizeLimits,
+) -> Result<Vec<u8>, ImageError> {
     seal(original, name, keys, &SealOptions::default(), limits, &mut BufferPool::new(0))
 }
 
@@ -19,6 +24,10 @@ pub fn encrypt_image(original: &[u8], name: &str, keys: &SealKeys, limits: &Limi
 ///
 /// # Errors
 /// Same as [`unseal`].
-pub fn decrypt_image(png: &[u8], cluster_key: &ClusterKey, limits: &Limits) -> Result<UnsealedImage, ImageError> {
+pub fn decrypt_image(
+    png: &[u8],
+    cluster_key: &ClusterKey,
+    limits: &ImageSizeLimits,
+) -> Result<UnsealedImage, ImageError> {
     unseal(png, cluster_key, limits)
 }

@@ -1,11 +1,11 @@
 //! Errors from labeling and sealing. Each message is a single line that includes a next step.
 
 use image_cloud_base::id::KeyId;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::units::format::format_size;
 use thiserror::Error;
 
-use crate::format::Format;
+use crate::format::ImageFileFormat;
 
 /// The reason an image was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -21,15 +21,15 @@ pub enum ImageError {
     #[error("file is not an encrypted image; hint: extract it if it is an archive, or download it again")]
     NotALockedPicture,
     #[error("cannot label {format} images; hint: convert the image to PNG, JPEG or WebP first")]
-    NotDecoded { format: Format },
+    NotDecoded { format: ImageFileFormat },
     #[error("cannot label this JPEG variant; hint: save the image again in an image editor")]
     UnusualJpeg,
     #[error("{format} file is truncated; hint: download a complete copy")]
-    Truncated { format: Format },
+    Truncated { format: ImageFileFormat },
     #[error("{format} file is corrupt ({reason}); hint: download an intact copy")]
-    Damaged { format: Format, reason: String },
+    Damaged { format: ImageFileFormat, reason: String },
     #[error("cannot label an animated {format} file; hint: export a single frame and label that")]
-    Animated { format: Format },
+    Animated { format: ImageFileFormat },
     #[error(
         "{what} is {}, which exceeds the limit of {}; hint: reduce its size, or raise the limit under [limits] in \
          the configuration", format_size(*.have), format_size(*.limit)
@@ -102,8 +102,8 @@ impl ImageError {
     }
 
     /// Returns the HTTP error body, with `need` and `have` set for size errors.
-    pub fn problem(&self) -> Problem {
-        let mut problem = Problem::new(self.code(), self.to_string());
+    pub fn problem(&self) -> ProblemDetails {
+        let mut problem = ProblemDetails::new(self.code(), self.to_string());
         match *self {
             ImageError::CarrierTooSmall { need_bytes, have_bytes } => {
                 problem.need = Some(need_bytes);

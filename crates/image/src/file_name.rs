@@ -1,7 +1,7 @@
 //! Sanitizes file names that another user chose. The share page applies the same rules in JavaScript, and both
 //! implementations are tested against `tests/file_names.json`.
 
-use crate::format::Format;
+use crate::format::ImageFileFormat;
 
 /// File systems allow 255 bytes. The remainder is reserved for prefixes and suffixes such as `locked_`, `-2` and
 /// `.part`.
@@ -12,12 +12,12 @@ const MAX_STEM_BYTES: usize = 200;
 pub fn safe_file_name(name: &str, content: &[u8]) -> String {
     let name = base_name(name);
     let (stem, extension) = match name.rsplit_once('.') {
-        Some((stem, extension)) if Format::ALL.iter().any(|format| format.has_extension(extension)) => {
+        Some((stem, extension)) if ImageFileFormat::ALL.iter().any(|format| format.has_extension(extension)) => {
             (stem, extension)
         }
         _ => (name.as_str(), ""),
     };
-    let extension = match Format::detect(content) {
+    let extension = match ImageFileFormat::detect(content) {
         Some(format) if format.has_extension(extension) => extension,
         Some(format) => format.extensions()[0],
         None => "bin",

@@ -26,7 +26,7 @@ use serde::Serialize;
 
 use crate::error::ImageError;
 use crate::keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
-use crate::limits::Limits;
+use crate::limits::ImageSizeLimits;
 pub use image_cloud_base::protocol::rights::MAX_RIGHTS;
 
 /// The format version that this crate reads and writes.
@@ -42,7 +42,7 @@ pub(crate) const PUBLIC_HEADER_BYTES: usize = 93;
 
 /// The unencrypted part of a sealed image's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct PublicHeader {
+pub struct PublicSealHeader {
     /// The format version.
     pub version: u8,
     /// The ledger that the image belongs to.
@@ -69,7 +69,7 @@ impl fmt::Debug for DataKey {
 
 /// The access terms of a sealed image. By default it has no owner, and can be unsealed only with the cluster key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AccessTerms {
+pub struct ImageAccessTerms {
     /// The user who can change the rights.
     pub owner: Option<UserId>,
     /// Number of views per user, for at most [`MAX_RIGHTS`] users.
@@ -82,11 +82,11 @@ pub struct AccessTerms {
 
 /// The decrypted content of a wrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wrap {
+pub struct ImageKeyWrap {
     /// The key that encrypts the payload.
     pub data_key: DataKey,
     /// The access terms.
-    pub terms: AccessTerms,
+    pub terms: ImageAccessTerms,
     /// Media type of the original.
     pub media_type: String,
     /// File name of the original, without a directory.
@@ -95,13 +95,13 @@ pub struct Wrap {
 
 /// A complete header: the public part and the encrypted wrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct SealedImageHeader {
     /// The unencrypted part.
-    pub public: PublicHeader,
+    pub public: PublicSealHeader,
     bytes: Vec<u8>,
 }
 
-impl Header {
+impl SealedImageHeader {
     /// Encrypts a wrap and builds the header. This is the only sealing step that needs the cluster key. The remaining
     /// steps need only the header and the data key, so they can run elsewhere (see
     /// [`seal_with_header`](crate::seal::seal_with_header)).
@@ -109,13 +109,13 @@ impl Header {
     /// # Errors
     /// [`ImageError::TooManyRights`], [`ImageError::NameTooLong`], [`ImageError::TooLarge`].
     pub fn create(
-        wrap: &Wrap,
+        wrap: &ImageKeyWrap,
         cluster_key: &ClusterKey,
         cluster_id: ClusterId,
         image_nonce: ImageNonce,
         payload_bytes: u64,
-        limits: &Limits,
-    ) -> Result<Header, ImageError> {
+        limits: &ImageSizeLimits,
+    ) -> Result<SealedImageHeader, ImageError> {
         let mut plaintext = wrap.to_bytes()?;
         let header_bytes = (PUBLIC_HEADER_BYTES + plaintext.len() + TAG_BYTES) as u32;
         if header_bytes > limits.header_bytes {
@@ -124,23 +124,23 @@ impl Header {
         }
         let key_id = cluster_key.id();
         let public =
-            PublicHeader { version: FORMAT_VERSION, cluster_id, key_id, image_nonce, payload_bytes, header_bytes };
+            PublicSealHeader { version: FORMAT_VERSION, cluster_id, key_id, image_nonce, payload_bytes, header_bytes };
         let mut bytes = public.to_bytes().to_vec();
         let (key, nonce) = derive_wrap_key(cluster_key, &image_nonce);
         key.seal_in_place_append_tag(nonce, Aad::from(&bytes), &mut plaintext)
             .expect("wrap is below the 64 GiB AES-GCM limit");
         bytes.append(&mut plaintext);
-        Ok(Header { public, bytes })
+        Ok(SealedImageHeader { public, bytes })
     }
 
     /// Parses a header from the start of `data`, ignoring trailing bytes. Validates the length before allocating.
     ///
     /// # Errors
     /// [`ImageError::NotSealed`], [`ImageError::WrongVersion`], [`ImageError::TooLarge`], [`ImageError::Tampered`].
-    pub fn read(data: &[u8], limits: &Limits) -> Result<Header, ImageError> {
-        let public = PublicHeader::read(data, limits)?;
+    pub fn read(data: &[u8], limits: &ImageSizeLimits) -> Result<SealedImageHeader, ImageError> {
+        let public = PublicSealHeader::read(data, limits)?;
         let bytes = data.get(..public.header_bytes as usize).ok_or(ImageError::Tampered { part: "header" })?;
-        Ok(Header { public, bytes: bytes.to_vec() })
+        Ok(SealedImageHeader { public, bytes: bytes.to_vec() })
     }
 
     /// Returns the encoded header, as stored in the file.
@@ -158,7 +158,7 @@ impl Header {
     /// # Errors
     /// Returns [`ImageError::WrongKey`] if the header has a different key ID, or [`ImageError::Tampered`] if
     /// authentication fails.
-    pub fn open(&self, cluster_key: &ClusterKey) -> Result<Wrap, ImageError> {
+    pub fn open(&self, cluster_key: &ClusterKey) -> Result<ImageKeyWrap, ImageError> {
         let key_id = cluster_key.id();
         if self.public.key_id != key_id {
             return Err(ImageError::WrongKey { file: self.public.key_id, own: key_id });
@@ -168,7 +168,7 @@ impl Header {
         let (key, nonce) = derive_wrap_key(cluster_key, &self.public.image_nonce);
         let mut wrap = wrap.to_vec();
         let plaintext = key.open_in_place(nonce, Aad::from(public), &mut wrap).map_err(|_| tampered.clone())?;
-        Wrap::from_bytes(plaintext).ok_or(tampered)
+        ImageKeyWrap::from_bytes(plaintext).ok_or(tampered)
     }
 
     /// Derives the payload's key and nonce as HKDF-SHA256(data key, salt = BLAKE3-256 of this header). Payload keys
@@ -178,7 +178,7 @@ impl Header {
     }
 }
 
-impl PublicHeader {
+impl PublicSealHeader {
     fn to_bytes(self) -> [u8; PUBLIC_HEADER_BYTES] {
         let mut bytes = Vec::with_capacity(PUBLIC_HEADER_BYTES);
         bytes.extend_from_slice(&MAGIC);
@@ -191,7 +191,7 @@ impl PublicHeader {
         bytes.try_into().expect("fields add up to the length of the public part")
     }
 
-    pub(crate) fn read(data: &[u8], limits: &Limits) -> Result<PublicHeader, ImageError> {
+    pub(crate) fn read(data: &[u8], limits: &ImageSizeLimits) -> Result<PublicSealHeader, ImageError> {
         let mut reader = ByteReader(data);
         if reader.read_array::<8>() != Some(MAGIC) {
             return Err(ImageError::NotSealed);
@@ -201,7 +201,7 @@ impl PublicHeader {
             return Err(ImageError::WrongVersion { found: version, known: FORMAT_VERSION });
         }
         let mut read_fields = || {
-            Some(PublicHeader {
+            Some(PublicSealHeader {
                 version,
                 cluster_id: ClusterId(reader.read_array()?),
                 key_id: KeyId(reader.read_array()?),
@@ -226,13 +226,13 @@ impl PublicHeader {
     }
 }
 
-impl Wrap {
+impl ImageKeyWrap {
     /// Encodes the wrap's plaintext.
     ///
     /// # Errors
     /// [`ImageError::TooManyRights`], [`ImageError::NameTooLong`].
     pub fn to_bytes(&self) -> Result<Vec<u8>, ImageError> {
-        let AccessTerms { owner, rights, expires_at_ms, leases_returnable } = &self.terms;
+        let ImageAccessTerms { owner, rights, expires_at_ms, leases_returnable } = &self.terms;
         if rights.len() > MAX_RIGHTS {
             return Err(ImageError::TooManyRights { have: rights.len(), limit: MAX_RIGHTS });
         }
@@ -255,7 +255,7 @@ impl Wrap {
     }
 
     /// Parses a wrap's plaintext. Returns `None` unless it is valid output of [`Self::to_bytes`].
-    pub fn from_bytes(bytes: &[u8]) -> Option<Wrap> {
+    pub fn from_bytes(bytes: &[u8]) -> Option<ImageKeyWrap> {
         let mut reader = ByteReader(bytes);
         let data_key = DataKey(reader.read_array()?);
         let [flags] = reader.read_array()?;
@@ -273,8 +273,8 @@ impl Wrap {
         let media_type = reader.read_string()?;
         let name = reader.read_string()?;
         let is_valid = reader.0.is_empty() && rights.len() == usize::from(count) && rights.len() <= MAX_RIGHTS;
-        let terms = AccessTerms { owner, rights, expires_at_ms, leases_returnable };
-        is_valid.then_some(Wrap { data_key, terms, media_type, name })
+        let terms = ImageAccessTerms { owner, rights, expires_at_ms, leases_returnable };
+        is_valid.then_some(ImageKeyWrap { data_key, terms, media_type, name })
     }
 }
 
@@ -323,7 +323,7 @@ impl KeyRing {
     ///
     /// # Errors
     /// Same as [`Self::key`]. Also returns [`ImageError::Tampered`] if authentication fails.
-    pub fn open(&self, header: &Header) -> Result<Wrap, ImageError> {
+    pub fn open(&self, header: &SealedImageHeader) -> Result<ImageKeyWrap, ImageError> {
         header.open(self.key(header.public.key_id)?)
     }
 }

@@ -84,22 +84,22 @@ impl From<ClusterKey> for KeyRing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::header::{AccessTerms, DataKey, Header, Wrap};
-    use crate::limits::Limits;
+    use crate::header::{DataKey, ImageAccessTerms, ImageKeyWrap, SealedImageHeader};
+    use crate::limits::ImageSizeLimits;
 
     fn key(seed: u8) -> ClusterKey {
         ClusterKey::new([seed; 32])
     }
 
-    fn header(key: &ClusterKey) -> Header {
-        let wrap = Wrap {
+    fn header(key: &ClusterKey) -> SealedImageHeader {
+        let wrap = ImageKeyWrap {
             data_key: DataKey([9; 32]),
-            terms: AccessTerms::default(),
+            terms: ImageAccessTerms::default(),
             media_type: String::new(),
             name: "cat".into(),
         };
         let (cluster, nonce) = (ClusterId([1; 32]), ImageNonce([2; 32]));
-        Header::create(&wrap, key, cluster, nonce, 5, &Limits::default()).unwrap()
+        SealedImageHeader::create(&wrap, key, cluster, nonce, 5, &ImageSizeLimits::default()).unwrap()
     }
 
     #[test]

@@ -1,16 +1,16 @@
 //! Labels: user names and a quota embedded in the least significant bits of an image. A label is a watermark rather
 //! than a secret, and lossy compression removes it.
 
-use image_cloud_base::protocol::job::{Label, SealFormat};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use png::{Compression, Encoder, EncodingError, Filter, Transformations, chunk};
 use serde::Serialize;
 
 use crate::buffer_pool::BufferPool;
-use crate::carrier::read::Container;
+use crate::carrier::read::SealedImageReader;
 use crate::decode::{self, DecodedImage, decode, png_decoder};
 use crate::error::ImageError;
-use crate::format::Format;
-use crate::limits::Limits;
+use crate::format::ImageFileFormat;
+use crate::limits::ImageSizeLimits;
 use crate::lsb::extract_bits;
 use crate::probe::{ImageInfo, probe};
 
@@ -22,7 +22,7 @@ const LENGTH_PREFIX_BYTES: usize = 4;
 ///
 /// # Errors
 /// Same as [`probe`], plus [`ImageError::TooLarge`].
-pub fn estimate_label_memory(file: &[u8], limits: &Limits) -> Result<u64, ImageError> {
+pub fn estimate_label_memory(file: &[u8], limits: &ImageSizeLimits) -> Result<u64, ImageError> {
     limits.check_original(file.len())?;
     Ok(decode::estimate_memory(&probe(file, limits)?, file.len()))
 }
@@ -51,12 +51,12 @@ pub fn estimate_label_memory(file: &[u8], limits: &Limits) -> Result<u64, ImageE
 /// [`ImageError::CarrierTooSmall`], and [`ImageError::Damaged`] if the decoder detects corruption.
 pub fn label(
     file: &[u8],
-    label: &Label,
-    limits: &Limits,
-    form: SealFormat,
+    label: &ImageLabel,
+    limits: &ImageSizeLimits,
+    form: SealedImageEncoding,
     scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, ImageError> {
-    if Container::parse_native(file, limits).is_some() {
+    if SealedImageReader::parse_native(file, limits).is_some() {
         return Err(ImageError::Locked);
     }
     let json = serde_json::to_vec(label).expect("strings and an integer serialize to JSON");
@@ -69,7 +69,7 @@ pub fn label(
     // read back.
     let samples = u64::from(probe.width) * u64::from(probe.height) * u64::from(color_channels(probe.channels));
     check_fits(&json, samples)?;
-    if form == SealFormat::Stored {
+    if form == SealedImageEncoding::Stored {
         limits.check_labeled(probe.decoded_bytes())?;
     }
     let mut decoded = decode(file, &probe, limits, scratch)?;
@@ -81,13 +81,17 @@ pub fn label(
 }
 
 /// Encodes the image as a PNG.
-fn encode_png(decoded: &DecodedImage, form: SealFormat, scratch: &mut BufferPool) -> Result<Vec<u8>, EncodingError> {
+fn encode_png(
+    decoded: &DecodedImage,
+    form: SealedImageEncoding,
+    scratch: &mut BufferPool,
+) -> Result<Vec<u8>, EncodingError> {
     let mut file = scratch.take(decoded.samples.len());
     file.clear();
     let mut encoder = Encoder::with_info(&mut file, decoded.info.clone())?;
     encoder.set_compression(match form {
-        SealFormat::Compact => Compression::Fastest,
-        SealFormat::Stored => Compression::NoCompression,
+        SealedImageEncoding::Compact => Compression::Fastest,
+        SealedImageEncoding::Stored => Compression::NoCompression,
     });
     // For photos, this filter gives output one sixth smaller than the default, which predicts from the row above, at
     // the same speed.
@@ -108,13 +112,13 @@ fn encode_png(decoded: &DecodedImage, form: SealFormat, scratch: &mut BufferPool
 ///
 /// # Errors
 /// Same as [`probe`], plus [`ImageError::NoLabel`] if there is no valid label.
-pub fn read_label(png: &[u8], limits: &Limits) -> Result<Label, ImageError> {
+pub fn read_label(png: &[u8], limits: &ImageSizeLimits) -> Result<ImageLabel, ImageError> {
     limits.check_labeled(png.len() as u64)?;
-    if Format::detect(png).ok_or_else(|| ImageError::unrecognized_format(png))? != Format::Png {
+    if ImageFileFormat::detect(png).ok_or_else(|| ImageError::unrecognized_format(png))? != ImageFileFormat::Png {
         return Err(ImageError::NoLabel);
     }
     let probe = probe(png, limits)?;
-    let mut samples = SampleReader::new(png, &probe, limits)?;
+    let mut samples = PngSampleReader::new(png, &probe, limits)?;
     let mut length = [0; LENGTH_PREFIX_BYTES];
     samples.read(&mut length)?;
     let length = u32::from_be_bytes(length);
@@ -132,10 +136,10 @@ pub fn read_label(png: &[u8], limits: &Limits) -> Result<Label, ImageError> {
 /// An image's label capacity, and the conversions that labeling applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LabelCapacity {
-    /// Maximum length of the label's JSON, in bytes. At most [`Limits::label_bytes`].
+    /// Maximum length of the label's JSON, in bytes. At most [`ImageSizeLimits::label_bytes`].
     pub label_bytes: u64,
     /// Format of the input file.
-    pub format: Format,
+    pub format: ImageFileFormat,
     /// Width of the labeled image, in pixels.
     pub width: u32,
     /// Height of the labeled image, in pixels.
@@ -150,14 +154,14 @@ pub struct LabelCapacity {
 ///
 /// # Errors
 /// Same as [`label()`].
-pub fn capacity(file: &[u8], limits: &Limits) -> Result<LabelCapacity, ImageError> {
+pub fn capacity(file: &[u8], limits: &ImageSizeLimits) -> Result<LabelCapacity, ImageError> {
     let probe = probe_still_image(file, limits)?;
     let decoded = decode(file, &probe, limits, &mut BufferPool::new(0))?;
     let conversions = [
         (probe.bit_depth < 8 && !probe.palette, "bit depth is expanded to 8"),
         (probe.palette, "palette is expanded to RGB"),
-        (probe.format == Format::Png && probe.interlaced, "interlacing is removed"),
-        (probe.format != Format::Png, "image is converted to PNG"),
+        (probe.format == ImageFileFormat::Png && probe.interlaced, "interlacing is removed"),
+        (probe.format != ImageFileFormat::Png, "image is converted to PNG"),
         (decoded.is_reoriented, "EXIF orientation is applied"),
         (decoded.channels().is_multiple_of(2), "only opaque pixels carry data"),
     ];
@@ -174,7 +178,7 @@ pub fn capacity(file: &[u8], limits: &Limits) -> Result<LabelCapacity, ImageErro
 }
 
 /// Probes an image, rejecting animations.
-fn probe_still_image(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
+fn probe_still_image(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
     limits.check_original(file.len())?;
     let probe = probe(file, limits)?;
     if probe.animated { Err(ImageError::Animated { format: probe.format }) } else { Ok(probe) }
@@ -222,7 +226,7 @@ fn embed(decoded: &mut DecodedImage, json: &[u8]) -> Result<(), ImageError> {
 }
 
 /// Reads the data-carrying samples of a PNG, decoding rows on demand.
-struct SampleReader<'a> {
+struct PngSampleReader<'a> {
     reader: png::Reader<std::io::Cursor<&'a [u8]>>,
     buffer: Vec<u8>,
     position: usize,
@@ -230,15 +234,15 @@ struct SampleReader<'a> {
     channels: usize,
 }
 
-impl<'a> SampleReader<'a> {
-    fn new(png: &'a [u8], probe: &ImageInfo, limits: &Limits) -> Result<Self, ImageError> {
+impl<'a> PngSampleReader<'a> {
+    fn new(png: &'a [u8], probe: &ImageInfo, limits: &ImageSizeLimits) -> Result<Self, ImageError> {
         let mut decoder = png_decoder(png);
         decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
         decoder.set_ignore_iccp_chunk(true);
-        let reader = decoder.read_info().map_err(|error| decode::corruption_error(Format::Png, &error))?;
+        let reader = decoder.read_info().map_err(|error| decode::corruption_error(ImageFileFormat::Png, &error))?;
         let channels = reader.output_color_type().0.samples();
         let mut samples =
-            SampleReader { reader, buffer: Vec::new(), position: 0, interlaced: probe.interlaced, channels };
+            PngSampleReader { reader, buffer: Vec::new(), position: 0, interlaced: probe.interlaced, channels };
         if samples.interlaced {
             // Interlaced rows arrive out of order, so decode the entire image.
             let decoded = decode(png, probe, limits, &mut BufferPool::new(0))?.into_8_bit();
@@ -256,7 +260,7 @@ impl<'a> SampleReader<'a> {
             match self.reader.next_row() {
                 Ok(Some(row)) => append_usable_samples(&mut self.buffer, row.data(), self.channels),
                 Ok(None) => return Err(ImageError::NoLabel),
-                Err(error) => return Err(decode::corruption_error(Format::Png, &error)),
+                Err(error) => return Err(decode::corruption_error(ImageFileFormat::Png, &error)),
             }
         }
         extract_bits(&self.buffer[self.position..], data);

@@ -3,7 +3,7 @@
 //! # Input handling
 //!
 //! Sealing preserves every byte of the file, including EXIF data, and inspects only the magic bytes to detect the
-//! [format](Format). Labeling decodes a PNG, JPEG or WebP image and writes a non-interlaced PNG:
+//! [format](ImageFileFormat). Labeling decodes a PNG, JPEG or WebP image and writes a non-interlaced PNG:
 //!
 //! | Input | Handling |
 //! |---|---|
@@ -79,15 +79,15 @@ mod task;
 pub mod unseal;
 
 pub use buffer_pool::BufferPool;
-pub use cover::Cover;
+pub use cover::CoverImage;
 pub use encrypt::{decrypt_image, encrypt_image};
 pub use error::ImageError;
 pub use file_name::safe_file_name;
-pub use format::Format;
-pub use header::{AccessTerms, DataKey, Header, PublicHeader, Wrap};
+pub use format::ImageFileFormat;
+pub use header::{DataKey, ImageAccessTerms, ImageKeyWrap, PublicSealHeader, SealedImageHeader};
 pub use keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
 pub use label::{LabelCapacity, capacity, estimate_label_memory, label, read_label};
-pub use limits::Limits;
+pub use limits::ImageSizeLimits;
 pub use probe::{ImageInfo, detect_corruption, probe};
 pub use resize::{PreviewKind, downscale, preview};
 pub use seal::{SealKeys, SealOptions, estimate_seal_memory, seal, seal_with_header};

@@ -4,7 +4,7 @@ use crate::error::ImageError;
 
 /// Limits for image processing. Input is checked against them before memory is allocated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct ImageSizeLimits {
     /// Maximum size of an original, in bytes.
     pub original_bytes: u64,
     /// Maximum size of a sealed file, in bytes. Applies to both sealing and unsealing, so anything that can be sealed
@@ -20,9 +20,9 @@ pub struct Limits {
     pub label_bytes: u32,
 }
 
-impl Default for Limits {
+impl Default for ImageSizeLimits {
     fn default() -> Self {
-        Limits {
+        ImageSizeLimits {
             original_bytes: 64 << 20,
             sealed_bytes: 160 << 20,
             pixels: 100_000_000,
@@ -33,11 +33,17 @@ impl Default for Limits {
     }
 }
 
-impl Limits {
+impl ImageSizeLimits {
     /// Creates limits from configuration values, given in MiB and megapixels.
     pub fn from_config(original_mib: u64, sealed_mib: u64, megapixels: u64, side: u32) -> Self {
         let (original_bytes, sealed_bytes) = (original_mib << 20, sealed_mib << 20);
-        Limits { original_bytes, sealed_bytes, pixels: megapixels * 1_000_000, side, ..Limits::default() }
+        ImageSizeLimits {
+            original_bytes,
+            sealed_bytes,
+            pixels: megapixels * 1_000_000,
+            side,
+            ..ImageSizeLimits::default()
+        }
     }
 
     /// Returns the maximum size of any input or output file. A labeled photo can be nearly as large as its raw samples,

@@ -1,14 +1,14 @@
 //! Parses PNG, JPEG and WebP headers without decoding or allocating.
 
 use crate::error::ImageError;
-use crate::format::Format;
-use crate::limits::Limits;
-use crate::png::Chunks;
+use crate::format::ImageFileFormat;
+use crate::limits::ImageSizeLimits;
+use crate::png::PngChunkIter;
 
 /// Image properties read from the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageInfo {
-    pub format: Format,
+    pub format: ImageFileFormat,
     /// Width in pixels, before any rotation.
     pub width: u32,
     /// Height in pixels, before any rotation.
@@ -38,11 +38,11 @@ impl ImageInfo {
 /// # Errors
 /// [`ImageError::NotAnImage`], [`ImageError::NotDecoded`], [`ImageError::UnusualJpeg`], [`ImageError::Truncated`],
 /// [`ImageError::Damaged`], [`ImageError::TooManyPixels`].
-pub fn probe(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
-    match Format::detect(file).ok_or_else(|| ImageError::unrecognized_format(file))? {
-        Format::Png => probe_png(file, limits),
-        Format::Jpeg => probe_jpeg(file, limits),
-        Format::WebP => probe_webp(file, limits),
+pub fn probe(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
+    match ImageFileFormat::detect(file).ok_or_else(|| ImageError::unrecognized_format(file))? {
+        ImageFileFormat::Png => probe_png(file, limits),
+        ImageFileFormat::Jpeg => probe_jpeg(file, limits),
+        ImageFileFormat::WebP => probe_webp(file, limits),
         format => Err(ImageError::NotDecoded { format }),
     }
 }
@@ -50,19 +50,21 @@ pub fn probe(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
 /// Returns an error if the image appears truncated or inconsistent. Such an image can still be sealed, but its owner
 /// should be warned in case a better copy exists. Corruption is not detectable in every format.
 pub fn detect_corruption(file: &[u8]) -> Option<ImageError> {
-    let format = Format::detect(file)?;
+    let format = ImageFileFormat::detect(file)?;
     let result = match format {
-        Format::Heic | Format::Avif | Format::Cr3 => check_boxes(file, format),
+        ImageFileFormat::Heic | ImageFileFormat::Avif | ImageFileFormat::Cr3 => check_boxes(file, format),
         // A JPEG XL file without boxes is a bare codestream, which cannot be checked.
-        Format::JpegXl if file[0] == 0 => check_boxes(file, format),
-        Format::Bmp => check_bmp(file),
-        _ => probe(file, &Limits { pixels: u64::MAX, side: u32::MAX, ..Limits::default() }).map(|_| ()),
+        ImageFileFormat::JpegXl if file[0] == 0 => check_boxes(file, format),
+        ImageFileFormat::Bmp => check_bmp(file),
+        _ => {
+            probe(file, &ImageSizeLimits { pixels: u64::MAX, side: u32::MAX, ..ImageSizeLimits::default() }).map(|_| ())
+        }
     };
     result.err().filter(|error| matches!(error, ImageError::Truncated { .. } | ImageError::Damaged { .. }))
 }
 
 /// Checks that an ISO base media file does not end in the middle of a box.
-fn check_boxes(file: &[u8], format: Format) -> Result<(), ImageError> {
+fn check_boxes(file: &[u8], format: ImageFileFormat) -> Result<(), ImageError> {
     let mut rest = file;
     while let Some((length, remainder)) = rest.split_first_chunk() {
         let length = match (u32::from_be_bytes(*length), remainder.get(4..).and_then(<[u8]>::first_chunk)) {
@@ -80,14 +82,18 @@ fn check_boxes(file: &[u8], format: Format) -> Result<(), ImageError> {
 /// Checks that a bitmap is at least as long as its header declares.
 fn check_bmp(file: &[u8]) -> Result<(), ImageError> {
     let declared_len = file.get(2..6).and_then(<[u8]>::first_chunk).map_or(0, |length| u32::from_le_bytes(*length));
-    if declared_len as usize > file.len() { Err(ImageError::Truncated { format: Format::Bmp }) } else { Ok(()) }
+    if declared_len as usize > file.len() {
+        Err(ImageError::Truncated { format: ImageFileFormat::Bmp })
+    } else {
+        Ok(())
+    }
 }
 
-fn corruption_error(format: Format, reason: &str) -> ImageError {
+fn corruption_error(format: ImageFileFormat, reason: &str) -> ImageError {
     ImageError::Damaged { format, reason: reason.to_owned() }
 }
 
-fn check_size(probe: ImageInfo, limits: &Limits) -> Result<ImageInfo, ImageError> {
+fn check_size(probe: ImageInfo, limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
     if probe.width == 0 || probe.height == 0 {
         return Err(corruption_error(probe.format, "width or height is zero"));
     }
@@ -95,25 +101,25 @@ fn check_size(probe: ImageInfo, limits: &Limits) -> Result<ImageInfo, ImageError
     Ok(probe)
 }
 
-fn probe_png(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
-    let truncated = ImageError::Truncated { format: Format::Png };
-    let mut chunks = Chunks::new(file);
+fn probe_png(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
+    let truncated = ImageError::Truncated { format: ImageFileFormat::Png };
+    let mut chunks = PngChunkIter::new(file);
     let header = chunks.next().ok_or(truncated.clone())?;
     let (b"IHDR", &[w0, w1, w2, w3, h0, h1, h2, h3, bit_depth, color_type, _, _, interlace]) =
         (&header.kind, header.data)
     else {
-        return Err(corruption_error(Format::Png, "first chunk is not a valid header"));
+        return Err(corruption_error(ImageFileFormat::Png, "first chunk is not a valid header"));
     };
     let channels = match color_type {
         0 => 1,
         2 | 3 => 3,
         4 => 2,
         6 => 4,
-        _ => return Err(corruption_error(Format::Png, "unknown color type")),
+        _ => return Err(corruption_error(ImageFileFormat::Png, "unknown color type")),
     };
     let mut probe = check_size(
         ImageInfo {
-            format: Format::Png,
+            format: ImageFileFormat::Png,
             width: u32::from_be_bytes([w0, w1, w2, w3]),
             height: u32::from_be_bytes([h0, h1, h2, h3]),
             channels,
@@ -138,8 +144,8 @@ fn probe_png(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
     Err(truncated)
 }
 
-fn probe_jpeg(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
-    let truncated = || ImageError::Truncated { format: Format::Jpeg };
+fn probe_jpeg(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
+    let truncated = || ImageError::Truncated { format: ImageFileFormat::Jpeg };
     let mut offset = 2;
     let mut frame = None;
     let mut has_stray_byte = false;
@@ -173,7 +179,7 @@ fn probe_jpeg(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
                     return Err(ImageError::UnusualJpeg);
                 }
                 let probe = ImageInfo {
-                    format: Format::Jpeg,
+                    format: ImageFileFormat::Jpeg,
                     width: u32::from(u16::from_be_bytes([w0, w1])),
                     height: u32::from(u16::from_be_bytes([h0, h1])),
                     channels: if components == 1 { 1 } else { 3 },
@@ -186,7 +192,7 @@ fn probe_jpeg(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
             }
             0xda => {
                 let (probe, components) =
-                    frame.ok_or_else(|| corruption_error(Format::Jpeg, "scan precedes the frame header"))?;
+                    frame.ok_or_else(|| corruption_error(ImageFileFormat::Jpeg, "scan precedes the frame header"))?;
                 // The decoder mixes up components in non-progressive images that have a separate scan per component.
                 if !probe.interlaced && body.first().is_some_and(|&scan_components| scan_components < components) {
                     return Err(ImageError::UnusualJpeg);
@@ -199,7 +205,7 @@ fn probe_jpeg(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
             _ => {}
         }
         if length < 2 {
-            return Err(corruption_error(Format::Jpeg, "invalid segment length"));
+            return Err(corruption_error(ImageFileFormat::Jpeg, "invalid segment length"));
         }
         offset += length;
     }
@@ -219,8 +225,8 @@ fn has_supported_sampling(component_specs: &[[u8; 3]]) -> bool {
     })
 }
 
-fn probe_webp(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
-    let truncated = ImageError::Truncated { format: Format::WebP };
+fn probe_webp(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
+    let truncated = ImageError::Truncated { format: ImageFileFormat::WebP };
     let read_u32 = |offset: usize| file.get(offset..offset + 4).map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
     let declared_len = read_u32(4).ok_or(truncated.clone())? as usize;
     let (Some(kind), Some(body)) = (file.get(12..16), file.get(20..30)) else { return Err(truncated) };
@@ -240,10 +246,10 @@ fn probe_webp(file: &[u8], limits: &Limits) -> Result<ImageInfo, ImageError> {
                 |offset: usize| u32::from(u16::from_le_bytes([body[offset], body[offset + 1]]) & 0x3fff);
             (read_dimension(6), read_dimension(8), false, false)
         }
-        _ => return Err(corruption_error(Format::WebP, "first chunk is not an image chunk")),
+        _ => return Err(corruption_error(ImageFileFormat::WebP, "first chunk is not an image chunk")),
     };
     let channels = if has_alpha { 4 } else { 3 };
-    let format = Format::WebP;
+    let format = ImageFileFormat::WebP;
     check_size(
         ImageInfo { format, width, height, channels, bit_depth: 8, palette: false, interlaced: false, animated },
         limits,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::buffer_pool::BufferPool;
 use crate::decode::{DecodedImage, corruption_error, decode};
 use crate::error::ImageError;
-use crate::limits::Limits;
+use crate::limits::ImageSizeLimits;
 use crate::probe::probe;
 
 /// Maximum width or height of a downscaled copy, in pixels. Larger than most screens.
@@ -43,7 +43,7 @@ impl PreviewKind {
 ///
 /// # Errors
 /// Fails if the image is corrupt or exceeds the limits.
-pub fn downscale(file: &[u8], limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
+pub fn downscale(file: &[u8], limits: &ImageSizeLimits) -> Result<Option<Vec<u8>>, ImageError> {
     resize_to_jpeg(file, MAX_SIDE, JPEG_QUALITY, limits)
 }
 
@@ -51,11 +51,16 @@ pub fn downscale(file: &[u8], limits: &Limits) -> Result<Option<Vec<u8>>, ImageE
 ///
 /// # Errors
 /// Fails if the image is corrupt or exceeds the limits.
-pub fn preview(file: &[u8], kind: PreviewKind, limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
+pub fn preview(file: &[u8], kind: PreviewKind, limits: &ImageSizeLimits) -> Result<Option<Vec<u8>>, ImageError> {
     resize_to_jpeg(file, kind.max_side(), PREVIEW_QUALITY, limits)
 }
 
-fn resize_to_jpeg(file: &[u8], max_side: u32, quality: u8, limits: &Limits) -> Result<Option<Vec<u8>>, ImageError> {
+fn resize_to_jpeg(
+    file: &[u8],
+    max_side: u32,
+    quality: u8,
+    limits: &ImageSizeLimits,
+) -> Result<Option<Vec<u8>>, ImageError> {
     let image_info = match probe(file, limits) {
         Err(ImageError::NotDecoded { .. }) => return Ok(None),
         image_info => image_info?,
@@ -112,8 +117,8 @@ mod tests {
         JpegEncoder::new(&mut jpeg).encode_image(&RgbImage::new(3000, 10)).unwrap();
         let exif = b"\xff\xe1\0\x1eExif\0\0MM\0*\0\0\0\x08\0\0\0\0\0\0location";
         let original = [&jpeg[..2], exif, &jpeg[2..]].concat();
-        let downscaled = downscale(&original, &Limits::default()).unwrap().unwrap();
-        assert_eq!(probe(&downscaled, &Limits::default()).unwrap().width, MAX_SIDE);
+        let downscaled = downscale(&original, &ImageSizeLimits::default()).unwrap().unwrap();
+        assert_eq!(probe(&downscaled, &ImageSizeLimits::default()).unwrap().width, MAX_SIDE);
         let text = String::from_utf8_lossy(&downscaled);
         assert!(!text.contains("Exif") && !text.contains("location"));
     }

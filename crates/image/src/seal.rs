@@ -1,18 +1,18 @@
 //! Sealing: encrypts the original file and embeds it in a cover image.
 
 use aws_lc_rs::aead::Aad;
-use image_cloud_base::protocol::job::SealFormat;
+use image_cloud_base::protocol::job::SealedImageEncoding;
 
 use crate::buffer_pool::BufferPool;
 use crate::carrier::plan_layout;
 use crate::carrier::write::{max_file_bytes, write_carrier};
-use crate::cover::Cover;
+use crate::cover::CoverImage;
 use crate::error::ImageError;
 use crate::file_name::base_name;
-use crate::format::Format;
-use crate::header::{AccessTerms, DataKey, Header, MAX_NAME_BYTES, TAG_BYTES, Wrap};
+use crate::format::ImageFileFormat;
+use crate::header::{DataKey, ImageAccessTerms, ImageKeyWrap, MAX_NAME_BYTES, SealedImageHeader, TAG_BYTES};
 use crate::keys::{ClusterId, ClusterKey, ImageNonce};
-use crate::limits::Limits;
+use crate::limits::ImageSizeLimits;
 
 /// The key material for sealing one image. The sealing node generates a new nonce and data key for each image.
 #[derive(Clone, Debug)]
@@ -31,17 +31,21 @@ pub struct SealKeys {
 #[derive(Clone, Debug)]
 pub struct SealOptions {
     /// The visible cover image.
-    pub cover: Cover,
+    pub cover: CoverImage,
     /// The output format.
-    pub form: SealFormat,
+    pub form: SealedImageEncoding,
     /// The access terms.
-    pub terms: AccessTerms,
+    pub terms: ImageAccessTerms,
 }
 
 impl Default for SealOptions {
     /// No owner, the compact format and the Access Denied banner.
     fn default() -> Self {
-        SealOptions { cover: Cover::access_denied(), form: SealFormat::Compact, terms: AccessTerms::default() }
+        SealOptions {
+            cover: CoverImage::access_denied(),
+            form: SealedImageEncoding::Compact,
+            terms: ImageAccessTerms::default(),
+        }
     }
 }
 
@@ -56,23 +60,24 @@ pub fn seal(
     name: &str,
     keys: &SealKeys,
     options: &SealOptions,
-    limits: &Limits,
+    limits: &ImageSizeLimits,
     scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, ImageError> {
     limits.check_original(original.len())?;
-    let format = Format::detect(original).ok_or_else(|| ImageError::unrecognized_format(original))?;
+    let format = ImageFileFormat::detect(original).ok_or_else(|| ImageError::unrecognized_format(original))?;
     let name = sanitize_name(name);
     if name.len() > MAX_NAME_BYTES {
         return Err(ImageError::NameTooLong { have: name.len(), limit: MAX_NAME_BYTES });
     }
-    let wrap = Wrap {
+    let wrap = ImageKeyWrap {
         data_key: keys.data_key.clone(),
         terms: options.terms.clone(),
         media_type: format.media_type().to_owned(),
         name,
     };
     let payload_bytes = original.len() as u64;
-    let header = Header::create(&wrap, &keys.cluster_key, keys.cluster_id, keys.image_nonce, payload_bytes, limits)?;
+    let header =
+        SealedImageHeader::create(&wrap, &keys.cluster_key, keys.cluster_id, keys.image_nonce, payload_bytes, limits)?;
     seal_with_header(original, &header, &keys.data_key, options, limits, scratch)
 }
 
@@ -84,10 +89,10 @@ pub fn seal(
 /// different payload length.
 pub fn seal_with_header(
     original: &[u8],
-    header: &Header,
+    header: &SealedImageHeader,
     data_key: &DataKey,
     options: &SealOptions,
-    limits: &Limits,
+    limits: &ImageSizeLimits,
     scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, ImageError> {
     limits.check_original(original.len())?;
@@ -96,7 +101,7 @@ pub fn seal_with_header(
     }
     let header_bytes = header.as_bytes();
     let (layout, banner) = plan_layout(header_bytes.len() + original.len() + TAG_BYTES, &options.cover, limits)?;
-    if options.form == SealFormat::Stored {
+    if options.form == SealedImageEncoding::Stored {
         limits.check_sealed(max_file_bytes(&layout, banner, options.form) as u64)?;
     }
 
@@ -109,7 +114,7 @@ pub fn seal_with_header(
 }
 
 /// Encrypts `original` under an existing header, without the PNG container. Returns the header, ciphertext and tag.
-pub fn seal_without_cover(original: &[u8], header: &Header, data_key: &DataKey) -> Vec<u8> {
+pub fn seal_without_cover(original: &[u8], header: &SealedImageHeader, data_key: &DataKey) -> Vec<u8> {
     let mut data = vec![0; header.as_bytes().len() + original.len() + TAG_BYTES];
     fill_data_area(original, header, data_key, &mut data);
     data
@@ -122,7 +127,7 @@ pub fn estimate_seal_memory(original_bytes: u64) -> u64 {
 }
 
 /// Fills the data area with the header, ciphertext, tag and zero padding.
-fn fill_data_area(original: &[u8], header: &Header, data_key: &DataKey, data: &mut [u8]) {
+fn fill_data_area(original: &[u8], header: &SealedImageHeader, data_key: &DataKey, data: &mut [u8]) {
     let (header_bytes, rest) = data.split_at_mut(header.as_bytes().len());
     let (ciphertext, rest) = rest.split_at_mut(original.len());
     let (tag, padding) = rest.split_at_mut(TAG_BYTES);

@@ -10,7 +10,7 @@ use image::{ImageFormat, RgbImage};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, RngExt, SeedableRng};
 
-use crate::Format;
+use crate::ImageFileFormat;
 
 /// An encoder failure, which indicates a bug.
 pub use image::ImageError as EncodingError;
@@ -19,7 +19,7 @@ pub use image::ImageError as EncodingError;
 #[derive(Clone, Debug)]
 pub struct SyntheticPhoto {
     /// JPEG or PNG.
-    pub format: Format,
+    pub format: ImageFileFormat,
     /// Width and height in pixels.
     pub size: (u32, u32),
     /// The encoded file.
@@ -27,15 +27,15 @@ pub struct SyntheticPhoto {
 }
 
 /// Typical formats and sizes from phones, screens and web pages.
-const FORMATS_AND_SIZES: [(Format, u32, u32); 8] = [
-    (Format::Jpeg, 640, 480),
-    (Format::Png, 640, 480),
-    (Format::Jpeg, 1024, 768),
-    (Format::Png, 800, 600),
-    (Format::Jpeg, 1280, 720),
-    (Format::Png, 1024, 768),
-    (Format::Jpeg, 1600, 1200),
-    (Format::Jpeg, 1920, 1080),
+const FORMATS_AND_SIZES: [(ImageFileFormat, u32, u32); 8] = [
+    (ImageFileFormat::Jpeg, 640, 480),
+    (ImageFileFormat::Png, 640, 480),
+    (ImageFileFormat::Jpeg, 1024, 768),
+    (ImageFileFormat::Png, 800, 600),
+    (ImageFileFormat::Jpeg, 1280, 720),
+    (ImageFileFormat::Png, 1024, 768),
+    (ImageFileFormat::Jpeg, 1600, 1200),
+    (ImageFileFormat::Jpeg, 1920, 1080),
 ];
 
 /// Generates eight images from a seed.
@@ -45,7 +45,7 @@ pub fn generate_photos(seed: u64) -> Result<Vec<SyntheticPhoto>, EncodingError> 
         let canvas = render(width, height, &mut rng);
         let mut file = Cursor::new(Vec::new());
         match format {
-            Format::Jpeg => canvas.write_with_encoder(JpegEncoder::new_with_quality(&mut file, 94))?,
+            ImageFileFormat::Jpeg => canvas.write_with_encoder(JpegEncoder::new_with_quality(&mut file, 94))?,
             _ => canvas.write_to(&mut file, ImageFormat::Png)?,
         }
         Ok(SyntheticPhoto { format, size: (width, height), bytes: file.into_inner() })
@@ -54,7 +54,7 @@ pub fn generate_photos(seed: u64) -> Result<Vec<SyntheticPhoto>, EncodingError> 
 }
 
 /// A soft-edged disc, standing in for a hill, a sun or a face.
-struct Disc {
+struct SyntheticPhotoCircle {
     x: f32,
     y: f32,
     radius: f32,
@@ -67,9 +67,9 @@ fn render(width: u32, height: u32, rng: &mut Xoshiro256PlusPlus) -> RgbImage {
         [random_color(90.0, 240.0), random_color(90.0, 240.0), random_color(20.0, 160.0), random_color(20.0, 160.0)];
     let colors: Vec<[f32; 3]> = (0..12).map(|_| random_color(10.0, 245.0)).collect();
     let (width_f, height_f) = (width as f32, height as f32);
-    let discs: Vec<Disc> = colors
+    let discs: Vec<SyntheticPhotoCircle> = colors
         .into_iter()
-        .map(|color| Disc {
+        .map(|color| SyntheticPhotoCircle {
             x: rng.random_range(0.0..width_f),
             y: rng.random_range(0.0..height_f),
             radius: rng.random_range(0.05..0.3) * height_f,

@@ -1,8 +1,8 @@
 //! The image operations that a node can perform.
 
-use image_cloud_base::protocol::job::{Label, SealFormat};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 
-use crate::header::AccessTerms;
+use crate::header::ImageAccessTerms;
 
 /// An image operation and its parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,17 +10,17 @@ pub enum ImageTask {
     /// Seals the image.
     Seal {
         /// The output format.
-        form: SealFormat,
+        form: SealedImageEncoding,
         /// The file name to store in the wrap.
         name: String,
         /// The access terms.
-        terms: AccessTerms,
+        terms: ImageAccessTerms,
     },
     /// Labels the image.
     Label {
         /// The label to embed.
-        label: Label,
+        label: ImageLabel,
         /// The output format.
-        form: SealFormat,
+        form: SealedImageEncoding,
     },
 }

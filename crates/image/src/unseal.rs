@@ -1,18 +1,20 @@
 //! Unseals images, and reads the parts of a sealed file that need no key.
 
 use aws_lc_rs::aead::Aad;
-use image_cloud_base::protocol::job::SealFormat;
+use image_cloud_base::protocol::job::SealedImageEncoding;
 use serde::Serialize;
 
 use crate::carrier::LAYOUT_CHUNK;
-use crate::carrier::read::{Container, has_valid_checksums};
+use crate::carrier::read::{SealedImageReader, has_valid_checksums};
 use crate::cover::detect::contains_banner;
 use crate::error::ImageError;
-use crate::format::Format;
-use crate::header::{AccessTerms, DataKey, Header, PUBLIC_HEADER_BYTES, PublicHeader, TAG_BYTES, Wrap};
+use crate::format::ImageFileFormat;
+use crate::header::{
+    DataKey, ImageAccessTerms, ImageKeyWrap, PUBLIC_HEADER_BYTES, PublicSealHeader, SealedImageHeader, TAG_BYTES,
+};
 use crate::keys::{ClusterKey, KeyRing};
-use crate::limits::Limits;
-use crate::png::{Chunks, SIGNATURE};
+use crate::limits::ImageSizeLimits;
+use crate::png::{PngChunkIter, SIGNATURE};
 use crate::seal::sanitize_name;
 
 /// The contents of an unsealed image.
@@ -25,7 +27,7 @@ pub struct UnsealedImage {
     /// The original's media type.
     pub media_type: String,
     /// The access terms.
-    pub terms: AccessTerms,
+    pub terms: ImageAccessTerms,
 }
 
 /// The properties of a sealed file that are readable without a key.
@@ -33,9 +35,9 @@ pub struct UnsealedImage {
 pub struct SealedImageInfo {
     /// The public part of the header.
     #[serde(flatten)]
-    pub public: PublicHeader,
+    pub public: PublicSealHeader,
     /// The data encoding, or `None` if other software re-encoded the file.
-    pub form: Option<SealFormat>,
+    pub form: Option<SealedImageEncoding>,
     /// Image width, in pixels.
     pub width: u32,
     /// Image height, in pixels.
@@ -50,7 +52,7 @@ pub struct SealedImageInfo {
 /// [`ImageError::NotSealed`], [`ImageError::ChangedCopy`], [`ImageError::WrongVersion`], [`ImageError::WrongKey`],
 /// [`ImageError::Tampered`], [`ImageError::Damaged`], [`ImageError::Truncated`], [`ImageError::TooLarge`],
 /// [`ImageError::TooManyPixels`].
-pub fn unseal(png: &[u8], cluster_key: &ClusterKey, limits: &Limits) -> Result<UnsealedImage, ImageError> {
+pub fn unseal(png: &[u8], cluster_key: &ClusterKey, limits: &ImageSizeLimits) -> Result<UnsealedImage, ImageError> {
     unseal_inner(png, limits, |header| header.open(cluster_key))
 }
 
@@ -58,16 +60,16 @@ pub fn unseal(png: &[u8], cluster_key: &ClusterKey, limits: &Limits) -> Result<U
 ///
 /// # Errors
 /// Same as [`unseal`], plus [`ImageError::RetiredKey`].
-pub fn unseal_with_key_ring(png: &[u8], keys: &KeyRing, limits: &Limits) -> Result<UnsealedImage, ImageError> {
+pub fn unseal_with_key_ring(png: &[u8], keys: &KeyRing, limits: &ImageSizeLimits) -> Result<UnsealedImage, ImageError> {
     unseal_inner(png, limits, |header| keys.open(header))
 }
 
 fn unseal_inner(
     png: &[u8],
-    limits: &Limits,
-    open_wrap: impl Fn(&Header) -> Result<Wrap, ImageError>,
+    limits: &ImageSizeLimits,
+    open_wrap: impl Fn(&SealedImageHeader) -> Result<ImageKeyWrap, ImageError>,
 ) -> Result<UnsealedImage, ImageError> {
-    let sealed = ParsedSeal::parse(png, limits)?;
+    let sealed = ParsedSealedImage::parse(png, limits)?;
     let wrap = sealed.classify_auth_failure(open_wrap(&sealed.header))?;
     let original = sealed.decrypt_payload(&wrap.data_key, limits)?;
     Ok(UnsealedImage { original, name: sanitize_name(&wrap.name), media_type: wrap.media_type, terms: wrap.terms })
@@ -77,22 +79,22 @@ fn unseal_inner(
 ///
 /// # Errors
 /// Same as [`unseal`], except for wrap errors.
-pub fn unseal_with_data_key(png: &[u8], data_key: &DataKey, limits: &Limits) -> Result<Vec<u8>, ImageError> {
-    ParsedSeal::parse(png, limits)?.decrypt_payload(data_key, limits)
+pub fn unseal_with_data_key(png: &[u8], data_key: &DataKey, limits: &ImageSizeLimits) -> Result<Vec<u8>, ImageError> {
+    ParsedSealedImage::parse(png, limits)?.decrypt_payload(data_key, limits)
 }
 
 /// Reads the header of a sealed file. A recipient sends it to a node to request the data key.
 ///
 /// # Errors
 /// Same as [`unseal`], except for errors that require a key to detect.
-pub fn read_header(png: &[u8], limits: &Limits) -> Result<Header, ImageError> {
-    Ok(ParsedSeal::parse(png, limits)?.header)
+pub fn read_header(png: &[u8], limits: &ImageSizeLimits) -> Result<SealedImageHeader, ImageError> {
+    Ok(ParsedSealedImage::parse(png, limits)?.header)
 }
 
 /// Returns whether a file prefix belongs to a sealed image from this crate's writer. 64 bytes are enough. Looks for the
 /// private layout chunk, which other software drops when re-encoding.
 pub fn has_sealed_prefix(prefix: &[u8]) -> bool {
-    prefix.starts_with(&SIGNATURE) && Chunks::new(prefix).nth(1).is_some_and(|chunk| chunk.kind == LAYOUT_CHUNK)
+    prefix.starts_with(&SIGNATURE) && PngChunkIter::new(prefix).nth(1).is_some_and(|chunk| chunk.kind == LAYOUT_CHUNK)
 }
 
 /// Checks a sealed file's integrity as far as possible without a key. Call this first, to avoid spending a view on a
@@ -100,8 +102,8 @@ pub fn has_sealed_prefix(prefix: &[u8]) -> bool {
 ///
 /// # Errors
 /// Same as [`read_header`], plus [`ImageError::Damaged`], or [`ImageError::Tampered`] if rows are missing.
-pub fn check_integrity(png: &[u8], limits: &Limits) -> Result<(), ImageError> {
-    let ParsedSeal { container, header, .. } = ParsedSeal::parse(png, limits)?;
+pub fn check_integrity(png: &[u8], limits: &ImageSizeLimits) -> Result<(), ImageError> {
+    let ParsedSealedImage { container, header, .. } = ParsedSealedImage::parse(png, limits)?;
     // A re-encoded file has recomputed checksums, so they prove nothing.
     if container.form.is_some() && !has_valid_checksums(png) {
         return Err(authentication_error("payload", false));
@@ -114,8 +116,8 @@ pub fn check_integrity(png: &[u8], limits: &Limits) -> Result<(), ImageError> {
 ///
 /// # Errors
 /// Same as [`read_header`].
-pub fn inspect(png: &[u8], limits: &Limits) -> Result<SealedImageInfo, ImageError> {
-    let ParsedSeal { container, header, .. } = ParsedSeal::parse(png, limits)?;
+pub fn inspect(png: &[u8], limits: &ImageSizeLimits) -> Result<SealedImageInfo, ImageError> {
+    let ParsedSealedImage { container, header, .. } = ParsedSealedImage::parse(png, limits)?;
     Ok(SealedImageInfo {
         public: header.public,
         form: container.form,
@@ -126,29 +128,30 @@ pub fn inspect(png: &[u8], limits: &Limits) -> Result<SealedImageInfo, ImageErro
 }
 
 /// A sealed file with its header parsed.
-struct ParsedSeal<'a> {
+struct ParsedSealedImage<'a> {
     png: &'a [u8],
-    container: Container<'a>,
-    header: Header,
+    container: SealedImageReader<'a>,
+    header: SealedImageHeader,
     /// The data read so far: the header, and possibly the start of the payload.
     prefix: Vec<u8>,
 }
 
-impl<'a> ParsedSeal<'a> {
+impl<'a> ParsedSealedImage<'a> {
     /// Parses the header, using the fast path for files from this crate's writer and a full decode otherwise.
-    fn parse(png: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
+    fn parse(png: &'a [u8], limits: &ImageSizeLimits) -> Result<Self, ImageError> {
         limits.check_sealed(png.len() as u64)?;
-        if let Some(container) = Container::parse_native(png, limits)
-            && let Some(Ok(sealed)) = ParsedSeal::read(png, container, limits)
+        if let Some(container) = SealedImageReader::parse_native(png, limits)
+            && let Some(Ok(sealed)) = ParsedSealedImage::read(png, container, limits)
         {
             return Ok(sealed);
         }
-        ParsedSeal::parse_reencoded(png, limits)
+        ParsedSealedImage::parse_reencoded(png, limits)
     }
 
-    fn parse_reencoded(png: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
-        let result = Container::decode_reencoded(png, limits)
-            .and_then(|container| ParsedSeal::read(png, container, limits).unwrap_or(Err(ImageError::NotSealed)));
+    fn parse_reencoded(png: &'a [u8], limits: &ImageSizeLimits) -> Result<Self, ImageError> {
+        let result = SealedImageReader::decode_reencoded(png, limits).and_then(|container| {
+            ParsedSealedImage::read(png, container, limits).unwrap_or(Err(ImageError::NotSealed))
+        });
         match result {
             Err(ImageError::NotSealed) if contains_banner(png, limits) => Err(ImageError::ChangedCopy),
             result => result,
@@ -156,9 +159,13 @@ impl<'a> ParsedSeal<'a> {
     }
 
     /// Reads the header from a container. Returns `None` if the header's segments are not in the native format.
-    fn read(png: &'a [u8], container: Container<'a>, limits: &Limits) -> Option<Result<Self, ImageError>> {
+    fn read(
+        png: &'a [u8],
+        container: SealedImageReader<'a>,
+        limits: &ImageSizeLimits,
+    ) -> Option<Result<Self, ImageError>> {
         let mut prefix = container.read_prefix(PUBLIC_HEADER_BYTES)?;
-        let public = match PublicHeader::read(&prefix, limits) {
+        let public = match PublicSealHeader::read(&prefix, limits) {
             Ok(public) => public,
             Err(error) => return Some(Err(error)),
         };
@@ -169,7 +176,12 @@ impl<'a> ParsedSeal<'a> {
             };
             prefix = extended;
         }
-        Some(Header::read(&prefix, limits).map(|header| ParsedSeal { png, container, header, prefix }))
+        Some(SealedImageHeader::read(&prefix, limits).map(|header| ParsedSealedImage {
+            png,
+            container,
+            header,
+            prefix,
+        }))
     }
 
     /// Classifies an authentication failure: corruption if a checksum is wrong, and tampering otherwise.
@@ -182,8 +194,8 @@ impl<'a> ParsedSeal<'a> {
         }
     }
 
-    fn decrypt_payload(self, data_key: &DataKey, limits: &Limits) -> Result<Vec<u8>, ImageError> {
-        let ParsedSeal { png, container, header, prefix } = self;
+    fn decrypt_payload(self, data_key: &DataKey, limits: &ImageSizeLimits) -> Result<Vec<u8>, ImageError> {
+        let ParsedSealedImage { png, container, header, prefix } = self;
         let was_decoded = container.form.is_none();
         let length = header.public.payload_bytes as usize + TAG_BYTES;
         let offset = header.as_bytes().len();
@@ -193,7 +205,7 @@ impl<'a> ParsedSeal<'a> {
             return if was_decoded {
                 Err(ImageError::Tampered { part: "length" })
             } else {
-                ParsedSeal::parse_reencoded(png, limits)?.decrypt_payload(data_key, limits)
+                ParsedSealedImage::parse_reencoded(png, limits)?.decrypt_payload(data_key, limits)
             };
         };
         let (key, nonce) = header.derive_payload_key(data_key);
@@ -213,6 +225,6 @@ fn authentication_error(part: &'static str, is_crc_valid: bool) -> ImageError {
     if is_crc_valid {
         ImageError::Tampered { part }
     } else {
-        ImageError::Damaged { format: Format::Png, reason: "checksum mismatch".to_owned() }
+        ImageError::Damaged { format: ImageFileFormat::Png, reason: "checksum mismatch".to_owned() }
     }
 }

@@ -4,16 +4,16 @@ use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ProbeVerdict};
 use image_cloud_base::units::format::format_list;
 use image_cloud_node::raft::messages::{
-    AppendRequest, AppendResponse, Envelope, Request, RequestVoteResponse, Response,
+    AppendRequest, AppendResponse, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, RequestVoteResponse,
 };
 use image_cloud_node::raft::types::LogId;
 use serde::Serialize;
-use sim::raft_cluster::MessageBody;
+use sim::raft_cluster::SimMessageBody;
 
 /// The protocol that a message belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ProtocolLayer {
+pub enum ConsensusProtocol {
     /// Leader nomination.
     Bully,
     /// Voting and log replication.
@@ -23,7 +23,7 @@ pub enum ProtocolLayer {
 /// Display text for a message.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MessageDescription {
-    pub layer: ProtocolLayer,
+    pub layer: ConsensusProtocol,
     /// A one-line summary.
     pub text: String,
     /// Why the message is sent, or what it means.
@@ -32,23 +32,30 @@ pub struct MessageDescription {
 
 impl MessageDescription {
     fn bully(text: impl Into<String>, explanation: impl Into<String>) -> Option<MessageDescription> {
-        Some(MessageDescription { layer: ProtocolLayer::Bully, text: text.into(), explanation: explanation.into() })
+        Some(MessageDescription { layer: ConsensusProtocol::Bully, text: text.into(), explanation: explanation.into() })
     }
 
     fn raft(text: impl Into<String>, explanation: impl Into<String>) -> Option<MessageDescription> {
-        Some(MessageDescription { layer: ProtocolLayer::Raft, text: text.into(), explanation: explanation.into() })
+        Some(MessageDescription { layer: ConsensusProtocol::Raft, text: text.into(), explanation: explanation.into() })
     }
 }
 
 /// Describes a message, or returns `None` for heartbeats and other background traffic that would clutter the trace.
 /// `freezes_loads` indicates whether a node reports the same load to every caller within an election.
-pub fn describe_message(content: &MessageBody, from: u16, to: u16, freezes_loads: bool) -> Option<MessageDescription> {
+pub fn describe_message(
+    content: &SimMessageBody,
+    from: u16,
+    to: u16,
+    freezes_loads: bool,
+) -> Option<MessageDescription> {
     match content {
-        MessageBody::Heartbeat(_) | MessageBody::StateSync => None,
-        MessageBody::Election(message) => describe_election_message(message, to, freezes_loads),
-        MessageBody::Request(request) => describe_raft_request(&codec::decode::<Envelope>(request).ok()?.request),
-        MessageBody::Response(request, response) => {
-            let Envelope { request, .. } = codec::decode(request).ok()?;
+        SimMessageBody::Heartbeat(_) | SimMessageBody::StateSync => None,
+        SimMessageBody::Election(message) => describe_election_message(message, to, freezes_loads),
+        SimMessageBody::Request(request) => {
+            describe_raft_request(&codec::decode::<RaftRequestEnvelope>(request).ok()?.request)
+        }
+        SimMessageBody::Response(request, response) => {
+            let RaftRequestEnvelope { request, .. } = codec::decode(request).ok()?;
             describe_raft_response(&request, &codec::decode(response).ok()?, from, to)
         }
     }
@@ -61,9 +68,9 @@ fn format_log_length(last: Option<&LogId>) -> String {
     }
 }
 
-fn describe_raft_request(request: &Request) -> Option<MessageDescription> {
+fn describe_raft_request(request: &RaftRpcRequest) -> Option<MessageDescription> {
     match request {
-        Request::Vote(vote_request) => {
+        RaftRpcRequest::Vote(vote_request) => {
             let term = vote_request.vote.leader_id().term;
             let explanation = format!(
                 "The request includes the candidate's log length: {}. Nodes do not vote for a candidate with a \
@@ -72,12 +79,12 @@ fn describe_raft_request(request: &Request) -> Option<MessageDescription> {
             );
             MessageDescription::raft(format!("RequestVote: term {term}"), explanation)
         }
-        Request::PreVote(vote_request) => MessageDescription::raft(
+        RaftRpcRequest::PreVote(vote_request) => MessageDescription::raft(
             format!("PreVote: term {}", vote_request.vote.leader_id().term),
             "This is a trial vote. The term starts only if a majority would grant its vote, so a node that cannot \
              win does not disrupt the cluster.",
         ),
-        Request::Append(AppendRequest { entries, .. }) if !entries.is_empty() => {
+        RaftRpcRequest::Append(AppendRequest { entries, .. }) if !entries.is_empty() => {
             let last = entries.last()?;
             let range = match entries.len() {
                 1 => format!("entry {}", last.log_id.index() + 1),
@@ -88,26 +95,26 @@ fn describe_raft_request(request: &Request) -> Option<MessageDescription> {
                 "An entry is committed once a majority, including the leader, has it on disk.",
             )
         }
-        Request::Transfer(_) => MessageDescription::raft("TransferLeader", "A planned leadership transfer."),
+        RaftRpcRequest::Transfer(_) => MessageDescription::raft("TransferLeader", "A planned leadership transfer."),
         _ => None,
     }
 }
 
 fn describe_raft_response(
-    request: &Request,
-    response: &Response,
+    request: &RaftRpcRequest,
+    response: &RaftRpcResponse,
     voter: u16,
     candidate: u16,
 ) -> Option<MessageDescription> {
     match (request, response) {
-        (Request::PreVote(_), Response::Vote(RequestVoteResponse { is_granted: true, .. })) => {
+        (RaftRpcRequest::PreVote(_), RaftRpcResponse::Vote(RequestVoteResponse { is_granted: true, .. })) => {
             MessageDescription::raft(
                 "Pre-vote granted",
                 "The voter has no contact with a leader, and its log is not longer than the candidate's. This is not \
                  a binding vote.",
             )
         }
-        (Request::Vote(_), Response::Vote(RequestVoteResponse { is_granted: true, vote, .. })) => {
+        (RaftRpcRequest::Vote(_), RaftRpcResponse::Vote(RequestVoteResponse { is_granted: true, vote, .. })) => {
             let term = vote.leader_id().term;
             let explanation = format!(
                 "The voter had not voted in term {term}, and its log is not longer than the candidate's. The vote is \
@@ -116,8 +123,8 @@ fn describe_raft_response(
             MessageDescription::raft(format!("Vote granted: term {term}"), explanation)
         }
         (
-            Request::Vote(vote_request) | Request::PreVote(vote_request),
-            Response::Vote(RequestVoteResponse { vote, last_log, .. }),
+            RaftRpcRequest::Vote(vote_request) | RaftRpcRequest::PreVote(vote_request),
+            RaftRpcResponse::Vote(RequestVoteResponse { vote, last_log, .. }),
         ) => {
             let (term, voted_for) = (vote.leader_id().term, vote.leader_id().voted_for.node.0);
             let explanation = if term > vote_request.vote.leader_id().term {
@@ -135,7 +142,7 @@ fn describe_raft_response(
             };
             MessageDescription::raft("Vote rejected", explanation)
         }
-        (Request::Append(append), Response::Append(append_response)) => match append_response {
+        (RaftRpcRequest::Append(append), RaftRpcResponse::Append(append_response)) => match append_response {
             AppendResponse::HigherVote(vote) => {
                 let term = vote.leader_id().term;
                 MessageDescription::raft(

@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 
-use crate::playback::{RecordedRun, StepKind};
-use crate::script::{Script, ScriptAction, VERSION};
+use crate::playback::{RecordedSimulation, TraceStepKind};
+use crate::script::{SimulationAction, SimulationScript, VERSION};
 
 /// A lesson and its recorded run.
 #[derive(Clone, Serialize)]
@@ -15,9 +15,9 @@ pub struct Lesson {
     pub about: &'static str,
     /// Display name of the initial run.
     pub name: &'static str,
-    pub run: RecordedRun,
+    pub run: RecordedSimulation,
     pub questions: Vec<QuizQuestion>,
-    pub tries: Vec<Experiment>,
+    pub tries: Vec<LessonExperiment>,
 }
 
 /// A quiz question that the user answers before continuing.
@@ -34,7 +34,7 @@ pub struct QuizQuestion {
 
 /// A suggested variation of the lesson's run.
 #[derive(Clone, Serialize)]
-pub struct Experiment {
+pub struct LessonExperiment {
     /// Index of the step at which the experiment is offered.
     pub at: usize,
     pub button: &'static str,
@@ -42,13 +42,13 @@ pub struct Experiment {
     pub name: &'static str,
     /// Description of the resulting run.
     pub about: &'static str,
-    pub run: RecordedRun,
+    pub run: RecordedSimulation,
 }
 
 const KILL_TIME_MICROS: u64 = 20_000;
 
-fn default_script(ms: u64, actions: &[ScriptAction]) -> Script {
-    Script {
+fn default_script(ms: u64, actions: &[SimulationAction]) -> SimulationScript {
+    SimulationScript {
         version: VERSION,
         seed: 1,
         loads: vec![0.1, 0.5, 0.9],
@@ -61,12 +61,12 @@ fn default_script(ms: u64, actions: &[ScriptAction]) -> Script {
 
 /// Returns the index of the first step of `kind` that contains `text`. Runs are deterministic and the tests build every
 /// lesson, so the step always exists.
-fn find_step(run: &RecordedRun, kind: StepKind, text: &str) -> usize {
+fn find_step(run: &RecordedSimulation, kind: TraceStepKind, text: &str) -> usize {
     let position = run.steps.iter().position(|step| step.kind == kind && step.text.contains(text));
     position.unwrap_or_else(|| panic!("no {kind:?} {text:?} in {:#?}", run.steps))
 }
 
-fn simulate_lesson(script: Script) -> RecordedRun {
+fn simulate_lesson(script: SimulationScript) -> RecordedSimulation {
     crate::playback::simulate(script).expect("lesson scripts are covered by tests")
 }
 
@@ -76,9 +76,9 @@ pub fn all() -> Vec<Lesson> {
 }
 
 fn election_lesson() -> Lesson {
-    let kill = ScriptAction::Kill { node: 1, at: KILL_TIME_MICROS };
+    let kill = SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS };
     let run = simulate_lesson(default_script(60, &[kill]));
-    let vote = find_step(&run, StepKind::Sent, "Yes, you get my vote");
+    let vote = find_step(&run, TraceStepKind::Sent, "Yes, you get my vote");
     let vote_message = run.steps[vote].message.map_or(0, |(_, number)| number);
     let question = |kind, text: &str, question, answers, right, then| QuizQuestion {
         at: find_step(&run, kind, text),
@@ -89,7 +89,7 @@ fn election_lesson() -> Lesson {
     };
     let questions = vec![
         question(
-            StepKind::Act,
+            TraceStepKind::Act,
             "You kill node 1",
             "Node 2 has a load of 0.50 and node 3 has a load of 0.90. Which node will become the leader?",
             &["Node 2", "Node 3", "The first to call an election"],
@@ -97,7 +97,7 @@ fn election_lesson() -> Lesson {
             "The least-loaded node is nominated. Watch the two nodes exchange their loads.",
         ),
         question(
-            StepKind::Arrived,
+            TraceStepKind::Arrived,
             "You should lead",
             "Node 2 is nominated. Is it the leader now?",
             &["Yes", "No, it needs votes"],
@@ -105,7 +105,7 @@ fn election_lesson() -> Lesson {
             "A nomination is only advisory. A leader needs a majority of votes: two of these three nodes.",
         ),
         question(
-            StepKind::Arrived,
+            TraceStepKind::Arrived,
             "Do I get your vote",
             "Can node 3 vote for node 2 even though it called an election itself?",
             &["Yes", "No"],
@@ -114,13 +114,13 @@ fn election_lesson() -> Lesson {
              would have to reject the request.",
         ),
     ];
-    let tries = vec![Experiment {
-        at: find_step(&run, StepKind::Arrived, "Yes, you get my vote"),
+    let tries = vec![LessonExperiment {
+        at: find_step(&run, TraceStepKind::Arrived, "Yes, you get my vote"),
         button: "Drop this vote",
         name: "The vote is dropped",
         about: "Node 2 waits for a vote that never arrives, and its nomination times out after one second. Both nodes \
              have already voted in term 2, so a new term starts.",
-        run: simulate_lesson(default_script(1200, &[kill, ScriptAction::Lose { message: vote_message }])),
+        run: simulate_lesson(default_script(1200, &[kill, SimulationAction::Lose { message: vote_message }])),
     }];
     Lesson {
         id: "election",
@@ -135,25 +135,26 @@ fn election_lesson() -> Lesson {
 
 fn voting_lesson() -> Lesson {
     let actions = [
-        ScriptAction::Kill { node: 1, at: KILL_TIME_MICROS },
-        ScriptAction::Load { node: 2, load: 1.5, at: KILL_TIME_MICROS + 1_500 },
+        SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS },
+        SimulationAction::Load { node: 2, load: 1.5, at: KILL_TIME_MICROS + 1_500 },
     ];
-    let without_votes = simulate_lesson(Script { votes: false, same_loads: false, ..default_script(26, &actions) });
+    let without_votes =
+        simulate_lesson(SimulationScript { votes: false, same_loads: false, ..default_script(26, &actions) });
     let last_step = without_votes.steps.len() - 1;
     let questions = vec![QuizQuestion {
-        at: find_step(&without_votes, StepKind::Act, "a load of 1.50"),
+        at: find_step(&without_votes, TraceStepKind::Act, "a load of 1.50"),
         text: "Node 2's load rises now, between two load queries. Can both nodes be nominated?",
         answers: &["Yes", "No"],
         right: 0,
         then: "Each node ranks the loads that it received, and the two received different values. Watch the headline.",
     }];
-    let tries = vec![Experiment {
+    let tries = vec![LessonExperiment {
         at: last_step,
         button: "Enable voting",
         name: "Same run with voting",
         about: "Two nodes are nominated again. Each casts its only vote for itself, so neither gets a majority of two. \
              In the next term, one node gets both votes.",
-        run: simulate_lesson(Script { same_loads: false, ..default_script(1500, &actions) }),
+        run: simulate_lesson(SimulationScript { same_loads: false, ..default_script(1500, &actions) }),
     }];
     Lesson {
         id: "votes",
@@ -169,15 +170,15 @@ fn voting_lesson() -> Lesson {
 
 fn log_lesson() -> Lesson {
     let actions = [
-        ScriptAction::CutOff { node: 1, at: 10_000 },
-        ScriptAction::Write { node: 1, at: 15_000 },
-        ScriptAction::Write { node: 2, at: 230_000 },
-        ScriptAction::Heal { at: 260_000 },
+        SimulationAction::CutOff { node: 1, at: 10_000 },
+        SimulationAction::Write { node: 1, at: 15_000 },
+        SimulationAction::Write { node: 2, at: 230_000 },
+        SimulationAction::Heal { at: 260_000 },
     ];
     let run = simulate_lesson(default_script(1500, &actions));
     let questions = vec![
         QuizQuestion {
-            at: find_step(&run, StepKind::Act, "You ask node 1 to write"),
+            at: find_step(&run, TraceStepKind::Act, "You ask node 1 to write"),
             text: "Node 1 is partitioned but still acts as the leader. Does it acknowledge the write?",
             answers: &["Yes, the entry is in its log", "No, it waits for a majority"],
             right: 1,
@@ -185,7 +186,7 @@ fn log_lesson() -> Lesson {
                  dashed box.",
         },
         QuizQuestion {
-            at: find_step(&run, StepKind::Act, "You heal all links"),
+            at: find_step(&run, TraceStepKind::Act, "You heal all links"),
             text: "Node 1 has an entry from term 1 that was never replicated. What happens to it?",
             answers: &["It is replicated to the others", "It is discarded"],
             right: 1,
@@ -249,7 +250,7 @@ mod tests {
 
     #[test]
     fn simulation_is_deterministic() {
-        let script = default_script(100, &[ScriptAction::Kill { node: 1, at: KILL_TIME_MICROS }]);
+        let script = default_script(100, &[SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS }]);
         assert_eq!(simulate_lesson(script.clone()), simulate_lesson(script));
     }
 }

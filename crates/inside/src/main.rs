@@ -23,7 +23,7 @@ use clap::Parser;
     before_help = "Examples:\n  cargo run -p inside\n  cargo run -p inside -- --write lessons.html     export a standalone \
          HTML file"
 )]
-struct Arguments {
+struct ElectionViewerArgs {
     /// Port to listen on; if it is in use, the next free port is chosen
     #[arg(long, default_value_t = 7020)]
     port: u16,
@@ -34,7 +34,7 @@ struct Arguments {
 
 #[actix_web::main]
 async fn main() -> ExitCode {
-    let Arguments { port, write } = Arguments::parse();
+    let ElectionViewerArgs { port, write } = ElectionViewerArgs::parse();
     let result = match write {
         Some(path) => page::render_standalone()
             .map_err(std::io::Error::from)

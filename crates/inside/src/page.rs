@@ -3,11 +3,11 @@
 use std::io;
 
 use actix_web::{HttpResponse, web};
-use image_cloud_client::web::{PageAssets, PageServer};
+use image_cloud_client::web::{PageAssets, WebPageServer};
 
 use crate::lessons;
 use crate::playback::simulate;
-use crate::script::Script;
+use crate::script::SimulationScript;
 
 const HTML: &str = include_str!("page/page.html");
 const STYLE: &str = concat!(include_str!("../../client/src/web/common.css"), include_str!("page/style.css"));
@@ -17,15 +17,15 @@ const SCRIPT: &str = concat!(include_str!("../../client/src/web/common.js"), inc
 ///
 /// # Errors
 /// Fails if no port is available.
-pub fn open(port: u16) -> io::Result<PageServer> {
-    PageServer::open(port, PageAssets { html: HTML, style: STYLE, script: SCRIPT }, |api| {
+pub fn open(port: u16) -> io::Result<WebPageServer> {
+    WebPageServer::open(port, PageAssets { html: HTML, style: STYLE, script: SCRIPT }, |api| {
         api.route("/lessons", web::get().to(async || HttpResponse::Ok().json(lessons::all())))
             .route("/run", web::post().to(handle_run));
     })
 }
 
 async fn handle_run(script: String) -> HttpResponse {
-    match Script::parse(&script).and_then(simulate) {
+    match SimulationScript::parse(&script).and_then(simulate) {
         Ok(run) => HttpResponse::Ok().json(run),
         Err(message) => HttpResponse::BadRequest().body(message),
     }

@@ -9,31 +9,31 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionMessage;
 use image_cloud_core::election::{self, ElectionRule};
 use image_cloud_core::failure_detector;
-use image_cloud_node::actor::node_core::CoreEffect;
+use image_cloud_node::actor::node_core::NodeCoreEffect;
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use serde::Serialize;
 use sim::disk::FsyncMode;
 use sim::node_cluster::{SimCluster, now};
-use sim::raft_cluster::{NetworkModel, SimMessage, World};
+use sim::raft_cluster::{NetworkModel, SimMessage, SimWorld};
 
-use crate::describe::{self, MessageDescription, ProtocolLayer};
-use crate::script::{NODES, Script, ScriptAction};
+use crate::describe::{self, ConsensusProtocol, MessageDescription};
+use crate::script::{NODES, SimulationAction, SimulationScript};
 
 const MAX_STEPS: usize = 400;
 
 /// A completed simulation run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct RecordedRun {
-    pub script: Script,
+pub struct RecordedSimulation {
+    pub script: SimulationScript,
     pub steps: Vec<TraceStep>,
-    pub outcome: RunOutcome,
+    pub outcome: SimulationVerdict,
 }
 
 /// A one-line summary of a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename = "Outcome")]
-pub struct RunOutcome {
+pub struct SimulationVerdict {
     pub text: String,
     /// Whether the outcome would have affected users.
     pub is_bad: bool,
@@ -44,25 +44,25 @@ pub struct RunOutcome {
 pub struct TraceStep {
     /// Microseconds since the start of the run.
     pub at: u64,
-    pub kind: StepKind,
+    pub kind: TraceStepKind,
     /// The node on which the event occurred.
     pub node: u16,
     /// For message events, the peer node and the message number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<(u16, u64)>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub part: Option<ProtocolLayer>,
+    pub part: Option<ConsensusProtocol>,
     pub text: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub why: String,
     /// Node states after this step. Empty if unchanged.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub nodes: Vec<NodeSnapshot>,
+    pub nodes: Vec<SimulatedNodeState>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum StepKind {
+pub enum TraceStepKind {
     /// A message was sent.
     Sent,
     /// A message was delivered.
@@ -79,7 +79,7 @@ pub enum StepKind {
 
 /// A node's state at one point in time.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct NodeSnapshot {
+pub struct SimulatedNodeState {
     pub is_up: bool,
     pub is_cut_off: bool,
     pub load: f64,
@@ -97,38 +97,39 @@ pub struct NodeSnapshot {
     pub committed: u64,
 }
 
-struct Recorder {
-    script: Script,
+struct SimulationRecorder {
+    script: SimulationScript,
     cluster: OnceLock<SimCluster>,
-    trace: Mutex<Trace>,
+    trace: Mutex<SimulationTrace>,
 }
 
 #[derive(Default)]
-struct Trace {
+struct SimulationTrace {
     /// Start time of the run. Earlier events are not recorded.
     start_micros: Option<u64>,
     steps: Vec<TraceStep>,
-    last_snapshots: Vec<NodeSnapshot>,
+    last_snapshots: Vec<SimulatedNodeState>,
     /// Maps simulator message numbers, which also count heartbeats, to displayed numbers.
     message_numbers: BTreeMap<u64, u64>,
 }
 
-impl Recorder {
-    fn trace(&self) -> MutexGuard<'_, Trace> {
+impl SimulationRecorder {
+    fn trace(&self) -> MutexGuard<'_, SimulationTrace> {
         self.trace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn record_step(
         &self,
-        kind: StepKind,
+        kind: TraceStepKind,
         node: u16,
         message: Option<(u16, u64)>,
-        part: Option<ProtocolLayer>,
+        part: Option<ConsensusProtocol>,
         text: String,
         explanation: String,
     ) {
         let Some(cluster) = self.cluster.get() else { return };
-        let nodes: Vec<NodeSnapshot> = (0..usize::from(NODES)).map(|index| snapshot_node(cluster, index)).collect();
+        let nodes: Vec<SimulatedNodeState> =
+            (0..usize::from(NODES)).map(|index| snapshot_node(cluster, index)).collect();
         let mut trace = self.trace();
         let Some(start_micros) = trace.start_micros.filter(|_| trace.steps.len() < MAX_STEPS) else { return };
         let nodes = if nodes == trace.last_snapshots { Vec::new() } else { nodes };
@@ -148,7 +149,7 @@ impl Recorder {
     }
 
     fn record_local_event(&self, index: usize, text: String, explanation: String) {
-        self.record_step(StepKind::Did, index as u16 + 1, None, None, text, explanation);
+        self.record_step(TraceStepKind::Did, index as u16 + 1, None, None, text, explanation);
     }
 
     fn is_first_peer(node_id: u16, peer: NodeId) -> bool {
@@ -156,27 +157,28 @@ impl Recorder {
     }
 
     /// Records a core effect as a step, unless it is too minor to display.
-    fn record_effect(&self, index: usize, effect: &CoreEffect) {
-        use election::Effect as Election;
+    fn record_effect(&self, index: usize, effect: &NodeCoreEffect) {
+        use election::ElectionEffect as Election;
         let node_id = index as u16 + 1;
         let (text, explanation) = match effect {
-            CoreEffect::Liveness(failure_detector::Effect::Suspected { node, cause }) => (
+            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Suspected { node, cause }) => (
                 format!("suspects that node {node} has failed"),
                 format!("Detected by its own failure detector: {cause}."),
             ),
-            CoreEffect::Election(Election::Campaign { .. }) if self.script.votes => (
+            NodeCoreEffect::Election(Election::Campaign { .. }) if self.script.votes => (
                 "requests votes".to_owned(),
                 "It ranks first by the load responses. The nomination is only advisory: a leader must win a vote."
                     .to_owned(),
             ),
-            CoreEffect::Election(Election::Campaign { .. }) => (
+            NodeCoreEffect::Election(Election::Campaign { .. }) => (
                 "skips voting".to_owned(),
                 "It ranks first by the load responses, which is enough in this run.".to_owned(),
             ),
             // The announcement goes to every peer; record it only once.
-            CoreEffect::Election(Election::Send { to, message: ElectionMessage::Coordinator { leadership, .. } })
-                if Self::is_first_peer(node_id, *to) =>
-            {
+            NodeCoreEffect::Election(Election::Send {
+                to,
+                message: ElectionMessage::Coordinator { leadership, .. },
+            }) if Self::is_first_peer(node_id, *to) => {
                 let explanation = if self.script.votes {
                     "It received a majority of votes."
                 } else {
@@ -184,14 +186,16 @@ impl Recorder {
                 };
                 (format!("becomes the leader in term {}", leadership.term), explanation.to_owned())
             }
-            CoreEffect::Election(Election::CoordinatorConfirmed(leader)) if leader.node == NodeId(node_id) => return,
-            CoreEffect::Election(Election::CoordinatorConfirmed(leader)) => {
+            NodeCoreEffect::Election(Election::CoordinatorConfirmed(leader)) if leader.node == NodeId(node_id) => {
+                return;
+            }
+            NodeCoreEffect::Election(Election::CoordinatorConfirmed(leader)) => {
                 (format!("follows node {} in term {}", leader.node, leader.term), String::new())
             }
-            CoreEffect::Election(Election::CampaignRefused { why, .. }) => {
+            NodeCoreEffect::Election(Election::CampaignRefused { why, .. }) => {
                 ("fails to win the election".to_owned(), format!("{why}."))
             }
-            CoreEffect::Election(Election::FallSilent) => (
+            NodeCoreEffect::Election(Election::FallSilent) => (
                 "stops sending heartbeats".to_owned(),
                 "It is the leader but cannot reach a majority. It cannot commit entries, so it lets the other nodes \
                  elect a new leader."
@@ -203,7 +207,7 @@ impl Recorder {
     }
 }
 
-impl NetworkModel for Recorder {
+impl NetworkModel for SimulationRecorder {
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
         let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
         // Give each link a distinct latency so that no two events are simultaneous.
@@ -223,15 +227,15 @@ impl NetworkModel for Recorder {
             trace.message_numbers.insert(message.number, number);
             number
         };
-        let is_lost = self.script.acts.contains(&ScriptAction::Lose { message: number });
+        let is_lost = self.script.acts.contains(&SimulationAction::Lose { message: number });
         if is_lost || message.is_cut {
             let explanation = if is_lost { "You dropped this message." } else { "The network link is down." };
-            self.record_step(StepKind::Lost, from, Some((to, number)), Some(part), text, explanation.to_owned());
+            self.record_step(TraceStepKind::Lost, from, Some((to, number)), Some(part), text, explanation.to_owned());
             return None;
         }
-        self.record_step(StepKind::Sent, from, Some((to, number)), Some(part), text, explanation);
+        self.record_step(TraceStepKind::Sent, from, Some((to, number)), Some(part), text, explanation);
         let extra_delays = self.script.acts.iter().map(|action| match action {
-            ScriptAction::Delay { message, by_ms } if *message == number => *by_ms,
+            SimulationAction::Delay { message, by_ms } if *message == number => *by_ms,
             _ => 0,
         });
         Some(latency + Duration::from_millis(extra_delays.sum()))
@@ -246,28 +250,29 @@ impl NetworkModel for Recorder {
             return;
         };
         let (kind, explanation) = if is_received {
-            (StepKind::Arrived, explanation)
+            (TraceStepKind::Arrived, explanation)
         } else {
-            (StepKind::Nobody, format!("Node {to} is down."))
+            (TraceStepKind::Nobody, format!("Node {to} is down."))
         };
         self.record_step(kind, to, Some((from, number)), Some(part), text, explanation);
     }
 }
 
-fn snapshot_node(cluster: &SimCluster, index: usize) -> NodeSnapshot {
+fn snapshot_node(cluster: &SimCluster, index: usize) -> SimulatedNodeState {
     let node_id = NodeId(index as u16 + 1);
-    let to_pair = |leadership: image_cloud_base::protocol::status::Leadership| (leadership.node.0, leadership.term.0);
+    let to_pair =
+        |leadership: image_cloud_base::protocol::status::ElectedCoordinator| (leadership.node.0, leadership.term.0);
     let core_state =
         cluster.inspect(index, |cores| (cores.election.coordinator(), cores.election.phase(), cores.raft.applied));
     let phase = match core_state.map(|(_, phase, _)| phase) {
-        None | Some(election::Phase::Idle) => "",
-        Some(election::Phase::Calling) => "querying loads",
-        Some(election::Phase::Nominated) => "awaiting nominee",
-        Some(election::Phase::Campaigning) => "candidate",
-        Some(election::Phase::RaftSaidNo) => "lost the vote",
-        Some(election::Phase::HandingOver) => "transferring leadership",
+        None | Some(election::ElectionPhase::Idle) => "",
+        Some(election::ElectionPhase::Calling) => "querying loads",
+        Some(election::ElectionPhase::Nominated) => "awaiting nominee",
+        Some(election::ElectionPhase::Campaigning) => "candidate",
+        Some(election::ElectionPhase::RaftSaidNo) => "lost the vote",
+        Some(election::ElectionPhase::HandingOver) => "transferring leadership",
     };
-    NodeSnapshot {
+    SimulatedNodeState {
         is_up: core_state.is_some(),
         is_cut_off: (0..usize::from(NODES)).all(|other| other == index || cluster.world.is_cut(index, other)),
         load: cluster.load(index),
@@ -284,15 +289,16 @@ fn snapshot_node(cluster: &SimCluster, index: usize) -> NodeSnapshot {
 ///
 /// # Errors
 /// Fails if the simulation panics, which indicates a bug.
-pub fn simulate(script: Script) -> Result<RecordedRun, String> {
+pub fn simulate(script: SimulationScript) -> Result<RecordedSimulation, String> {
     // Use a dedicated thread, because the simulated runtime cannot be nested in another runtime.
     let result = std::thread::spawn(move || simulate_on_current_thread(script)).join();
     result.map_err(|_| "The simulation failed on this run. This is a bug; see the terminal for details.".to_owned())
 }
 
-fn simulate_on_current_thread(script: Script) -> RecordedRun {
-    let recorder = Arc::new(Recorder { script: script.clone(), cluster: OnceLock::new(), trace: Mutex::default() });
-    let world = World::new(script.seed, FsyncMode::Durable).with_network(recorder.clone());
+fn simulate_on_current_thread(script: SimulationScript) -> RecordedSimulation {
+    let recorder =
+        Arc::new(SimulationRecorder { script: script.clone(), cluster: OnceLock::new(), trace: Mutex::default() });
+    let world = SimWorld::new(script.seed, FsyncMode::Durable).with_network(recorder.clone());
     let rules = [(script.votes, ElectionRule::AnnounceConfirmed), (script.same_loads, ElectionRule::FreezeLoads)];
     let disabled_rules = rules.into_iter().filter(|(is_enabled, _)| !is_enabled).map(|(_, rule)| rule).collect();
     let listener = recorder.clone();
@@ -306,10 +312,10 @@ fn simulate_on_current_thread(script: Script) -> RecordedRun {
     SimRuntime::with_seed(script.seed).block_on(run_script(&recorder, &cluster));
     let steps = std::mem::take(&mut recorder.trace().steps);
     let outcome = summarize_outcome(&script, &steps);
-    RecordedRun { script, steps, outcome }
+    RecordedSimulation { script, steps, outcome }
 }
 
-async fn run_script(recorder: &Recorder, cluster: &SimCluster) {
+async fn run_script(recorder: &SimulationRecorder, cluster: &SimCluster) {
     for index in 0..usize::from(NODES) {
         // Give node 1 the lowest load so that it is the initial leader.
         cluster.set_load(index, index as f64, 0.0);
@@ -331,8 +337,9 @@ async fn run_script(recorder: &Recorder, cluster: &SimCluster) {
         "The cluster is idle. Only heartbeats are exchanged, and they are not shown.".to_owned(),
     );
 
-    let mut actions: Vec<ScriptAction> = recorder.script.acts.iter().copied().filter(ScriptAction::is_timed).collect();
-    actions.sort_by_key(ScriptAction::at);
+    let mut actions: Vec<SimulationAction> =
+        recorder.script.acts.iter().copied().filter(SimulationAction::is_timed).collect();
+    actions.sort_by_key(SimulationAction::at);
     for (number, action) in actions.into_iter().enumerate() {
         SimRuntime::sleep(Duration::from_micros((start_micros + action.at()).saturating_sub(now().0))).await;
         apply_action(recorder, cluster, action, number as u64).await;
@@ -351,45 +358,45 @@ async fn run_script(recorder: &Recorder, cluster: &SimCluster) {
     }
 }
 
-async fn apply_action(recorder: &Recorder, cluster: &SimCluster, action: ScriptAction, number: u64) {
+async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, action: SimulationAction, number: u64) {
     let index = |node: u16| usize::from(node) - 1;
     let (node, text) = match action {
-        ScriptAction::Kill { node, .. } => {
+        SimulationAction::Kill { node, .. } => {
             cluster.kill(index(node));
             (node, format!("You kill node {node}."))
         }
-        ScriptAction::Start { node, .. } => {
+        SimulationAction::Start { node, .. } => {
             if cluster.inspect(index(node), |_| ()).is_none() {
                 cluster.start(index(node)).await;
             }
             (node, format!("You restart node {node}."))
         }
-        ScriptAction::Load { node, load, .. } => {
+        SimulationAction::Load { node, load, .. } => {
             cluster.set_load(index(node), load, 0.0);
             (node, format!("You give node {node} a load of {load:.2}."))
         }
-        ScriptAction::Write { node, .. } => {
+        SimulationAction::Write { node, .. } => {
             cluster.world.propose(index(node), number);
             (node, format!("You ask node {node} to write an entry."))
         }
-        ScriptAction::CutOff { node, .. } => {
+        SimulationAction::CutOff { node, .. } => {
             for other in (0..usize::from(NODES)).filter(|other| *other != index(node)) {
                 cluster.world.set_cut(index(node), other, true);
             }
             (node, format!("You partition node {node} from the others."))
         }
-        ScriptAction::Heal { .. } => {
+        SimulationAction::Heal { .. } => {
             cluster.world.heal_network();
             (1, "You heal all links.".to_owned())
         }
-        ScriptAction::Lose { .. } | ScriptAction::Delay { .. } => return,
+        SimulationAction::Lose { .. } | SimulationAction::Delay { .. } => return,
     };
-    recorder.record_step(StepKind::Act, node, None, None, text, String::new());
+    recorder.record_step(TraceStepKind::Act, node, None, None, text, String::new());
 }
 
 /// Pairs each step with the node states in effect after it.
-pub fn with_node_snapshots(steps: &[TraceStep]) -> impl Iterator<Item = (&TraceStep, &[NodeSnapshot])> {
-    let mut last: &[NodeSnapshot] = &[];
+pub fn with_node_snapshots(steps: &[TraceStep]) -> impl Iterator<Item = (&TraceStep, &[SimulatedNodeState])> {
+    let mut last: &[SimulatedNodeState] = &[];
     steps.iter().map(move |step| {
         if !step.nodes.is_empty() {
             last = &step.nodes;
@@ -398,10 +405,10 @@ pub fn with_node_snapshots(steps: &[TraceStep]) -> impl Iterator<Item = (&TraceS
     })
 }
 
-fn summarize_outcome(script: &Script, steps: &[TraceStep]) -> RunOutcome {
-    let good = |text: String| RunOutcome { text, is_bad: false };
-    let bad = |text: String| RunOutcome { text, is_bad: true };
-    let leaders = |nodes: &[NodeSnapshot]| -> Vec<(usize, u64)> {
+fn summarize_outcome(script: &SimulationScript, steps: &[TraceStep]) -> SimulationVerdict {
+    let good = |text: String| SimulationVerdict { text, is_bad: false };
+    let bad = |text: String| SimulationVerdict { text, is_bad: true };
+    let leaders = |nodes: &[SimulatedNodeState]| -> Vec<(usize, u64)> {
         nodes.iter().enumerate().filter_map(|(index, snapshot)| Some((index + 1, snapshot.leads?))).collect()
     };
     for (_, nodes) in with_node_snapshots(steps) {
@@ -412,8 +419,9 @@ fn summarize_outcome(script: &Script, steps: &[TraceStep]) -> RunOutcome {
             return bad(format!("Two leaders in term {term}"));
         }
     }
-    let is_fault = |action: &&ScriptAction| matches!(action, ScriptAction::Kill { .. } | ScriptAction::CutOff { .. });
-    let first_fault_at = script.acts.iter().filter(is_fault).map(ScriptAction::at).min().unwrap_or_default();
+    let is_fault =
+        |action: &&SimulationAction| matches!(action, SimulationAction::Kill { .. } | SimulationAction::CutOff { .. });
+    let first_fault_at = script.acts.iter().filter(is_fault).map(SimulationAction::at).min().unwrap_or_default();
     let next_leader = with_node_snapshots(steps).find_map(|(step, nodes)| {
         let (node, _) = leaders(nodes).into_iter().find(|(_, term)| *term > 1)?;
         Some((node, step.at.saturating_sub(first_fault_at) as f64 / 1000.0))

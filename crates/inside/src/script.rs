@@ -17,7 +17,7 @@ const MAX_DELAY_MS: u64 = 2000;
 /// The complete input of a simulation run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Script {
+pub struct SimulationScript {
     pub version: u32,
     pub seed: u64,
     /// The load of each node, in jobs per worker.
@@ -28,13 +28,13 @@ pub struct Script {
     pub votes: bool,
     /// Whether a node reports the same load to every caller within an election. If not, two nodes can be nominated.
     pub same_loads: bool,
-    pub acts: Vec<ScriptAction>,
+    pub acts: Vec<SimulationAction>,
 }
 
 /// A user action. Times are in microseconds since the start of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum ScriptAction {
+pub enum SimulationAction {
     /// Kills the node's process.
     Kill { node: u16, at: u64 },
     /// Restarts the node's process.
@@ -53,32 +53,32 @@ pub enum ScriptAction {
     Delay { message: u64, by_ms: u64 },
 }
 
-impl ScriptAction {
+impl SimulationAction {
     /// Returns `true` if the action is scheduled for a time rather than applied to a message.
     pub const fn is_timed(&self) -> bool {
-        !matches!(self, ScriptAction::Lose { .. } | ScriptAction::Delay { .. })
+        !matches!(self, SimulationAction::Lose { .. } | SimulationAction::Delay { .. })
     }
 
     /// Returns the scheduled time, or 0 for message actions, which apply when the message is sent.
     pub const fn at(&self) -> u64 {
         match self {
-            ScriptAction::Kill { at, .. }
-            | ScriptAction::Start { at, .. }
-            | ScriptAction::Load { at, .. }
-            | ScriptAction::Write { at, .. }
-            | ScriptAction::CutOff { at, .. }
-            | ScriptAction::Heal { at } => *at,
-            ScriptAction::Lose { .. } | ScriptAction::Delay { .. } => 0,
+            SimulationAction::Kill { at, .. }
+            | SimulationAction::Start { at, .. }
+            | SimulationAction::Load { at, .. }
+            | SimulationAction::Write { at, .. }
+            | SimulationAction::CutOff { at, .. }
+            | SimulationAction::Heal { at } => *at,
+            SimulationAction::Lose { .. } | SimulationAction::Delay { .. } => 0,
         }
     }
 }
 
-impl Script {
+impl SimulationScript {
     /// Parses and validates a script sent by the page or pasted by the user.
     ///
     /// # Errors
     /// Returns a user-facing message that describes the problem and how to fix it.
-    pub fn parse(text: &str) -> Result<Script, String> {
+    pub fn parse(text: &str) -> Result<SimulationScript, String> {
         let version = serde_json::from_str::<serde_json::Value>(text)
             .map_err(|_| "This run is incomplete. Copy the entire line again.".to_owned())?
             .get("version")
@@ -86,12 +86,13 @@ impl Script {
         if version != Some(u64::from(VERSION)) {
             return Err("This run is from a different version of this page. Recreate it here.".to_owned());
         }
-        let script: Script = serde_json::from_str(text).map_err(|error| format!("Cannot parse this run: {error}."))?;
+        let script: SimulationScript =
+            serde_json::from_str(text).map_err(|error| format!("Cannot parse this run: {error}."))?;
         script.validate().map(|()| script)
     }
 
     fn validate(&self) -> Result<(), String> {
-        let Script { loads, ms, acts, .. } = self;
+        let SimulationScript { loads, ms, acts, .. } = self;
         if loads.len() != usize::from(NODES) {
             return Err(format!("This run has {} nodes, but exactly {NODES} are required.", loads.len()));
         }
@@ -103,16 +104,16 @@ impl Script {
         }
         let is_valid_node = |node: &u16| (1..=NODES).contains(node);
         let is_valid_load = |load: &f64| (0.0..=MAX_LOAD).contains(load);
-        let is_valid_action = |action: &ScriptAction| {
+        let is_valid_action = |action: &SimulationAction| {
             action.at() <= MAX_DURATION_MS * 1000
                 && match action {
-                    ScriptAction::Kill { node, .. }
-                    | ScriptAction::Start { node, .. }
-                    | ScriptAction::Write { node, .. }
-                    | ScriptAction::CutOff { node, .. } => is_valid_node(node),
-                    ScriptAction::Load { node, load, .. } => is_valid_node(node) && is_valid_load(load),
-                    ScriptAction::Delay { by_ms, .. } => *by_ms <= MAX_DELAY_MS,
-                    ScriptAction::Heal { .. } | ScriptAction::Lose { .. } => true,
+                    SimulationAction::Kill { node, .. }
+                    | SimulationAction::Start { node, .. }
+                    | SimulationAction::Write { node, .. }
+                    | SimulationAction::CutOff { node, .. } => is_valid_node(node),
+                    SimulationAction::Load { node, load, .. } => is_valid_node(node) && is_valid_load(load),
+                    SimulationAction::Delay { by_ms, .. } => *by_ms <= MAX_DELAY_MS,
+                    SimulationAction::Heal { .. } | SimulationAction::Lose { .. } => true,
                 }
         };
         match acts.iter().find(|action| !is_valid_action(action)) {
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn invalid_script_is_rejected_with_clear_message() {
-        let parse_error = |text: &str| Script::parse(text).unwrap_err();
+        let parse_error = |text: &str| SimulationScript::parse(text).unwrap_err();
         assert_eq!(parse_error("{\"version\":1,\"se"), "This is not a whole run: copy the line again, to its end.");
         assert_eq!(parse_error("{\"version\":2}"), "This run is from another version of this page: make it anew here.");
         let script_json = |ms: u64, acts: &str| {
@@ -137,7 +138,7 @@ mod tests {
                 r#"{{"version":1,"seed":1,"loads":[0.1,0.5,0.9],"ms":{ms},"votes":true,"same_loads":true,"acts":[{acts}]}}"#
             )
         };
-        assert!(Script::parse(&script_json(100, r#"{"kill":{"node":1,"at":20000}}"#)).is_ok());
+        assert!(SimulationScript::parse(&script_json(100, r#"{"kill":{"node":1,"at":20000}}"#)).is_ok());
         assert_eq!(parse_error(&script_json(1_000_000, "")), "This run lasts 1000000 ms: 3000 ms are the most.");
         assert!(parse_error(&script_json(100, r#"{"kill":{"node":9,"at":1}}"#)).contains("cannot be done"));
         let too_many_actions = vec![r#"{"heal":{"at":1}}"#; 41].join(",");

@@ -1,52 +1,54 @@
 //! Forwarders that keep the released names of renamed methods working. New code must not call them.
 
-use crate::actor::node_core::{CoreEffect, NodeCore, Peers};
+use crate::actor::node_core::{KnownPeers, NodeCore, NodeCoreEffect};
 use crate::admin::NodeError;
 use crate::admin::data_dir::{DataDir, DataDirError};
-use crate::admin::restore::RecoveryPlan;
+use crate::admin::restore::DisasterRecoveryPlan;
 use crate::admin::restore_error::DisasterRecoveryError;
 use crate::jobs::JobQueue;
-use crate::jobs::ResponseGuard;
-use crate::raft::error::{CampaignError, LeadershipTransferError, ProposeError, RaftError};
+use crate::jobs::ResponseMemoryGuard;
+use crate::raft::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError};
 use crate::raft::group::RaftGroup;
 use crate::raft::log_store::LogStore;
 use crate::raft::stall_timer::StallTimer;
 use crate::raft::state::ReplicatedState;
-use crate::raft::{AppliedWrite, MembershipError, RaftNode, Replica};
-use crate::services::StoreError;
+use crate::raft::{AppliedWrite, ExportedState, MembershipError, RaftNode};
+use crate::services::BlobStoreError;
 use crate::services::{
-    AuthenticatedUser, BlobService, BlobStore, BlobWriter, LedgerService, MembershipService, Node, Permit,
-    RightsService, ShareLinkBaseUrl, SignedHeader,
+    AuthenticatedUser, BlobService, BlobStore, BlobTransferPermit, BlobWriter, LedgerService, MembershipService, Node,
+    RightsService, ShareLinkBaseUrl, SignedImageHeader,
 };
-use crate::state::SharedState;
+use crate::state::SharedNodeState;
 use crate::transport::dial::DialError;
-use crate::transport::failure_gate::NetworkGate;
+use crate::transport::failure_gate::FailureGate;
 use crate::transport::faults::{FaultInjector, NetworkFaults};
-use crate::transport::tls::{RejectedStream, TlsFault};
-use crate::transport::{MembershipStatus, PeerPool, RpcError};
+use crate::transport::tls::{FailedTlsConnection, PeerTlsFailure};
+use crate::transport::{OwnMembershipStatus, PeerPool, RpcError};
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::{LogPosition, MemberId, NodeId, RequestId, Term, UserId};
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::blobs::{BlobRef, BlobRequest, BlobResponse, FileHash};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::election_cause::ElectionCause;
 use image_cloud_base::protocol::inbox::{InboxPage, InboxRequest, InboxResponse};
-use image_cloud_base::protocol::ledger::WriteCommand;
-use image_cloud_base::protocol::membership::{MemberAddresses, NodeInfo};
-use image_cloud_base::protocol::network_faults::LinkFault;
-use image_cloud_base::protocol::problem::Problem;
-use image_cloud_base::protocol::rights::ImageAction;
+use image_cloud_base::protocol::ledger::LedgerWriteCommand;
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::problem::ProblemDetails;
+use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::{
     CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkStatus, ShareLinkViewRequest, ShareLinkViewResponse,
 };
-use image_cloud_base::protocol::sharing::{HeaderRequest, HeaderResponse, RightsInfo, RightsResponse};
-use image_cloud_base::protocol::status::{ClockSkew, Leadership, StaleData};
+use image_cloud_base::protocol::sharing::{
+    ImageRightsActionResponse, RightsInfo, SealedImageHeaderRequest, SealedImageHeaderResponse,
+};
+use image_cloud_base::protocol::status::{ClockSkew, ElectedCoordinator, StaleData};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::RaftView;
 use image_cloud_core::membership::Membership;
-use image_cloud_core::membership::connection_policy::AckedPositions;
+use image_cloud_core::membership::connection_policy::AckedLogPositions;
 use openraft::AsyncRuntime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -58,27 +60,27 @@ use tokio::sync::watch;
 
 impl NodeCore {
     #[deprecated(note = "renamed to `on_raft_change`")]
-    pub fn see_raft(&mut self, now: MonotonicTime, view: RaftView) -> Vec<CoreEffect> {
+    pub fn see_raft(&mut self, now: MonotonicTime, view: RaftView) -> Vec<NodeCoreEffect> {
         self.on_raft_change(now, view)
     }
 
     #[deprecated(note = "renamed to `on_heartbeat`")]
-    pub fn hear(&mut self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<CoreEffect> {
+    pub fn hear(&mut self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<NodeCoreEffect> {
         self.on_heartbeat(now, heartbeat)
     }
 
     #[deprecated(note = "renamed to `on_disconnect`")]
-    pub fn lose_connection(&mut self, now: MonotonicTime, member: MemberId) -> Vec<CoreEffect> {
+    pub fn lose_connection(&mut self, now: MonotonicTime, member: MemberId) -> Vec<NodeCoreEffect> {
         self.on_disconnect(now, member)
     }
 
     #[deprecated(note = "renamed to `on_membership_change`")]
-    pub fn follow(&mut self, now: MonotonicTime, membership: Membership) -> Vec<CoreEffect> {
+    pub fn follow(&mut self, now: MonotonicTime, membership: Membership) -> Vec<NodeCoreEffect> {
         self.on_membership_change(now, membership)
     }
 }
 
-impl Peers {
+impl KnownPeers {
     #[deprecated(note = "renamed to `set_membership`")]
     pub fn follow(&mut self, membership: Membership) {
         self.set_membership(membership)
@@ -129,19 +131,19 @@ impl NodeError {
     }
 }
 
-impl RecoveryPlan {
+impl DisasterRecoveryPlan {
     #[deprecated(note = "renamed to `from_backup`")]
     pub fn of_backup(
         file: &Path,
         id: NodeId,
         config: &ClusterConfig,
         secrets: &Path,
-    ) -> Result<RecoveryPlan, NodeError> {
+    ) -> Result<DisasterRecoveryPlan, NodeError> {
         Self::from_backup(file, id, config, secrets)
     }
 
     #[deprecated(note = "renamed to `from_disk`")]
-    pub async fn of_disk(id: NodeId, config: &ClusterConfig) -> Result<RecoveryPlan, NodeError> {
+    pub async fn of_disk(id: NodeId, config: &ClusterConfig) -> Result<DisasterRecoveryPlan, NodeError> {
         Self::from_disk(id, config).await
     }
 
@@ -175,14 +177,14 @@ impl DisasterRecoveryError {
 
 impl JobQueue {
     #[deprecated(note = "renamed to `track_response`")]
-    pub fn sending(&self, bytes: u64) -> ResponseGuard {
+    pub fn sending(&self, bytes: u64) -> ResponseMemoryGuard {
         self.track_response(bytes)
     }
 }
 
 impl<R: AsyncRuntime> RaftGroup<R> {
     #[deprecated(note = "renamed to `initialize`")]
-    pub async fn initialise(&self, members: BTreeMap<MemberId, MemberAddresses>) -> Result<(), CampaignError> {
+    pub async fn initialise(&self, members: BTreeMap<MemberId, MemberAddresses>) -> Result<(), ElectionCampaignError> {
         self.initialize(members).await
     }
 
@@ -231,7 +233,7 @@ impl RaftNode {
     }
 
     #[deprecated(note = "renamed to `replication_progress`")]
-    pub fn confirmed(&self) -> AckedPositions {
+    pub fn confirmed(&self) -> AckedLogPositions {
         self.replication_progress()
     }
 
@@ -251,7 +253,7 @@ impl RaftNode {
     }
 
     #[deprecated(note = "renamed to `write_or_forward`")]
-    pub async fn write_anywhere(&self, write: WriteCommand) -> Result<AppliedWrite, ProposeError> {
+    pub async fn write_anywhere(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
         self.write_or_forward(write).await
     }
 
@@ -286,7 +288,7 @@ impl RaftNode {
     }
 
     #[deprecated(note = "renamed to `election_cause`")]
-    pub fn cause_of(&self, coordinator: Leadership) -> Option<ElectionCause> {
+    pub fn cause_of(&self, coordinator: ElectedCoordinator) -> Option<ElectionCause> {
         self.election_cause(coordinator)
     }
 
@@ -301,9 +303,9 @@ impl RaftNode {
     }
 }
 
-impl Replica {
+impl ExportedState {
     #[deprecated(note = "renamed to `load_offline`")]
-    pub async fn of_stopped(node: MemberId, directory: &Path) -> Result<Replica, RaftError> {
+    pub async fn of_stopped(node: MemberId, directory: &Path) -> Result<ExportedState, RaftError> {
         Self::load_offline(node, directory).await
     }
 
@@ -364,17 +366,17 @@ impl BlobService {
     }
 
     #[deprecated(note = "renamed to `start_upload`")]
-    pub async fn begin(&self, file: BlobRef) -> Result<(Option<BlobWriter>, Permit), Problem> {
+    pub async fn begin(&self, file: BlobRef) -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> {
         self.start_upload(file).await
     }
 
     #[deprecated(note = "renamed to `replicate`")]
-    pub async fn spread(&self, file: BlobRef) -> Result<(), Problem> {
+    pub async fn spread(&self, file: BlobRef) -> Result<(), ProblemDetails> {
         self.replicate(file).await
     }
 
     #[deprecated(note = "renamed to `check_exists`")]
-    pub async fn check(&self, file: BlobRef) -> Result<(), Problem> {
+    pub async fn check(&self, file: BlobRef) -> Result<(), ProblemDetails> {
         self.check_exists(file).await
     }
 
@@ -401,14 +403,14 @@ impl BlobStore {
     }
 
     #[deprecated(note = "renamed to `start_write`")]
-    pub async fn begin(&self, file: BlobRef) -> Result<BlobWriter, StoreError> {
+    pub async fn begin(&self, file: BlobRef) -> Result<BlobWriter, BlobStoreError> {
         self.start_write(file).await
     }
 }
 
 impl BlobWriter {
     #[deprecated(note = "renamed to `write_chunk`")]
-    pub async fn add(&mut self, chunk: &[u8]) -> Result<(), StoreError> {
+    pub async fn add(&mut self, chunk: &[u8]) -> Result<(), BlobStoreError> {
         self.write_chunk(chunk).await
     }
 }
@@ -419,27 +421,40 @@ impl RightsService {
         &self,
         signer: AuthenticatedUser,
         inbox_request: InboxRequest,
-    ) -> Result<InboxResponse, Problem> {
+    ) -> Result<InboxResponse, ProblemDetails> {
         self.submit_inbox_request(signer, inbox_request).await
     }
 
     #[deprecated(note = "renamed to `list_inbox`")]
-    pub async fn letters(&self, signer: AuthenticatedUser, after: u64, limit: usize) -> Result<InboxPage, Problem> {
+    pub async fn letters(
+        &self,
+        signer: AuthenticatedUser,
+        after: u64,
+        limit: usize,
+    ) -> Result<InboxPage, ProblemDetails> {
         self.list_inbox(signer, after, limit).await
     }
 
     #[deprecated(note = "renamed to `apply_action`")]
-    pub async fn act(&self, signed_header: SignedHeader, action: ImageAction) -> Result<RightsResponse, Problem> {
+    pub async fn act(
+        &self,
+        signed_header: SignedImageHeader,
+        action: ImageRightsAction,
+    ) -> Result<ImageRightsActionResponse, ProblemDetails> {
         self.apply_action(signed_header, action).await
     }
 
     #[deprecated(note = "renamed to `rights_info`")]
-    pub async fn look(&self, signed_header: SignedHeader, after: u64) -> Result<RightsInfo, Problem> {
+    pub async fn look(&self, signed_header: SignedImageHeader, after: u64) -> Result<RightsInfo, ProblemDetails> {
         self.rights_info(signed_header, after).await
     }
 
     #[deprecated(note = "renamed to `create_header`")]
-    pub fn wrap(&self, signer: AuthenticatedUser, header_request: HeaderRequest) -> Result<HeaderResponse, Problem> {
+    pub fn wrap(
+        &self,
+        signer: AuthenticatedUser,
+        header_request: SealedImageHeaderRequest,
+    ) -> Result<SealedImageHeaderResponse, ProblemDetails> {
         self.create_header(signer, header_request)
     }
 
@@ -448,17 +463,21 @@ impl RightsService {
         &self,
         signer: AuthenticatedUser,
         link_request: CreateShareLinkRequest,
-    ) -> Result<InboxResponse, Problem> {
+    ) -> Result<InboxResponse, ProblemDetails> {
         self.create_link(signer, link_request).await
     }
 
     #[deprecated(note = "renamed to `link_status`")]
-    pub async fn look_at_link(&self, id: UserId) -> Result<ShareLinkStatus, Problem> {
+    pub async fn look_at_link(&self, id: UserId) -> Result<ShareLinkStatus, ProblemDetails> {
         self.link_status(id).await
     }
 
     #[deprecated(note = "renamed to `open_link_blob`")]
-    pub async fn file_of_link(&self, id: UserId, hash: FileHash) -> Result<(File, BlobRef, Permit), Problem> {
+    pub async fn file_of_link(
+        &self,
+        id: UserId,
+        hash: FileHash,
+    ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
         self.open_link_blob(id, hash).await
     }
 
@@ -467,19 +486,19 @@ impl RightsService {
         &self,
         id: UserId,
         view_request: ShareLinkViewRequest,
-    ) -> Result<ShareLinkViewResponse, Problem> {
+    ) -> Result<ShareLinkViewResponse, ProblemDetails> {
         self.record_link_view(id, view_request).await
     }
 }
 
 impl LedgerService {
     #[deprecated(note = "renamed to `overload_error`")]
-    pub fn refuses_writes(&self) -> Option<Problem> {
+    pub fn refuses_writes(&self) -> Option<ProblemDetails> {
         self.overload_error()
     }
 
     #[deprecated(note = "renamed to `leader_read_barrier`")]
-    pub async fn read_barrier_of_leader(&self) -> Result<(), Problem> {
+    pub async fn read_barrier_of_leader(&self) -> Result<(), ProblemDetails> {
         self.leader_read_barrier().await
     }
 
@@ -494,7 +513,7 @@ impl LedgerService {
     }
 
     #[deprecated(note = "renamed to `redirect_to`")]
-    pub fn at(&self, leader: MemberId) -> Problem {
+    pub fn at(&self, leader: MemberId) -> ProblemDetails {
         self.redirect_to(leader)
     }
 }
@@ -525,7 +544,7 @@ impl Node {
     }
 }
 
-impl SharedState {
+impl SharedNodeState {
     #[deprecated(note = "renamed to `record_heartbeat`")]
     pub fn hear(&self, member: MemberId, received_at: MonotonicTime) {
         self.record_heartbeat(member, received_at)
@@ -542,7 +561,7 @@ impl SharedState {
     }
 }
 
-impl NetworkGate {
+impl FailureGate {
     #[deprecated(note = "renamed to `close`")]
     pub fn shut(&self) {
         self.close()
@@ -566,7 +585,7 @@ impl NetworkFaults {
     }
 
     #[deprecated(note = "renamed to `active_faults`")]
-    pub fn standing(&self) -> Vec<LinkFault> {
+    pub fn standing(&self) -> Vec<NetworkLinkFault> {
         self.active_faults()
     }
 
@@ -581,7 +600,7 @@ impl NetworkFaults {
     }
 
     #[deprecated(note = "renamed to `wait_until_healed`")]
-    pub async fn healed(&self, gate: &NetworkGate, peer: NodeId) {
+    pub async fn healed(&self, gate: &FailureGate, peer: NodeId) {
         self.wait_until_healed(gate, peer).await
     }
 }
@@ -613,10 +632,10 @@ impl PeerPool {
     pub async fn introduce(
         &self,
         to: NodeId,
-        address: Address,
+        address: HostAndPort,
         version: ClusterVersion,
         timeout: Duration,
-    ) -> Result<NodeInfo, DialError> {
+    ) -> Result<HandshakeNodeStatus, DialError> {
         self.identify(to, address, version, timeout).await
     }
 
@@ -636,7 +655,7 @@ impl PeerPool {
     }
 
     #[deprecated(note = "renamed to `membership_status`")]
-    pub fn own_status(&self) -> watch::Receiver<MembershipStatus> {
+    pub fn own_status(&self) -> watch::Receiver<OwnMembershipStatus> {
         self.membership_status()
     }
 
@@ -666,23 +685,23 @@ impl PeerPool {
     }
 }
 
-impl MembershipStatus {
+impl OwnMembershipStatus {
     #[deprecated(note = "renamed to `stale_data`")]
     pub fn old_copy(self) -> Option<StaleData> {
         self.stale_data()
     }
 }
 
-impl RejectedStream {
+impl FailedTlsConnection {
     #[deprecated(note = "renamed to `close_gracefully`")]
     pub async fn leave(self, timeout: Duration) {
         self.close_gracefully(timeout).await
     }
 }
 
-impl TlsFault {
+impl PeerTlsFailure {
     #[deprecated(note = "renamed to `from_io_error`")]
-    pub fn of(error: &io::Error) -> Option<TlsFault> {
+    pub fn of(error: &io::Error) -> Option<PeerTlsFailure> {
         Self::from_io_error(error)
     }
 }

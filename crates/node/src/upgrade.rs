@@ -10,8 +10,8 @@ use image_cloud_base::protocol::frame::VersionMismatchError;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use thiserror::Error;
 
-use crate::raft::{Command, ProposeError, RaftNode};
-use crate::transport::framing::WireError;
+use crate::raft::{ProposeError, RaftCommand, RaftNode};
+use crate::transport::framing::PeerProtocolError;
 use crate::transport::{CONNECT_TIMEOUT, DialError, PeerPool};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -46,14 +46,14 @@ pub async fn raise_cluster_version(raft: &RaftNode, peers: &PeerPool) -> Result<
     let handshake = |(member, addresses): (MemberId, MemberAddresses)| async move {
         let node = member.node;
         peers.identify(node, addresses.peer, version, CONNECT_TIMEOUT).await.map_err(|error| match error {
-            DialError::Wire { error: WireError::OtherLevel(VersionMismatchError::TooOldThere { .. }), .. } => {
-                UpgradeError::OutdatedBinary { node, level: version }
-            }
+            DialError::Wire {
+                error: PeerProtocolError::OtherLevel(VersionMismatchError::TooOldThere { .. }), ..
+            } => UpgradeError::OutdatedBinary { node, level: version },
             error => UpgradeError::Unreachable { node, error },
         })
     };
     futures::future::try_join_all(others.map(handshake)).await?;
-    raft.group().propose(Command::Level(version)).await?;
+    raft.group().propose(RaftCommand::Level(version)).await?;
     Ok(version)
 }
 

@@ -17,14 +17,14 @@ use rand::{RngExt, SeedableRng};
 
 /// The persistent state of a Raft log.
 #[derive(Clone, Default)]
-pub struct LogContents {
+pub struct PersistedRaftLog {
     pub vote: Option<Vote>,
     pub entries: BTreeMap<u64, Entry>,
     pub purged: Option<LogId>,
     pub committed: Option<LogId>,
 }
 
-impl LogContents {
+impl PersistedRaftLog {
     fn last(&self) -> Option<LogId> {
         self.entries.last_key_value().map(|(_, entry)| entry.log_id).or(self.purged)
     }
@@ -34,24 +34,24 @@ impl LogContents {
         self.entries.get(&id.index()).is_some_and(|entry| entry.log_id == id)
     }
 
-    fn apply(&mut self, write: DiskWrite) {
+    fn apply(&mut self, write: RaftLogWrite) {
         match write {
-            DiskWrite::Vote(vote) => self.vote = Some(vote),
-            DiskWrite::Append(entries) => {
+            RaftLogWrite::Vote(vote) => self.vote = Some(vote),
+            RaftLogWrite::Append(entries) => {
                 self.entries.extend(entries.into_iter().map(|entry| (entry.log_id.index(), entry)));
             }
-            DiskWrite::TruncateFrom(index) => drop(self.entries.split_off(&index)),
-            DiskWrite::Purge(up_to) => {
+            RaftLogWrite::TruncateFrom(index) => drop(self.entries.split_off(&index)),
+            RaftLogWrite::Purge(up_to) => {
                 self.entries = self.entries.split_off(&(up_to.index() + 1));
                 self.purged = self.purged.max(Some(up_to));
             }
-            DiskWrite::Committed(committed) => self.committed = self.committed.max(committed),
+            RaftLogWrite::Committed(committed) => self.committed = self.committed.max(committed),
         }
     }
 }
 
 #[derive(Clone)]
-enum DiskWrite {
+enum RaftLogWrite {
     Vote(Vote),
     Append(Vec<Entry>),
     TruncateFrom(u64),
@@ -69,9 +69,9 @@ pub enum FsyncMode {
 }
 
 pub struct SimDisk {
-    pub visible: LogContents,
-    synced: LogContents,
-    pending: VecDeque<DiskWrite>,
+    pub visible: PersistedRaftLog,
+    synced: PersistedRaftLog,
+    pending: VecDeque<RaftLogWrite>,
     write_count: u64,
     /// Incremented on each crash. Writes through handles from earlier epochs are ignored.
     epoch: u64,
@@ -86,13 +86,13 @@ pub struct SimDisk {
 
 /// A shared handle to a simulated disk.
 #[derive(Clone)]
-pub struct SharedDisk(Arc<Mutex<SimDisk>>);
+pub struct SharedSimDisk(Arc<Mutex<SimDisk>>);
 
-impl SharedDisk {
+impl SharedSimDisk {
     pub fn new(seed: u64, fsync_mode: FsyncMode) -> Self {
-        SharedDisk(Arc::new(Mutex::new(SimDisk {
-            visible: LogContents::default(),
-            synced: LogContents::default(),
+        SharedSimDisk(Arc::new(Mutex::new(SimDisk {
+            visible: PersistedRaftLog::default(),
+            synced: PersistedRaftLog::default(),
             pending: VecDeque::new(),
             write_count: 0,
             epoch: 0,
@@ -128,14 +128,14 @@ impl SharedDisk {
     }
 
     /// Opens the log for the current epoch.
-    pub fn open(&self) -> SimLog {
-        SimLog { epoch: self.lock().epoch, disk: self.clone() }
+    pub fn open(&self) -> SimRaftLog {
+        SimRaftLog { epoch: self.lock().epoch, disk: self.clone() }
     }
 }
 
-impl SnapshotStore for SharedDisk {
-    fn save(&self, description: &[u8], state: &[u8]) -> io::Result<()> {
-        self.lock().snapshot = Some(StoredSnapshot { description: description.to_vec(), state: state.to_vec() });
+impl SnapshotStore for SharedSimDisk {
+    fn save(&self, meta: &[u8], state: &[u8]) -> io::Result<()> {
+        self.lock().snapshot = Some(StoredSnapshot { description: meta.to_vec(), state: state.to_vec() });
         Ok(())
     }
 
@@ -146,21 +146,21 @@ impl SnapshotStore for SharedDisk {
 
 /// A log handle that is valid until the next crash.
 #[derive(Clone)]
-pub struct SimLog {
+pub struct SimRaftLog {
     epoch: u64,
-    disk: SharedDisk,
+    disk: SharedSimDisk,
 }
 
-impl SimLog {
+impl SimRaftLog {
     /// Buffers a write and returns its sequence number and sync latency, or `None` if the node has crashed.
-    fn write(&self, write: DiskWrite) -> Option<(u64, Duration)> {
+    fn write(&self, write: RaftLogWrite) -> Option<(u64, Duration)> {
         let mut disk = self.disk.lock();
         if disk.epoch != self.epoch {
             return None;
         }
         // If the log lacks the purge point, a snapshot is replacing the entire log, whose entries are not necessarily
         // committed.
-        if let DiskWrite::Purge(up_to) = &write
+        if let RaftLogWrite::Purge(up_to) = &write
             && disk.visible.contains(*up_to)
         {
             let purged: Vec<Entry> =
@@ -175,7 +175,7 @@ impl SimLog {
     }
 
     /// Writes and syncs. Never completes if the node has crashed.
-    async fn write_synced(&self, write: DiskWrite) -> Result<(), io::Error> {
+    async fn write_synced(&self, write: RaftLogWrite) -> Result<(), io::Error> {
         if let Some(write) = self.write(write)
             && self.sync(write).await
         {
@@ -202,7 +202,7 @@ impl SimLog {
     }
 }
 
-impl RaftLogReader<TypeConfig<SimRuntime>> for SimLog {
+impl RaftLogReader<TypeConfig<SimRuntime>> for SimRaftLog {
     async fn try_get_log_entries<B>(&mut self, range: B) -> Result<Vec<Entry>, io::Error>
     where
         B: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -215,24 +215,24 @@ impl RaftLogReader<TypeConfig<SimRuntime>> for SimLog {
     }
 }
 
-impl RaftLogStorage<TypeConfig<SimRuntime>> for SimLog {
-    type LogReader = SimLog;
+impl RaftLogStorage<TypeConfig<SimRuntime>> for SimRaftLog {
+    type LogReader = SimRaftLog;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig<SimRuntime>>, io::Error> {
         let disk = self.disk.lock();
         Ok(LogState { last_purged_log_id: disk.visible.purged, last_log_id: disk.visible.last() })
     }
 
-    async fn get_log_reader(&mut self) -> SimLog {
+    async fn get_log_reader(&mut self) -> SimRaftLog {
         self.clone()
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.write_synced(DiskWrite::Vote(*vote)).await
+        self.write_synced(RaftLogWrite::Vote(*vote)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.write(DiskWrite::Committed(committed));
+        self.write(RaftLogWrite::Committed(committed));
         Ok(())
     }
 
@@ -246,7 +246,7 @@ impl RaftLogStorage<TypeConfig<SimRuntime>> for SimLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if let Some(write) = self.write(DiskWrite::Append(entries.into_iter().collect())) {
+        if let Some(write) = self.write(RaftLogWrite::Append(entries.into_iter().collect())) {
             let log = self.clone();
             SimRuntime::spawn(async move {
                 if log.sync(write).await {
@@ -259,11 +259,11 @@ impl RaftLogStorage<TypeConfig<SimRuntime>> for SimLog {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         // Mirrors the real log; see `LogStore::truncate_after`.
-        self.write_synced(DiskWrite::TruncateFrom(last.map_or(0, |id| id.index() + 1))).await
+        self.write_synced(RaftLogWrite::TruncateFrom(last.map_or(0, |id| id.index() + 1))).await
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
-        self.write(DiskWrite::Purge(up_to));
+        self.write(RaftLogWrite::Purge(up_to));
         Ok(())
     }
 }

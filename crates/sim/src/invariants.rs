@@ -10,7 +10,7 @@ use image_cloud_node::raft::state_machine::AppliedState;
 use image_cloud_node::raft::types::{Entry, LogId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Invariant {
+pub enum RaftInvariant {
     /// At most one leader can be elected in a given term.
     ElectionSafety,
     /// A leader never overwrites or deletes entries in its log; it only appends new entries.
@@ -36,18 +36,18 @@ pub enum Invariant {
 
 /// A violated invariant and the evidence for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Violation {
-    pub invariant: Invariant,
+pub struct InvariantViolation {
+    pub invariant: RaftInvariant,
     pub details: String,
 }
 
-impl Violation {
-    pub fn new(invariant: Invariant, details: impl Into<String>) -> Violation {
-        Violation { invariant, details: details.into() }
+impl InvariantViolation {
+    pub fn new(invariant: RaftInvariant, details: impl Into<String>) -> InvariantViolation {
+        InvariantViolation { invariant, details: details.into() }
     }
 }
 
-impl fmt::Display for Violation {
+impl fmt::Display for InvariantViolation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{:?} is violated: {}", self.invariant, self.details)
     }
@@ -55,7 +55,7 @@ impl fmt::Display for Violation {
 
 /// A point-in-time observation of one node's disk and memory.
 #[derive(Clone, Default)]
-pub struct NodeObservation {
+pub struct RaftNodeObservation {
     /// Number of times the node has restarted.
     pub epoch: u64,
     /// The term in which the node is the leader, if its status and its persisted vote agree.
@@ -70,7 +70,7 @@ pub struct NodeObservation {
     pub applied: Option<AppliedState>,
 }
 
-impl NodeObservation {
+impl RaftNodeObservation {
     /// Returns the number of entries that exist only in the node's snapshot.
     fn purged_length(&self) -> u64 {
         self.purged.map_or(0, |id| id.index() + 1)
@@ -93,7 +93,7 @@ pub struct InvariantChecker {
 
 impl InvariantChecker {
     /// Checks a simultaneous observation of all nodes.
-    pub fn check(&mut self, nodes: &[(MemberId, NodeObservation)]) -> Result<(), Violation> {
+    pub fn check(&mut self, nodes: &[(MemberId, RaftNodeObservation)]) -> Result<(), InvariantViolation> {
         for (member, node) in nodes {
             if let Some(term) = node.leader_term {
                 self.check_election_safety(term, *member)?;
@@ -106,16 +106,19 @@ impl InvariantChecker {
     }
 
     /// Records the leader of a term. Fails if the term already has a different leader.
-    pub fn check_election_safety(&mut self, term: u64, leader: MemberId) -> Result<(), Violation> {
+    pub fn check_election_safety(&mut self, term: u64, leader: MemberId) -> Result<(), InvariantViolation> {
         let first = *self.leaders.entry(term).or_insert(leader);
         if first == leader {
             return Ok(());
         }
         let details = format!("two leaders in term {term}: {first} and {leader}");
-        Err(Violation::new(Invariant::ElectionSafety, details))
+        Err(InvariantViolation::new(RaftInvariant::ElectionSafety, details))
     }
 
-    fn check_leader_append_only(&mut self, nodes: &[(MemberId, NodeObservation)]) -> Result<(), Violation> {
+    fn check_leader_append_only(
+        &mut self,
+        nodes: &[(MemberId, RaftNodeObservation)],
+    ) -> Result<(), InvariantViolation> {
         for (index, (member, node)) in nodes.iter().enumerate() {
             let Some(term) = node.leader_term else {
                 self.leader_logs.remove(&index);
@@ -131,15 +134,18 @@ impl InvariantChecker {
                 let current = node.log.get(log_index);
                 if current != Some(entry) {
                     let details = format!("{member}, the leader in term {term}, changed {entry:?} to {current:?}");
-                    return Err(Violation::new(Invariant::LeaderAppendOnly, details));
+                    return Err(InvariantViolation::new(RaftInvariant::LeaderAppendOnly, details));
                 }
             }
         }
         Ok(())
     }
 
-    fn check_state_machine_safety(&mut self, nodes: &[(MemberId, NodeObservation)]) -> Result<(), Violation> {
-        let violation = |details| Err(Violation::new(Invariant::StateMachineSafety, details));
+    fn check_state_machine_safety(
+        &mut self,
+        nodes: &[(MemberId, RaftNodeObservation)],
+    ) -> Result<(), InvariantViolation> {
+        let violation = |details| Err(InvariantViolation::new(RaftInvariant::StateMachineSafety, details));
         for (member, node) in nodes {
             let (committed_len, term) = match node.committed {
                 Some((id, term)) if node.log.get(&id.index()).is_some_and(|entry| entry.log_id == id) => {
@@ -171,7 +177,7 @@ impl InvariantChecker {
         Ok(())
     }
 
-    fn check_leader_completeness(&self, nodes: &[(MemberId, NodeObservation)]) -> Result<(), Violation> {
+    fn check_leader_completeness(&self, nodes: &[(MemberId, RaftNodeObservation)]) -> Result<(), InvariantViolation> {
         for (member, node) in nodes {
             let Some(term) = node.leader_term else { continue };
             let entries = self.committed.range(node.purged_length()..);
@@ -181,7 +187,7 @@ impl InvariantChecker {
                     let details = format!(
                         "{member}, the leader in term {term}, lacks the committed entry {entry:?}; found {actual:?}"
                     );
-                    return Err(Violation::new(Invariant::LeaderCompleteness, details));
+                    return Err(InvariantViolation::new(RaftInvariant::LeaderCompleteness, details));
                 }
             }
         }
@@ -194,7 +200,7 @@ impl InvariantChecker {
     }
 }
 
-fn check_log_matching(nodes: &[(MemberId, NodeObservation)]) -> Result<(), Violation> {
+fn check_log_matching(nodes: &[(MemberId, RaftNodeObservation)]) -> Result<(), InvariantViolation> {
     for (position, (first_id, first)) in nodes.iter().enumerate() {
         for (second_id, second) in &nodes[position + 1..] {
             let mut has_common_entry = false;
@@ -204,7 +210,7 @@ fn check_log_matching(nodes: &[(MemberId, NodeObservation)]) -> Result<(), Viola
                 if has_common_entry && entry != actual {
                     let details =
                         format!("{first_id} and {second_id} differ before a common entry: {entry:?}, {actual:?}");
-                    return Err(Violation::new(Invariant::LogMatching, details));
+                    return Err(InvariantViolation::new(RaftInvariant::LogMatching, details));
                 }
             }
         }
@@ -224,11 +230,11 @@ mod tests {
     }
 
     /// Returns a node whose log entries have the given terms.
-    fn node(leader_term: Option<u64>, terms: &[u64], committed: Option<(u64, u64)>) -> NodeObservation {
+    fn node(leader_term: Option<u64>, terms: &[u64], committed: Option<(u64, u64)>) -> RaftNodeObservation {
         let log: BTreeMap<u64, Entry> =
             (0..).zip(terms).map(|(index, term)| (index, entry(*term, index, index))).collect();
         let committed = committed.map(|(index, vote)| (log[&index].log_id, vote));
-        NodeObservation { leader_term, log, committed, ..NodeObservation::default() }
+        RaftNodeObservation { leader_term, log, committed, ..RaftNodeObservation::default() }
     }
 
     fn applied(index: u64, number: u64) -> Option<AppliedState> {
@@ -238,9 +244,9 @@ mod tests {
     }
 
     /// Checks successive observations of two nodes and returns the first violated invariant.
-    fn first_violation(observations: Vec<[NodeObservation; 2]>) -> Option<Invariant> {
+    fn first_violation(observations: Vec<[RaftNodeObservation; 2]>) -> Option<RaftInvariant> {
         let mut checker = InvariantChecker::default();
-        let mut check_step = |nodes: [NodeObservation; 2]| {
+        let mut check_step = |nodes: [RaftNodeObservation; 2]| {
             let nodes: Vec<_> = nodes.into_iter().enumerate().map(|(index, node)| (member(index), node)).collect();
             checker.check(&nodes).err().map(|violation| violation.invariant)
         };
@@ -258,20 +264,23 @@ mod tests {
         );
         assert_eq!(
             first_violation(vec![[leader(&[1]), follower()], [follower(), leader(&[1])]]),
-            Some(Invariant::ElectionSafety)
+            Some(RaftInvariant::ElectionSafety)
         );
         assert_eq!(
             first_violation(vec![[leader(&[1, 3]), follower()], [leader(&[1]), follower()]]),
-            Some(Invariant::LeaderAppendOnly)
+            Some(RaftInvariant::LeaderAppendOnly)
         );
-        let restarted = NodeObservation { epoch: 1, ..leader(&[1]) };
+        let restarted = RaftNodeObservation { epoch: 1, ..leader(&[1]) };
         assert_eq!(first_violation(vec![[leader(&[1, 3]), follower()], [restarted, follower()]]), None);
-        assert_eq!(first_violation(vec![[leader(&[1, 3]), node(None, &[2, 3], None)]]), Some(Invariant::LogMatching));
+        assert_eq!(
+            first_violation(vec![[leader(&[1, 3]), node(None, &[2, 3], None)]]),
+            Some(RaftInvariant::LogMatching)
+        );
         assert_eq!(first_violation(vec![[leader(&[1, 2]), node(None, &[1, 3], None)]]), None);
         let with_commit = node(None, &[1, 2], Some((1, 2)));
         assert_eq!(
             first_violation(vec![[with_commit.clone(), follower()], [with_commit.clone(), leader(&[1])]]),
-            Some(Invariant::LeaderCompleteness)
+            Some(RaftInvariant::LeaderCompleteness)
         );
         assert_eq!(
             first_violation(vec![[with_commit.clone(), follower()], [with_commit.clone(), leader(&[1, 2, 3])]]),
@@ -280,13 +289,13 @@ mod tests {
         let conflicting = node(None, &[1, 3], Some((1, 3)));
         assert_eq!(
             first_violation(vec![[with_commit, follower()], [follower(), conflicting]]),
-            Some(Invariant::StateMachineSafety)
+            Some(RaftInvariant::StateMachineSafety)
         );
-        let apply = |number| NodeObservation { applied: applied(0, number), ..follower() };
+        let apply = |number| RaftNodeObservation { applied: applied(0, number), ..follower() };
         assert_eq!(first_violation(vec![[apply(1), follower()], [apply(1), apply(1)]]), None);
         assert_eq!(
             first_violation(vec![[apply(1), follower()], [follower(), apply(2)]]),
-            Some(Invariant::StateMachineSafety)
+            Some(RaftInvariant::StateMachineSafety)
         );
     }
 }

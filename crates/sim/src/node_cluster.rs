@@ -4,30 +4,32 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use image_cloud_base::id::Load;
+use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::state_sync::StateSyncResponse;
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
-use image_cloud_core::failure_detector::{self, ProbeOutcome};
+use image_cloud_core::failure_detector::{self, PortProbeOutcome};
 use image_cloud_core::{election, failure_injection, recovery};
-use image_cloud_node::actor::node_core::{CoreEffect, CoreInput, CoreSettings, NodeCore, TickSample};
-use image_cloud_node::raft::Command;
+use image_cloud_node::actor::node_core::{
+    NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings, NodeTickMeasurements,
+};
+use image_cloud_node::raft::RaftCommand;
 use openraft::{AsyncRuntime, Instant};
 use openraft_rt_sim::{SimInstant, SimRuntime};
 use rand::RngExt;
 
-use super::raft_cluster::{MessageBody, NODES, World, member, members};
+use super::raft_cluster::{NODES, SimMessageBody, SimWorld, member, members};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(5);
 const TICKS_PER_HEARTBEAT: u64 = 4;
 
 /// Callback invoked with the node index and each core effect, right after the effect is started.
-pub type EffectObserver = Arc<dyn Fn(&SimCluster, usize, &CoreEffect) + Send + Sync>;
+pub type EffectObserver = Arc<dyn Fn(&SimCluster, usize, &NodeCoreEffect) + Send + Sync>;
 
 #[derive(Clone)]
 pub struct SimCluster {
-    pub world: World,
+    pub world: SimWorld,
     nodes: Arc<Mutex<Vec<SimNode>>>,
     /// Election rules that are disabled for this run.
     disabled_rules: Vec<election::ElectionRule>,
@@ -45,7 +47,7 @@ struct SimNode {
     /// A paused process neither ticks nor receives messages.
     is_paused: bool,
     /// The leadership that the node last announced for itself.
-    announced: Option<Leadership>,
+    announced: Option<ElectedCoordinator>,
 }
 
 /// Returns the current virtual time.
@@ -55,7 +57,7 @@ pub fn now() -> MonotonicTime {
 
 impl SimCluster {
     pub fn new(
-        world: World,
+        world: SimWorld,
         disabled_rules: Vec<election::ElectionRule>,
         observer: Option<EffectObserver>,
     ) -> SimCluster {
@@ -70,14 +72,14 @@ impl SimCluster {
         let (local_id, nodes) = (member(index), members().keys().map(|member| member.node).collect::<Vec<_>>());
         let peers = nodes.iter().copied().filter(|node| *node != local_id.node).collect();
         let seed = self.world.random(|rng| rng.random());
-        let settings = CoreSettings {
-            election: election::Settings {
+        let settings = NodeCoreSettings {
+            election: election::ElectionSettings {
                 broken: self.disabled_rules.clone(),
-                ..election::Settings::new(local_id, nodes)
+                ..election::ElectionSettings::new(local_id, nodes)
             },
-            liveness: failure_detector::Settings::new(peers),
-            recovery: recovery::Settings::new(local_id.node),
-            failures: failure_injection::Settings {
+            liveness: failure_detector::FailureDetectorSettings::new(peers),
+            recovery: recovery::NodeRecoverySettings::new(local_id.node),
+            failures: failure_injection::FailureInjectorSettings {
                 random: false,
                 every: Duration::from_secs(30),
                 probability: 0.0,
@@ -137,7 +139,7 @@ impl SimCluster {
         }
         self.drive(index, |core| {
             let state = core.recovery.state_for_elections();
-            core.step(now(), election::Input::Own { load: Load::from(load), state })
+            core.step(now(), election::ElectionInput::Own { load: NodeLoad::from(load), state })
         });
     }
 
@@ -151,7 +153,7 @@ impl SimCluster {
     }
 
     /// Returns the leadership that a running node announced for itself, unless the node has seen it superseded.
-    pub fn leadership(&self, index: usize) -> Option<Leadership> {
+    pub fn leadership(&self, index: usize) -> Option<ElectedCoordinator> {
         let nodes = self.nodes.lock().unwrap();
         let known = nodes[index].core.as_ref()?.election.coordinator();
         nodes[index]
@@ -160,12 +162,13 @@ impl SimCluster {
     }
 
     /// Returns the coordinator reported by a majority of nodes, if it is running.
-    pub fn coordinator(&self) -> Option<Leadership> {
+    pub fn coordinator(&self) -> Option<ElectedCoordinator> {
         let coordinator_of = |index| self.inspect(index, |core| core.election.coordinator()).flatten();
-        let reported: Vec<Leadership> = (0..NODES).filter_map(coordinator_of).collect();
+        let reported: Vec<ElectedCoordinator> = (0..NODES).filter_map(coordinator_of).collect();
         let has_majority =
-            |candidate: &Leadership| reported.iter().filter(|other| *other == candidate).count() > NODES / 2;
-        let is_running = |candidate: &Leadership| self.inspect(usize::from(candidate.node.0) - 1, |_| ()).is_some();
+            |candidate: &ElectedCoordinator| reported.iter().filter(|other| *other == candidate).count() > NODES / 2;
+        let is_running =
+            |candidate: &ElectedCoordinator| self.inspect(usize::from(candidate.node.0) - 1, |_| ()).is_some();
         reported.iter().copied().find(|candidate| has_majority(candidate) && is_running(candidate))
     }
 
@@ -175,7 +178,7 @@ impl SimCluster {
     }
 
     /// Feeds an input to a running node's core and executes the resulting effects.
-    fn drive(&self, index: usize, input: impl FnOnce(&mut NodeCore) -> Vec<CoreEffect>) {
+    fn drive(&self, index: usize, input: impl FnOnce(&mut NodeCore) -> Vec<NodeCoreEffect>) {
         let (effects, epoch) = {
             let mut nodes = self.nodes.lock().unwrap();
             let node = &mut nodes[index];
@@ -191,7 +194,7 @@ impl SimCluster {
     }
 
     /// Delivers a background task's result to the core, unless the node has restarted since the task began.
-    fn deliver_input(&self, index: usize, epoch: u64, input: impl Into<CoreInput>) {
+    fn deliver_input(&self, index: usize, epoch: u64, input: impl Into<NodeCoreInput>) {
         if self.is_alive(index, epoch) {
             self.drive(index, |core| core.step(now(), input));
         }
@@ -208,7 +211,7 @@ impl SimCluster {
             };
             self.sync_raft_view(index, epoch);
             let load = self.sample_load(index);
-            let measurements = TickSample {
+            let measurements = NodeTickMeasurements {
                 load,
                 pressure: load,
                 workers: 1,
@@ -226,17 +229,17 @@ impl SimCluster {
         }
     }
 
-    fn sample_load(&self, index: usize) -> Load {
+    fn sample_load(&self, index: usize) -> NodeLoad {
         let (load, load_jitter) = {
             let nodes = self.nodes.lock().unwrap();
             (nodes[index].load, nodes[index].load_jitter)
         };
         let jitter =
             if load_jitter > 0.0 { self.world.random(|rng| rng.random_range(-load_jitter..load_jitter)) } else { 0.0 };
-        Load::from((load + jitter).max(0.0))
+        NodeLoad::from((load + jitter).max(0.0))
     }
 
-    fn broadcast_heartbeat(&self, index: usize, sequence: u64, load: Load) {
+    fn broadcast_heartbeat(&self, index: usize, sequence: u64, load: NodeLoad) {
         let heartbeat = self.inspect(index, |core| Heartbeat {
             member: member(index),
             unix_ms: 0,
@@ -254,7 +257,7 @@ impl SimCluster {
         for to in (0..NODES).filter(|to| *to != index) {
             let (cluster, heartbeat) = (self.clone(), heartbeat.clone());
             SimRuntime::spawn(async move {
-                if cluster.world.transmit(index, to, MessageBody::Heartbeat(Box::new(heartbeat.clone()))).await {
+                if cluster.world.transmit(index, to, SimMessageBody::Heartbeat(Box::new(heartbeat.clone()))).await {
                     cluster.drive(to, |core| core.on_heartbeat(now(), heartbeat));
                 }
             });
@@ -272,21 +275,25 @@ impl SimCluster {
         }
     }
 
-    fn execute_effect(&self, index: usize, epoch: u64, effect: CoreEffect) {
+    fn execute_effect(&self, index: usize, epoch: u64, effect: NodeCoreEffect) {
         match effect {
-            CoreEffect::Election(effect) => self.execute_election_effect(index, epoch, effect),
-            CoreEffect::Liveness(failure_detector::Effect::Probe { node, after, limit }) => {
+            NodeCoreEffect::Election(effect) => self.execute_election_effect(index, epoch, effect),
+            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Probe { node, after, limit }) => {
                 let (cluster, to) = (self.clone(), usize::from(node.0) - 1);
                 SimRuntime::spawn(async move {
                     SimRuntime::sleep(after).await;
                     let outcome = cluster.probe(index, to, limit).await;
-                    cluster.deliver_input(index, epoch, failure_detector::Input::Probed { node, outcome });
+                    cluster.deliver_input(
+                        index,
+                        epoch,
+                        failure_detector::FailureDetectorInput::Probed { node, outcome },
+                    );
                 });
             }
-            CoreEffect::Recovery(recovery::Effect::AskStateSync { peer, .. }) => {
+            NodeCoreEffect::Recovery(recovery::NodeRecoveryEffect::AskStateSync { peer, .. }) => {
                 let (cluster, to) = (self.clone(), usize::from(peer.0) - 1);
                 SimRuntime::spawn(async move {
-                    if !cluster.world.transmit(index, to, MessageBody::StateSync).await {
+                    if !cluster.world.transmit(index, to, SimMessageBody::StateSync).await {
                         return;
                     }
                     let response = cluster.inspect(to, |core| StateSyncResponse {
@@ -297,41 +304,41 @@ impl SimCluster {
                         commit: core.raft.commit,
                     });
                     if let Some(response) = response
-                        && cluster.world.transmit(to, index, MessageBody::StateSync).await
+                        && cluster.world.transmit(to, index, SimMessageBody::StateSync).await
                     {
-                        cluster.deliver_input(index, epoch, recovery::Input::Synced(response));
+                        cluster.deliver_input(index, epoch, recovery::NodeRecoveryInput::Synced(response));
                     }
                 });
             }
-            CoreEffect::Recovery(recovery::Effect::ProveLeadership) => {
+            NodeCoreEffect::Recovery(recovery::NodeRecoveryEffect::ProveLeadership) => {
                 let Some((group, _)) = self.world.running_group(index) else { return };
-                SimRuntime::spawn(async move { group.propose(Command::ProveLeadership).await.is_ok() });
+                SimRuntime::spawn(async move { group.propose(RaftCommand::ProveLeadership).await.is_ok() });
             }
-            CoreEffect::Liveness(_) | CoreEffect::Recovery(_) | CoreEffect::Failure(_) => {}
+            NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) | NodeCoreEffect::Failure(_) => {}
         }
     }
 
-    fn execute_election_effect(&self, index: usize, epoch: u64, effect: election::Effect) {
-        use election::Effect;
+    fn execute_election_effect(&self, index: usize, epoch: u64, effect: election::ElectionEffect) {
+        use election::ElectionEffect;
         let cluster = self.clone();
         let Some((group, _)) = self.world.running_group(index) else { return };
         match effect {
-            Effect::Send { to, message } => {
+            ElectionEffect::Send { to, message } => {
                 if let ElectionMessage::Coordinator { leadership, .. } = &message {
                     self.nodes.lock().unwrap()[index].announced = Some(*leadership);
                 }
                 let to = usize::from(to.0) - 1;
                 SimRuntime::spawn(async move {
-                    if cluster.world.transmit(index, to, MessageBody::Election(Box::new(message.clone()))).await {
+                    if cluster.world.transmit(index, to, SimMessageBody::Election(Box::new(message.clone()))).await {
                         cluster.drive(to, |core| core.receive(now(), member(index), message));
                     }
                 });
             }
             // With voting disabled, a nomination alone wins the election.
-            Effect::Campaign { campaign, .. }
+            ElectionEffect::Campaign { campaign, .. }
                 if campaign != CampaignKind::Initialise
                     && self.disabled_rules.contains(&election::ElectionRule::AnnounceConfirmed) => {}
-            Effect::Campaign { campaign, term, vacancy, .. } => {
+            ElectionEffect::Campaign { campaign, term, vacancy, .. } => {
                 SimRuntime::spawn(async move {
                     let result = match campaign {
                         CampaignKind::Initialise => group.initialize(members()).await,
@@ -341,12 +348,12 @@ impl SimCluster {
                         cluster.deliver_input(
                             index,
                             epoch,
-                            election::Input::CampaignRefused { term, why: error.to_string() },
+                            election::ElectionInput::CampaignRefused { term, why: error.to_string() },
                         );
                     }
                 });
             }
-            Effect::HandOver { to, term, with_entries, .. } => {
+            ElectionEffect::HandOver { to, term, with_entries, .. } => {
                 SimRuntime::spawn(async move {
                     let result = match with_entries {
                         true => group.transfer_leadership(to).await,
@@ -356,34 +363,36 @@ impl SimCluster {
                         cluster.deliver_input(
                             index,
                             epoch,
-                            election::Input::HandOverRefused { term, why: error.to_string() },
+                            election::ElectionInput::HandOverRefused { term, why: error.to_string() },
                         );
                     }
                 });
             }
-            Effect::FallSilent => group.set_silent(true),
-            Effect::SpeakAgain => group.set_silent(false),
-            Effect::NativeElections(native) => group.set_native_elections(native == election::NativeElections::On),
-            Effect::AskFinding { .. }
-            | Effect::CoordinatorConfirmed(_)
-            | Effect::CoordinatorLost
-            | Effect::HandedOver { .. }
-            | Effect::Decided(_)
-            | Effect::CampaignRefused { .. }
-            | Effect::HandOverRefused { .. }
-            | Effect::Alarm(_)
-            | Effect::Waiting { .. } => {}
+            ElectionEffect::FallSilent => group.set_silent(true),
+            ElectionEffect::SpeakAgain => group.set_silent(false),
+            ElectionEffect::NativeElections(native) => {
+                group.set_native_elections(native == election::RaftElectionToggle::On)
+            }
+            ElectionEffect::AskFinding { .. }
+            | ElectionEffect::CoordinatorConfirmed(_)
+            | ElectionEffect::CoordinatorLost
+            | ElectionEffect::HandedOver { .. }
+            | ElectionEffect::Decided(_)
+            | ElectionEffect::CampaignRefused { .. }
+            | ElectionEffect::HandOverRefused { .. }
+            | ElectionEffect::Alarm(_)
+            | ElectionEffect::Waiting { .. } => {}
         }
     }
 
     /// Simulates a connection attempt to a node's port.
-    async fn probe(&self, from: usize, to: usize, timeout: Duration) -> ProbeOutcome {
+    async fn probe(&self, from: usize, to: usize, timeout: Duration) -> PortProbeOutcome {
         let is_paused = self.nodes.lock().unwrap()[to].is_paused;
         if (self.world.is_cut(from, to) || self.world.is_cut(to, from)) && !is_paused {
             SimRuntime::sleep(timeout).await;
-            return ProbeOutcome::NoAnswer;
+            return PortProbeOutcome::NoAnswer;
         }
         SimRuntime::sleep(Duration::from_micros(400)).await;
-        if self.inspect(to, |_| ()).is_some() { ProbeOutcome::Connected } else { ProbeOutcome::Refused }
+        if self.inspect(to, |_| ()).is_some() { PortProbeOutcome::Connected } else { PortProbeOutcome::Refused }
     }
 }

@@ -10,22 +10,22 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::protocol::election::{CampaignKind, ElectionCause, ElectionMessage, ElectionResult, Heartbeat};
-use image_cloud_base::protocol::frame::RaftLane;
-use image_cloud_base::protocol::membership::{MemberAddresses, MembershipChangeKind, NodeInfo};
-use image_cloud_base::protocol::status::Leadership;
-use image_cloud_core::membership::{ChangePlan, MembershipContext, plan_admission, plan_removal};
+use image_cloud_base::protocol::frame::RaftConnectionKind;
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses, MembershipChangeKind};
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_core::membership::{MembershipChangePlan, MembershipContext, plan_admission, plan_removal};
 use image_cloud_node::raft::group::{LOCAL_RAFT_TIMEOUT, PEER_RPC_TIMEOUT, RaftGroup};
 use image_cloud_node::raft::state_machine::{AppliedState, StateMachine};
 use image_cloud_node::raft::types::log_position;
-use image_cloud_node::raft::{Command, RaftConfig, RaftTransport, TransportError};
+use image_cloud_node::raft::{RaftCommand, RaftConfig, RaftTransport, TransportError};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, ServerState, SnapshotPolicy};
 use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::disk::{FsyncMode, SharedDisk};
-use super::invariants::{Invariant, InvariantChecker, NodeObservation, Violation};
+use super::disk::{FsyncMode, SharedSimDisk};
+use super::invariants::{InvariantChecker, InvariantViolation, RaftInvariant, RaftNodeObservation};
 
 /// Initial cluster size.
 pub const NODES: usize = 3;
@@ -39,7 +39,7 @@ const CONNECTION_REFUSED_DELAY: Duration = Duration::from_micros(200);
 /// Number of node slots: the initial nodes plus spares for nodes added later.
 pub const SLOTS: usize = 5;
 
-type SimGroup = RaftGroup<SimRuntime>;
+type SimRaftGroup = RaftGroup<SimRuntime>;
 
 pub fn member(index: usize) -> MemberId {
     MemberId { node: NodeId(index as u16 + 1), incarnation: Incarnation(index as u64 + 100) }
@@ -62,14 +62,14 @@ pub struct SimMessage {
     pub number: u64,
     pub from: usize,
     pub to: usize,
-    pub body: MessageBody,
+    pub body: SimMessageBody,
     /// Whether the link is cut.
     pub is_cut: bool,
 }
 
 /// The payload of a message.
 #[derive(Clone)]
-pub enum MessageBody {
+pub enum SimMessageBody {
     /// An encoded Raft request.
     Request(Arc<[u8]>),
     /// An encoded Raft request and its response, in that order.
@@ -89,28 +89,28 @@ pub trait NetworkModel: Send + Sync {
     fn on_arrival(&self, message: &SimMessage, is_received: bool);
 }
 
-struct NodeSlot {
+struct SimRaftNode {
     /// The member that owns this slot's disk. The slot can be reused only after the member is removed or its disk is
     /// lost.
     member: MemberId,
-    group: Option<SimGroup>,
+    group: Option<SimRaftGroup>,
     epoch: u64,
 }
 
-struct WorldState {
+struct SimWorldState {
     rng: SmallRng,
-    slots: Vec<NodeSlot>,
+    slots: Vec<SimRaftNode>,
     /// Cut links, as (sender, receiver) pairs.
     cut_links: BTreeSet<(usize, usize)>,
     loss_rate: f64,
-    violation: Option<Violation>,
+    violation: Option<InvariantViolation>,
     /// Number of disks created. Each new disk gets a new incarnation.
     disks_created: u64,
     /// Members whose disks are permanently lost.
     lost_members: BTreeSet<MemberId>,
     /// Number of completed membership changes.
     membership_changes: usize,
-    disks: Vec<SharedDisk>,
+    disks: Vec<SharedSimDisk>,
     /// Requests sent, per (sender, receiver) pair.
     request_counts: BTreeMap<(usize, usize), usize>,
     /// Total messages sent, of any kind.
@@ -118,8 +118,8 @@ struct WorldState {
 }
 
 #[derive(Clone)]
-pub struct World {
-    state: Arc<Mutex<WorldState>>,
+pub struct SimWorld {
+    state: Arc<Mutex<SimWorldState>>,
     fsync_mode: FsyncMode,
     network: Option<Arc<dyn NetworkModel>>,
     invariants: Arc<Mutex<InvariantChecker>>,
@@ -128,7 +128,7 @@ pub struct World {
 }
 
 struct SimTransport {
-    world: World,
+    world: SimWorld,
     from: usize,
     epoch: u64,
 }
@@ -137,7 +137,7 @@ impl RaftTransport for SimTransport {
     fn call(
         &self,
         to: MemberId,
-        _: RaftLane,
+        _: RaftConnectionKind,
         request: Vec<u8>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
@@ -151,12 +151,13 @@ impl RaftTransport for SimTransport {
                 SimRuntime::sleep(CONNECTION_REFUSED_DELAY).await;
                 return Err(TransportError::Unreachable("connection refused".to_owned()));
             }
-            if !world.transmit(from, to, MessageBody::Request(request.clone())).await || world.epoch(from) != epoch {
+            if !world.transmit(from, to, SimMessageBody::Request(request.clone())).await || world.epoch(from) != epoch {
                 return std::future::pending().await;
             }
             // The connection is refused if a different incarnation is listening, or if the receiver knows that the
             // sender was removed.
-            let accepts = |group: &SimGroup| group.me() == receiver && !group.membership().removed.contains(&sender);
+            let accepts =
+                |group: &SimRaftGroup| group.me() == receiver && !group.membership().removed.contains(&sender);
             let Some((group, target_epoch)) = world.running_group(to).filter(|(group, _)| accepts(group)) else {
                 return Err(TransportError::Unreachable("connection refused".to_owned()));
             };
@@ -167,7 +168,7 @@ impl RaftTransport for SimTransport {
             })
             .await;
             let response = response.unwrap_or_default();
-            let body = MessageBody::Response(request, response.as_slice().into());
+            let body = SimMessageBody::Response(request, response.as_slice().into());
             if world.epoch(to) != target_epoch || !world.transmit(to, from, body).await {
                 return std::future::pending().await;
             }
@@ -177,12 +178,12 @@ impl RaftTransport for SimTransport {
     }
 }
 
-impl World {
-    pub fn new(seed: u64, fsync_mode: FsyncMode) -> World {
+impl SimWorld {
+    pub fn new(seed: u64, fsync_mode: FsyncMode) -> SimWorld {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let disks = (0..SLOTS).map(|_| SharedDisk::new(rng.random(), fsync_mode)).collect();
-        let slots = (0..SLOTS).map(|index| NodeSlot { member: member(index), group: None, epoch: 0 }).collect();
-        let state = WorldState {
+        let disks = (0..SLOTS).map(|_| SharedSimDisk::new(rng.random(), fsync_mode)).collect();
+        let slots = (0..SLOTS).map(|index| SimRaftNode { member: member(index), group: None, epoch: 0 }).collect();
+        let state = SimWorldState {
             rng,
             slots,
             cut_links: BTreeSet::new(),
@@ -195,7 +196,7 @@ impl World {
             request_counts: BTreeMap::new(),
             messages_sent: 0,
         };
-        World {
+        SimWorld {
             state: Arc::new(Mutex::new(state)),
             fsync_mode,
             network: None,
@@ -205,11 +206,11 @@ impl World {
     }
 
     /// Sets the network model that controls message delivery.
-    pub fn with_network(self, network: Arc<dyn NetworkModel>) -> World {
-        World { network: Some(network), ..self }
+    pub fn with_network(self, network: Arc<dyn NetworkModel>) -> SimWorld {
+        SimWorld { network: Some(network), ..self }
     }
 
-    fn state(&self) -> std::sync::MutexGuard<'_, WorldState> {
+    fn state(&self) -> std::sync::MutexGuard<'_, SimWorldState> {
         self.state.lock().unwrap()
     }
 
@@ -222,7 +223,7 @@ impl World {
         self.state().slots[index].member
     }
 
-    fn disk(&self, index: usize) -> SharedDisk {
+    fn disk(&self, index: usize) -> SharedSimDisk {
         self.state().disks[index].clone()
     }
 
@@ -230,14 +231,14 @@ impl World {
         self.state().slots[index].epoch
     }
 
-    pub fn running_group(&self, index: usize) -> Option<(SimGroup, u64)> {
+    pub fn running_group(&self, index: usize) -> Option<(SimRaftGroup, u64)> {
         let state = self.state();
         let slot = &state.slots[index];
         slot.group.clone().map(|group| (group, slot.epoch))
     }
 
     /// Waits for the message's latency. Returns `true` if it is delivered to a node that stayed up throughout.
-    pub async fn transmit(&self, from: usize, to: usize, body: MessageBody) -> bool {
+    pub async fn transmit(&self, from: usize, to: usize, body: SimMessageBody) -> bool {
         let (number, default_latency, is_cut, epoch) = {
             let mut state = self.state();
             let loss_rate = state.loss_rate;
@@ -265,21 +266,22 @@ impl World {
         let transport = Arc::new(SimTransport { world: self.clone(), from: index, epoch });
         let disk = self.disk(index);
         let machine = StateMachine::load(Arc::new(disk.clone())).expect("simulated snapshots are always readable");
-        let group = match SimGroup::start(&settings, SnapshotPolicy::LogsSinceLast(25), transport, disk.open(), machine)
-            .await
-        {
-            Ok(group) => group,
-            Err(error) => {
-                let details = format!("node {} failed to start: {error}", self.member(index));
-                return self.record_violation(Violation::new(Invariant::Progress, details));
-            }
-        };
+        let group =
+            match SimRaftGroup::start(&settings, SnapshotPolicy::LogsSinceLast(25), transport, disk.open(), machine)
+                .await
+            {
+                Ok(group) => group,
+                Err(error) => {
+                    let details = format!("node {} failed to start: {error}", self.member(index));
+                    return self.record_violation(InvariantViolation::new(RaftInvariant::Progress, details));
+                }
+            };
         self.state().slots[index].group = Some(group.clone());
         SimRuntime::spawn(self.clone().monitor_leadership(index, epoch, group));
     }
 
     /// Checks election safety whenever the node becomes the leader.
-    async fn monitor_leadership(self, index: usize, epoch: u64, group: SimGroup) {
+    async fn monitor_leadership(self, index: usize, epoch: u64, group: SimRaftGroup) {
         let mut metrics = group.raft().server_metrics();
         loop {
             let status = metrics.borrow_watched().clone();
@@ -363,18 +365,18 @@ impl World {
         self.state().request_counts.get(&(from, to)).copied().unwrap_or_default()
     }
 
-    fn record_violation(&self, violation: Violation) {
+    fn record_violation(&self, violation: InvariantViolation) {
         self.state().violation.get_or_insert(violation);
     }
 
     /// Returns the node in the leader state. If there are several, returns the one with the highest term.
-    pub fn leader(&self) -> Option<(usize, Leadership)> {
+    pub fn leader(&self) -> Option<(usize, ElectedCoordinator)> {
         (0..SLOTS)
             .filter_map(|index| {
                 let (group, _) = self.running_group(index)?;
                 let status = group.raft().server_metrics().borrow_watched().clone();
                 let is_leader = status.state == ServerState::Leader && status.vote.is_committed();
-                let leadership = Leadership { term: Term(status.vote.leader_id().term), node: status.id.node };
+                let leadership = ElectedCoordinator { term: Term(status.vote.leader_id().term), node: status.id.node };
                 is_leader.then_some((index, leadership))
             })
             .max_by_key(|(_, leadership)| leadership.term)
@@ -387,18 +389,18 @@ impl World {
     }
 
     /// Returns the latest leadership known to a node.
-    pub fn known_leadership(&self, index: usize) -> Option<Leadership> {
+    pub fn known_leadership(&self, index: usize) -> Option<ElectedCoordinator> {
         let (group, _) = self.running_group(index)?;
         let vote = group.raft().server_metrics().borrow_watched().vote;
         let leader = vote.leader_id();
-        Some(Leadership { term: Term(leader.term), node: leader.voted_for.node })
+        Some(ElectedCoordinator { term: Term(leader.term), node: leader.voted_for.node })
     }
 
     /// Returns the candidate and term of the vote stored on the slot's disk.
-    pub fn vote(&self, index: usize) -> Option<Leadership> {
+    pub fn vote(&self, index: usize) -> Option<ElectedCoordinator> {
         let vote = self.disk(index).lock().visible.vote?;
         let leader = vote.leader_id();
-        Some(Leadership { term: Term(leader.term), node: leader.voted_for.node })
+        Some(ElectedCoordinator { term: Term(leader.term), node: leader.voted_for.node })
     }
 
     /// Returns the term of each unpurged log entry.
@@ -414,7 +416,7 @@ impl World {
     }
 
     /// Starts a campaign in the background, as the election core does.
-    pub fn campaign(&self, index: usize, campaign: CampaignKind, vacancy: Option<Leadership>) {
+    pub fn campaign(&self, index: usize, campaign: CampaignKind, vacancy: Option<ElectedCoordinator>) {
         // The core never campaigns unless the node is a voter according to its own log.
         if let Some((group, _)) = self.running_group(index).filter(|_| self.is_voter(index)) {
             let world = self.clone();
@@ -439,8 +441,8 @@ impl World {
         let timeout = timeout + TIMER_SLACK;
         let result = SimRuntime::timeout(timeout, future).await.ok();
         if result.is_none() {
-            self.record_violation(Violation::new(
-                Invariant::BoundedWaits,
+            self.record_violation(InvariantViolation::new(
+                RaftInvariant::BoundedWaits,
                 format!("an election step took longer than {timeout:?}"),
             ));
         }
@@ -472,7 +474,7 @@ impl World {
     }
 
     /// Checks the invariants that must hold at all times.
-    pub fn check(&self) -> Result<(), Violation> {
+    pub fn check(&self) -> Result<(), InvariantViolation> {
         if let Some(violation) = self.state().violation.clone() {
             return Err(violation);
         }
@@ -480,7 +482,7 @@ impl World {
         self.invariants.lock().unwrap().check(&nodes)
     }
 
-    fn observe(&self, index: usize) -> NodeObservation {
+    fn observe(&self, index: usize) -> RaftNodeObservation {
         let running_group = self.running_group(index);
         let epoch = self.epoch(index);
         let disk = self.disk(index);
@@ -489,7 +491,7 @@ impl World {
         let (log, purged) = (disk.visible.entries.clone(), disk.visible.purged);
         let vote_term = disk.visible.vote.map_or(0, |vote| vote.leader_id().term);
         let mut observed =
-            NodeObservation { epoch, log, purged, newly_purged: just_purged, ..NodeObservation::default() };
+            RaftNodeObservation { epoch, log, purged, newly_purged: just_purged, ..RaftNodeObservation::default() };
         if let Some((group, _)) = running_group {
             // Reported status lags behind the disk: a leader that has voted in a later term is no longer the leader.
             let status = group.raft().server_metrics().borrow_watched().clone();
@@ -504,7 +506,7 @@ impl World {
 
     /// Checks the final state, once all nodes have applied the same entries: every acknowledged command is present and
     /// all replicas are equal.
-    pub fn check_final_state(&self) -> Result<(), Violation> {
+    pub fn check_final_state(&self) -> Result<(), InvariantViolation> {
         let invariants = self.invariants.lock().unwrap();
         for (number, acked_position) in self.acknowledged.lock().unwrap().iter() {
             let committed = invariants.committed(acked_position.length - 1);
@@ -515,10 +517,10 @@ impl World {
             if !is_intact {
                 let details =
                     format!("command {number} was acknowledged at {acked_position}, but the log has {committed:?}");
-                return Err(Violation::new(Invariant::Durability, details));
+                return Err(InvariantViolation::new(RaftInvariant::Durability, details));
             }
         }
-        let no_progress = |message: &str| Violation::new(Invariant::Progress, message.to_owned());
+        let no_progress = |message: &str| InvariantViolation::new(RaftInvariant::Progress, message.to_owned());
         let (leader, _) = self.leader().ok_or_else(|| no_progress("no leader"))?;
         let membership = self.running_group(leader).map(|(group, _)| group.membership()).unwrap_or_default();
         if membership.is_changing() || membership.voters.len() < NODES {
@@ -569,7 +571,7 @@ impl World {
             state.disks_created += 1;
             let seed = state.rng.random();
             let incarnation = Incarnation(100 + state.disks_created);
-            state.disks[index] = SharedDisk::new(seed, self.fsync_mode);
+            state.disks[index] = SharedSimDisk::new(seed, self.fsync_mode);
             state.slots[index].member.incarnation = incarnation;
             state.slots[index].member
         };
@@ -603,7 +605,7 @@ impl World {
             }
             let context = MembershipContext { membership: &membership, me: group.me(), live: &live };
             return match plan_removal(context, old.node).ok()? {
-                ChangePlan::Remove { leaves } => {
+                MembershipChangePlan::Remove { leaves } => {
                     self.count_change(group.change_voters(&membership, None, &leaves).await.is_ok())
                 }
                 _ => None,
@@ -620,7 +622,8 @@ impl World {
         }
         let new = self.start_empty(index).await;
         let membership = group.membership();
-        let introduction = NodeInfo { member: new, place: addresses_of(index), last_log: LogPosition::default() };
+        let introduction =
+            HandshakeNodeStatus { member: new, place: addresses_of(index), last_log: LogPosition::default() };
         let context = MembershipContext { membership: &membership, me: group.me(), live: &live };
         let kind = if membership.resolve_member(new.node).is_some() {
             MembershipChangeKind::Replace
@@ -628,7 +631,7 @@ impl World {
             MembershipChangeKind::Add
         };
         let addresses = MemberAddresses { since_unix_ms: Some(new.incarnation.0), ..addresses_of(index) };
-        let ChangePlan::TakeIn { member, place: addresses, leaves } =
+        let MembershipChangePlan::TakeIn { member, place: addresses, leaves } =
             plan_admission(context, kind, new.node, addresses, &introduction).ok()?
         else {
             return None;
@@ -639,9 +642,9 @@ impl World {
         self.count_change(group.change_voters(&membership, Some(member), &leaves).await.is_ok())
     }
 
-    fn count_change(&self, count_change: bool) -> Option<()> {
-        self.state().membership_changes += usize::from(count_change);
-        count_change.then_some(())
+    fn count_change(&self, succeeded: bool) -> Option<()> {
+        self.state().membership_changes += usize::from(succeeded);
+        succeeded.then_some(())
     }
 
     /// Returns the number of completed membership changes.
@@ -662,9 +665,9 @@ impl World {
     }
 }
 
-pub fn test_command(number: u64) -> Command {
-    Command::RecordElection(ElectionResult {
-        coordinator: Leadership { term: Term(0), node: NodeId(1) },
+pub fn test_command(number: u64) -> RaftCommand {
+    RaftCommand::RecordElection(ElectionResult {
+        coordinator: ElectedCoordinator { term: Term(0), node: NodeId(1) },
         vacancy: None,
         caller: None,
         cause: ElectionCause::NoCoordinator,

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use image_cloud_base::config::secrets::AdminToken;
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::event::{Event, EventKind};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::{self, Batch, StateHash, WriteResponse};
+use image_cloud_base::protocol::kv::{self, KvAtomicBatch, KvWriteResponse, StateHashResponse};
 use image_cloud_base::protocol::membership::PEER_PORT_OFFSET;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::state_sync::FailCommand;
-use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::now;
 use image_cloud_client::runner::{NodeProcesses, find_free_addresses};
 use image_cloud_client::{ClientError, Cluster};
@@ -173,9 +173,9 @@ impl TestCluster {
     }
 
     /// Returns the `members CHANGE NODE` arguments, including the process's addresses.
-    pub fn membership_command(&self, membership_command: &str, id: u16) -> String {
+    pub fn membership_command(&self, arguments: &str, id: u16) -> String {
         let (node, http, peer) = (self.node_id(id), self.http_address(id), self.peer_address(id));
-        format!("members {membership_command} {node} {http} --peer {peer}")
+        format!("members {arguments} {node} {http} --peer {peer}")
     }
 
     /// Deletes a node's data directory.
@@ -249,7 +249,7 @@ impl TestCluster {
         wait_for(&format!("node {id} responds"), async || self.status(id).await).await
     }
 
-    pub async fn events(&self, id: u16) -> Vec<Event> {
+    pub async fn events(&self, id: u16) -> Vec<NodeEvent> {
         let body = self.http.get(self.url(id) + route::EVENTS).send().await.unwrap().bytes().await.unwrap();
         serde_json::from_slice(&body).unwrap()
     }
@@ -260,7 +260,7 @@ impl TestCluster {
     }
 
     pub async fn inject_failure(&self, id: u16, duration: Duration) {
-        let command = FailCommand { duration_ms: duration.as_millis() as u64 };
+        let command = SimulateFailureRequest { duration_ms: duration.as_millis() as u64 };
         let request = self.http.post(self.url(id) + route::FAIL).bearer_auth(self.admin_token().secret());
         let request = request.header("content-type", "application/json");
         let response = request.body(serde_json::to_vec(&command).unwrap()).send().await.unwrap();
@@ -301,12 +301,12 @@ impl TestCluster {
     }
 
     /// Waits until all running nodes are Active and agree on a running coordinator.
-    pub async fn wait_until_stable(&self) -> Leadership {
+    pub async fn wait_until_stable(&self) -> ElectedCoordinator {
         self.wait_until_stable_after(0).await
     }
 
     /// Like [`TestCluster::wait_until_stable`], but requires a term later than `term`.
-    pub async fn wait_until_stable_after(&self, term: u64) -> Leadership {
+    pub async fn wait_until_stable_after(&self, term: u64) -> ElectedCoordinator {
         let running = self.running();
         wait_for("the cluster is stable", async || {
             let mut coordinators = Vec::new();
@@ -328,7 +328,7 @@ impl TestCluster {
     /// Waits until the nodes have applied the same entries, then asserts that their state hashes match.
     pub async fn assert_replicas_converge(&self, nodes: &[u16]) {
         let hashes = wait_for("all nodes have applied the same entries", async || {
-            let mut hashes: Vec<StateHash> = Vec::new();
+            let mut hashes: Vec<StateHashResponse> = Vec::new();
             for node in nodes {
                 let response = self.http.get(self.url(*node) + kv::route::HASH).send().await.ok()?;
                 hashes.push(serde_json::from_slice(&response.bytes().await.ok()?).ok()?);
@@ -344,8 +344,8 @@ impl TestCluster {
         let mut winners = BTreeMap::new();
         for id in nodes {
             for event in self.events(*id).await {
-                if let EventKind::Elected(result) = event.what {
-                    let Leadership { term, node } = result.coordinator;
+                if let NodeEventKind::Elected(result) = event.what {
+                    let ElectedCoordinator { term, node } = result.coordinator;
                     let previous = winners.insert(term.0, node);
                     assert!(
                         previous.is_none_or(|previous| previous == node),
@@ -373,7 +373,11 @@ impl Drop for TestCluster {
 
 /// Retries a write under the same ID until it has a definite outcome or the deadline passes. A cluster that has lost
 /// quorum for one second rejects writes immediately, which can happen spuriously on a busy machine.
-pub async fn write_with_retries(client: &Cluster, id: RequestId, batch: &Batch) -> Result<WriteResponse, ClientError> {
+pub async fn write_with_retries(
+    client: &Cluster,
+    id: RequestId,
+    batch: &KvAtomicBatch,
+) -> Result<KvWriteResponse, ClientError> {
     let deadline = now() + WAIT_TIMEOUT;
     loop {
         let outcome = client.write(id, batch).await;

@@ -3,7 +3,7 @@
 use std::process::{Command, Output, Stdio};
 
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_client::{ClientError, ClientSettings, Cluster};
 
@@ -30,13 +30,13 @@ pub fn connect(cluster: &TestCluster, nodes: &[u16]) -> Cluster {
     Cluster::new(ClientSettings::new(addresses, 7)).unwrap()
 }
 
-pub fn put(key: &str, value: &str) -> Batch {
+pub fn put(key: &str, value: &str) -> KvAtomicBatch {
     let (key, value) = (key.to_owned(), Some(value.to_owned()));
-    Batch { operations: vec![BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None }] }
+    KvAtomicBatch { operations: vec![KvBatchOperation::Put { key, value, value_base64: None, expires_in_ms: None }] }
 }
 
-pub fn add(key: &str, by: i64, floor: i64) -> Batch {
-    Batch { operations: vec![BatchOperation::Add { key: key.to_owned(), by, floor: Some(floor) }] }
+pub fn add(key: &str, by: i64, floor: i64) -> KvAtomicBatch {
+    KvAtomicBatch { operations: vec![KvBatchOperation::Add { key: key.to_owned(), by, floor: Some(floor) }] }
 }
 
 pub fn request_id(number: u64) -> RequestId {
@@ -45,7 +45,9 @@ pub fn request_id(number: u64) -> RequestId {
 
 pub fn problem_code(error: &ClientError) -> Option<ProblemCode> {
     match error {
-        ClientError::Exchange { source: image_cloud_client::AttemptError::Refused(problem), .. } => Some(problem.code),
+        ClientError::Exchange { source: image_cloud_client::NodeRequestError::Refused(problem), .. } => {
+            Some(problem.code)
+        }
         _ => None,
     }
 }

@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation, BulkRequest, BulkResult, KvItem, WriteResponse};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::kv::{
+    KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, KvItem, KvWriteResponse,
+};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::time;
-use image_cloud_client::{AttemptError, ClientError, ClientSettings, Cluster, Consistency};
+use image_cloud_client::{ClientError, ClientSettings, Cluster, NodeRequestError, ReadConsistency};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use sim::history::{Call, KvRequest, KvResponse, NEVER, ResponsePayload, VersionedValue, by_index};
+use sim::history::{KvRequest, KvResponse, KvResponsePayload, NEVER, RecordedKvCall, VersionedValue, by_index};
 
 use crate::TestCluster;
 use crate::nemesis::Nemesis;
@@ -29,23 +31,23 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const SHORT_CALL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A test client. It remembers the last value that it read, for compare-and-swap.
-struct HistoryClient {
+struct LinearizabilityTestClient {
     index: usize,
     client: Cluster,
     rng: SmallRng,
     last_seen: Option<(Bytes, VersionedValue)>,
 }
 
-impl HistoryClient {
-    fn new(cluster: &TestCluster, nodes: u16, index: usize, seed: u64) -> HistoryClient {
+impl LinearizabilityTestClient {
+    fn new(cluster: &TestCluster, nodes: u16, index: usize, seed: u64) -> LinearizabilityTestClient {
         let addresses = (1..=nodes).map(|node| cluster.url(node).parse().unwrap()).collect();
         let mut settings = ClientSettings::new(addresses, seed);
         settings.request_deadline = if index % 10 == 1 { SHORT_CALL_TIMEOUT } else { CALL_TIMEOUT };
         let client = Cluster::new(settings).unwrap();
-        HistoryClient { index, client, rng: SmallRng::seed_from_u64(seed), last_seen: None }
+        LinearizabilityTestClient { index, client, rng: SmallRng::seed_from_u64(seed), last_seen: None }
     }
 
-    async fn run(mut self, count: usize) -> Vec<Call> {
+    async fn run(mut self, count: usize) -> Vec<RecordedKvCall> {
         let mut calls = Vec::with_capacity(count);
         for round in 0..count {
             let round_calls = self.run_round(round).await;
@@ -59,7 +61,7 @@ impl HistoryClient {
     }
 
     /// Makes one call, or two in a bulk request.
-    async fn run_round(&mut self, round: usize) -> Vec<Call> {
+    async fn run_round(&mut self, round: usize) -> Vec<RecordedKvCall> {
         let key = format!("k{}", self.rng.random_range(0..KEY_COUNT));
         let counter = format!("n{}", self.rng.random_range(0..COUNTER_COUNT));
         let kind = self.rng.random_range(0..20);
@@ -79,30 +81,30 @@ impl HistoryClient {
         let now = time::now().0;
         let to_call = |(request, response): (KvRequest, Option<KvResponse>)| {
             let end = if response.is_some() { now } else { NEVER };
-            Call { client: self.index, start, end, request, response }
+            RecordedKvCall { client: self.index, start, end, request, response }
         };
         round_calls.into_iter().map(to_call).collect()
     }
 
-    fn build_operations(&mut self, kind: u32, key: String, counter: String, round: usize) -> Vec<BatchOperation> {
+    fn build_operations(&mut self, kind: u32, key: String, counter: String, round: usize) -> Vec<KvBatchOperation> {
         let value = format!("{}-{round}", self.index);
-        let put = |key: String| BatchOperation::Put {
+        let put = |key: String| KvBatchOperation::Put {
             key,
             value: Some(value.clone()),
             value_base64: None,
             expires_in_ms: None,
         };
         let require =
-            |key: String, present, mod_revision, value| BatchOperation::Require { key, present, mod_revision, value };
+            |key: String, present, mod_revision, value| KvBatchOperation::Require { key, present, mod_revision, value };
         let delta = self.rng.random_range(-5..=5);
-        let add = BatchOperation::Add { key: counter, by: delta, floor: Some(-20) };
+        let add = KvBatchOperation::Add { key: counter, by: delta, floor: Some(-20) };
         let (last_key, last) = match &self.last_seen {
             Some((key, versioned)) => (String::from_utf8_lossy(key).into_owned(), Some(versioned)),
             None => (key.clone(), None),
         };
         match (kind, last) {
             (8..11, _) => vec![put(key)],
-            (11, _) => vec![BatchOperation::Delete { key }],
+            (11, _) => vec![KvBatchOperation::Delete { key }],
             (12, _) => vec![require(key.clone(), Some(false), None, None), put(key)],
             (13, Some(last)) => {
                 vec![require(last_key.clone(), None, Some(last.mod_revision), None), put(last_key)]
@@ -111,19 +113,21 @@ impl HistoryClient {
                 let value = String::from_utf8_lossy(&last.value).into_owned();
                 vec![require(last_key.clone(), None, None, Some(value)), put(last_key)]
             }
-            (15, _) => vec![put(key.clone()), add, BatchOperation::Delete { key: format!("{key}-gone") }],
+            (15, _) => vec![put(key.clone()), add, KvBatchOperation::Delete { key: format!("{key}-gone") }],
             (16, _) => vec![put(key.clone()), require(key, Some(false), None, None)],
             _ => vec![add],
         }
     }
 
-    async fn write(&mut self, round: usize, operations: Vec<BatchOperation>) -> (KvRequest, Option<KvResponse>) {
-        let batch = Batch { operations };
+    async fn write(&mut self, round: usize, operations: Vec<KvBatchOperation>) -> (KvRequest, Option<KvResponse>) {
+        let batch = KvAtomicBatch { operations };
         let kv_operations =
             batch.operations.iter().map(|operation| operation.clone().into_operation().unwrap()).collect();
         let response = match self.client.write(self.request_id(round), &batch).await {
             Ok(written) => Some(applied_response(written)),
-            Err(ClientError::Exchange { source: AttemptError::Refused(problem), .. }) => rejected_response(*problem),
+            Err(ClientError::Exchange { source: NodeRequestError::Refused(problem), .. }) => {
+                rejected_response(*problem)
+            }
             Err(_) => None,
         };
         (KvRequest::Write(kv_operations), response)
@@ -133,21 +137,21 @@ impl HistoryClient {
     async fn write_and_get(
         &mut self,
         round: usize,
-        operations: Vec<BatchOperation>,
+        operations: Vec<KvBatchOperation>,
         key: String,
     ) -> [(KvRequest, Option<KvResponse>); 2] {
         let kv_operations = operations.iter().map(|operation| operation.clone().into_operation().unwrap()).collect();
-        let write = BulkRequest::Write { id: self.request_id(round), operations };
-        let read = BulkRequest::Read { key: key.clone(), stale: false };
+        let write = KvBulkRequestItem::Write { id: self.request_id(round), operations };
+        let read = KvBulkRequestItem::Read { key: key.clone(), stale: false };
         let responses = self.client.bulk(vec![write, read]).await.unwrap_or_default();
         let key = Bytes::from(key);
         let response = |response| match response {
-            BulkResult::Written(written) => Some(applied_response(written)),
-            BulkResult::Refused(problem) => rejected_response(problem),
-            BulkResult::Read { commit, revision, item } => Some(KvResponse {
+            KvBulkItemResult::Written(written) => Some(applied_response(written)),
+            KvBulkItemResult::Refused(problem) => rejected_response(problem),
+            KvBulkItemResult::Read { commit, revision, item } => Some(KvResponse {
                 commit,
                 revision,
-                payload: ResponsePayload::from_get(&key, item.map(|item| to_versioned_value(&item))),
+                payload: KvResponsePayload::from_get(&key, item.map(|item| to_versioned_value(&item))),
             }),
         };
         let mut responses = responses.into_iter().map(response);
@@ -160,7 +164,7 @@ impl HistoryClient {
     }
 
     async fn get(&mut self, key: String) -> (KvRequest, Option<KvResponse>) {
-        let lookup = self.client.look_up(&key, Consistency::Linearizable).await.ok();
+        let lookup = self.client.look_up(&key, ReadConsistency::Linearizable).await.ok();
         let key = Bytes::from(key);
         let response = lookup.map(|lookup| {
             let versioned = lookup.value.map(|value| VersionedValue {
@@ -173,17 +177,17 @@ impl HistoryClient {
             KvResponse {
                 commit: lookup.commit,
                 revision: lookup.revision,
-                payload: ResponsePayload::from_get(&key, versioned),
+                payload: KvResponsePayload::from_get(&key, versioned),
             }
         });
         (KvRequest::Get(key), response)
     }
 
     async fn list(&mut self) -> (KvRequest, Option<KvResponse>) {
-        let listing = self.client.list_keys("", None, 1000, Consistency::Linearizable).await.ok();
+        let listing = self.client.list_keys("", None, 1000, ReadConsistency::Linearizable).await.ok();
         let response = listing.map(|listing| {
             let items = listing.items.iter().map(|item| (Bytes::from(item.key.clone()), to_versioned_value(item)));
-            let payload = ResponsePayload::Found(items.collect());
+            let payload = KvResponsePayload::Found(items.collect());
             KvResponse { commit: listing.commit, revision: listing.revision, payload }
         });
         (KvRequest::List, response)
@@ -195,21 +199,21 @@ fn to_versioned_value(item: &KvItem) -> VersionedValue {
     VersionedValue { value: item.bytes().unwrap().into(), create_revision, mod_revision, version }
 }
 
-fn applied_response(written: WriteResponse) -> KvResponse {
+fn applied_response(written: KvWriteResponse) -> KvResponse {
     KvResponse {
         commit: written.commit,
         revision: written.revision,
-        payload: ResponsePayload::Applied(written.results),
+        payload: KvResponsePayload::Applied(written.results),
     }
 }
 
 /// Converts an error into a response if the ledger itself rejected the write.
-fn rejected_response(problem: Problem) -> Option<KvResponse> {
+fn rejected_response(problem: ProblemDetails) -> Option<KvResponse> {
     match problem.code {
         ProblemCode::Conflict => Some(KvResponse {
             commit: problem.commit.expect("a ledger rejection includes its commit index"),
             revision: problem.revision.expect("a ledger rejection includes its revision"),
-            payload: ResponsePayload::Rejected(problem.detail),
+            payload: KvResponsePayload::Rejected(problem.detail),
         }),
         ProblemCode::BadRequest | ProblemCode::TooLarge => panic!("{problem:?}"),
         _ => None,
@@ -225,7 +229,7 @@ pub async fn run(seed: u64, nodes: u16, concurrency: usize, operations: usize) {
     let calls_per_client = operations.div_ceil(concurrency);
     let tasks: Vec<_> = (0..concurrency)
         .map(|index| {
-            let client = HistoryClient::new(&cluster, nodes, index, seed.wrapping_mul(1000) + index as u64);
+            let client = LinearizabilityTestClient::new(&cluster, nodes, index, seed.wrapping_mul(1000) + index as u64);
             tokio::spawn(client.run(calls_per_client))
         })
         .collect();
@@ -237,18 +241,18 @@ pub async fn run(seed: u64, nodes: u16, concurrency: usize, operations: usize) {
         nemesis.wait_between_faults().await;
         nemesis.inject_next_fault(&mut cluster).await;
     }
-    let mut calls: Vec<Call> = Vec::new();
+    let mut calls: Vec<RecordedKvCall> = Vec::new();
     for task in tasks {
         calls.extend(task.await.unwrap());
     }
     cluster.wait_until_stable().await;
-    let mut final_client = HistoryClient::new(&cluster, nodes, concurrency, seed);
+    let mut final_client = LinearizabilityTestClient::new(&cluster, nodes, concurrency, seed);
     calls.push(
         crate::wait_for("the final list call succeeds", async || {
             let start = time::now().0;
             let (request, response) = final_client.list().await;
             response.as_ref()?;
-            Some(Call { client: concurrency, start, end: time::now().0, request, response })
+            Some(RecordedKvCall { client: concurrency, start, end: time::now().0, request, response })
         })
         .await,
     );

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::job::SealFormat;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::protocol::job::SealedImageEncoding;
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::protocol::membership::{MemberList, MemberRole};
 use image_cloud_base::time;
-use image_cloud_client::{ClientSettings, Cluster, Consistency, Job, JobSpec};
+use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, ReadConsistency};
 use tokio::task::JoinHandle;
 
 use crate::{TestCluster, test_png, wait_for};
@@ -25,12 +25,12 @@ pub const MAX_CALL_LATENCY: Duration = Duration::from_secs(10);
 /// Background load for membership tests: several writers and one sealing client. No call may fail.
 pub struct BackgroundLoad {
     stop: Arc<AtomicBool>,
-    tasks: Vec<JoinHandle<Result<WorkerReport, String>>>,
+    tasks: Vec<JoinHandle<Result<LoadWorkerReport, String>>>,
     client: Cluster,
 }
 
 /// One worker's completed operations and maximum latency.
-pub struct WorkerReport {
+pub struct LoadWorkerReport {
     keys: Vec<String>,
     max_latency: Duration,
 }
@@ -59,7 +59,7 @@ impl BackgroundLoad {
             calls += report.keys.len();
             max_latency = max_latency.max(report.max_latency);
             for key in report.keys.iter().filter(|key| key.starts_with("w/")) {
-                let stored = self.client.get_key(key, Consistency::Linearizable).await.unwrap();
+                let stored = self.client.get_key(key, ReadConsistency::Linearizable).await.unwrap();
                 assert_eq!(
                     stored.map(|value| value.bytes),
                     Some(Bytes::from(key.clone())),
@@ -72,15 +72,15 @@ impl BackgroundLoad {
     }
 }
 
-pub async fn run_writer(client: Cluster, writer: u64, stop: Arc<AtomicBool>) -> Result<WorkerReport, String> {
-    let mut report = WorkerReport { keys: Vec::new(), max_latency: Duration::ZERO };
+pub async fn run_writer(client: Cluster, writer: u64, stop: Arc<AtomicBool>) -> Result<LoadWorkerReport, String> {
+    let mut report = LoadWorkerReport { keys: Vec::new(), max_latency: Duration::ZERO };
     while !stop.load(Ordering::Relaxed) {
         let key = format!("w/{writer}/{}", report.keys.len());
         let (value, value_base64, expires_in_ms) = (Some(key.clone()), None, None);
-        let put = BatchOperation::Put { key: key.clone(), value, value_base64, expires_in_ms };
+        let put = KvBatchOperation::Put { key: key.clone(), value, value_base64, expires_in_ms };
         let id = RequestId((u128::from(writer + 1) << 64 | report.keys.len() as u128).to_be_bytes());
         let start = time::now();
-        let result = crate::write_with_retries(&client, id, &Batch { operations: vec![put] }).await;
+        let result = crate::write_with_retries(&client, id, &KvAtomicBatch { operations: vec![put] }).await;
         result.map_err(|error| format!("a write failed: {error}"))?;
         report.max_latency = report.max_latency.max(time::now().since(start));
         report.keys.push(key);
@@ -89,12 +89,12 @@ pub async fn run_writer(client: Cluster, writer: u64, stop: Arc<AtomicBool>) -> 
     Ok(report)
 }
 
-pub async fn run_sealer(client: Cluster, stop: Arc<AtomicBool>) -> Result<WorkerReport, String> {
-    let mut report = WorkerReport { keys: Vec::new(), max_latency: Duration::ZERO };
+pub async fn run_sealer(client: Cluster, stop: Arc<AtomicBool>) -> Result<LoadWorkerReport, String> {
+    let mut report = LoadWorkerReport { keys: Vec::new(), max_latency: Duration::ZERO };
     while !stop.load(Ordering::Relaxed) {
         let number = report.keys.len();
         let id = RequestId((1u128 << 100 | number as u128).to_be_bytes());
-        let (image, work) = (Bytes::from(test_png(number as u8)), JobSpec::Seal(SealFormat::Compact));
+        let (image, work) = (Bytes::from(test_png(number as u8)), JobSpec::Seal(SealedImageEncoding::Compact));
         let start = time::now();
         let result = client.run(Job { id, image, name: "p.png".to_owned(), work }).await;
         result.map_err(|error| format!("a seal failed: {error}"))?;

@@ -3,11 +3,11 @@
 use std::fs::{self, File};
 use std::process::Stdio;
 
-use image_cloud_base::protocol::inbox::{InboxRequest, Presence};
+use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
 use image_cloud_client::keystore::KeyStore;
 use image_cloud_client::sharing::UserSession;
-use image_cloud_client::{ClientSettings, Cluster, SealedFile};
-use image_cloud_image::Limits;
+use image_cloud_client::{ClientSettings, Cluster, SealedImageFile};
+use image_cloud_image::ImageSizeLimits;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 
@@ -41,7 +41,7 @@ pub async fn signal_and_wait(mut server: Child, signal: Signal) -> i32 {
 }
 
 /// Returns the presence of the user who sent the recipient's latest inbox item.
-pub async fn sender_presence(fixture: &SharingFixture, recipient: &str) -> Presence {
+pub async fn sender_presence(fixture: &SharingFixture, recipient: &str) -> UserPresence {
     let inbox = fixture.run_ok(&format!("inbox --user {recipient} -o json")).await;
     let items: serde_json::Value = serde_json::from_str(inbox.lines().next().unwrap()).unwrap();
     serde_json::from_value(items.as_array().unwrap().last().unwrap()["presence"].clone()).unwrap()
@@ -58,14 +58,14 @@ pub async fn open_session(fixture: &SharingFixture, name: &str) -> UserSession {
 }
 
 /// Publishes a user's peer-to-peer address to the cluster.
-pub async fn announce_presence(fixture: &SharingFixture, name: &str, presence: Presence) {
+pub async fn announce_presence(fixture: &SharingFixture, name: &str, presence: UserPresence) {
     open_session(fixture, name).await.send_inbox_request(&InboxRequest::Appear(presence)).await.unwrap();
 }
 
 /// Pads the shared sealed image to `mebibytes` MiB and offers the result to Bob.
 pub async fn offer_large_file(fixture: &SharingFixture, mebibytes: usize) -> Vec<u8> {
     let mut contents = fixture.read("locked_photo.png");
-    let original = SealedFile::parse(contents.clone().into(), Limits::default()).unwrap();
+    let original = SealedImageFile::parse(contents.clone().into(), ImageSizeLimits::default()).unwrap();
     let start = contents.len();
     contents.extend(vec![0; (mebibytes << 20) - start]);
     // Use BLAKE3 for filler bytes: unlike the RNG, it is optimized in debug builds.
@@ -73,6 +73,6 @@ pub async fn offer_large_file(fixture: &SharingFixture, mebibytes: usize) -> Vec
     fs::write(fixture.path("locked_photo.png"), &contents).unwrap();
     let alice = open_session(fixture, "alice").await;
     let bob = alice.resolve_user("bob").await.unwrap();
-    alice.offer(&SealedFile { bytes: contents.clone().into(), ..original }, bob).await.unwrap();
+    alice.offer(&SealedImageFile { bytes: contents.clone().into(), ..original }, bob).await.unwrap();
     contents
 }

@@ -35,9 +35,9 @@ pub fn pid(cluster: &TestCluster, node: u16) -> Option<i32> {
 }
 
 /// Runs `cloud-node down` on drop, including when the test fails.
-pub struct ShutdownGuard<'a>(pub &'a TestCluster);
+pub struct ClusterShutdownGuard<'a>(pub &'a TestCluster);
 
-impl Drop for ShutdownGuard<'_> {
+impl Drop for ClusterShutdownGuard<'_> {
     fn drop(&mut self) {
         cloud_node(self.0, "down");
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::identity::{BlobKey, LinkSecret};
-use image_cloud_base::protocol::problem::Problem;
+use image_cloud_base::identity::{BlobKey, ShareLinkSecret};
+use image_cloud_base::protocol::problem::ProblemDetails;
 use image_cloud_base::protocol::share_links::{ShareLinkStatus, ShareLinkViewRequest, ShareLinkViewResponse};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -16,31 +16,31 @@ use crate::{SharingFixture, WAIT_TIMEOUT, wait_for};
 /// An HTTP client for one share link, standing in for the share page.
 pub struct ShareLinkClient {
     http: reqwest::Client,
-    secret: LinkSecret,
+    secret: ShareLinkSecret,
     /// Each node's share link base URL.
     node_urls: Vec<String>,
 }
 
 impl ShareLinkClient {
     pub fn new(fixture: &SharingFixture, url: &str) -> ShareLinkClient {
-        let secret = LinkSecret::parse(url.trim().split_once('#').unwrap().1).unwrap();
+        let secret = ShareLinkSecret::parse(url.trim().split_once('#').unwrap().1).unwrap();
         let port = |node| fixture.cluster.http_address(node).port() + 2000;
         let node_urls =
             fixture.cluster.running().into_iter().map(|node| format!("http://127.0.0.1:{}", port(node))).collect();
         ShareLinkClient { http: reqwest::Client::builder().timeout(WAIT_TIMEOUT).build().unwrap(), secret, node_urls }
     }
 
-    async fn send<T: DeserializeOwned>(&self, request: reqwest::RequestBuilder) -> Option<Result<T, Problem>> {
+    async fn send<T: DeserializeOwned>(&self, request: reqwest::RequestBuilder) -> Option<Result<T, ProblemDetails>> {
         let token = BASE64_STANDARD.encode(self.secret.token());
         let response = request.header("authorization", format!("Image-Cloud-Link {token}")).send().await.ok()?;
         let (status_code, body) = (response.status(), response.bytes().await.ok()?);
         Some(match status_code.is_success() {
             true => Ok(serde_json::from_slice(&body).unwrap()),
-            false => Err(Problem::read(&body, status_code.as_u16()).unwrap()),
+            false => Err(ProblemDetails::read(&body, status_code.as_u16()).unwrap()),
         })
     }
 
-    pub async fn status(&self) -> Result<ShareLinkStatus, Problem> {
+    pub async fn status(&self) -> Result<ShareLinkStatus, ProblemDetails> {
         self.send(self.http.get(format!("{}/look", self.node_urls[0]))).await.unwrap()
     }
 
@@ -68,7 +68,7 @@ impl ShareLinkClient {
     }
 
     /// Requests a view, retrying across nodes until one gives a final response.
-    pub async fn view(&self, header: &str, id: u128) -> Result<ShareLinkViewResponse, Problem> {
+    pub async fn view(&self, header: &str, id: u128) -> Result<ShareLinkViewResponse, ProblemDetails> {
         let body = ShareLinkViewRequest { header: header.to_owned(), id: RequestId(id.to_be_bytes()) };
         let next_node = std::cell::Cell::new(id as usize);
         wait_for("the view request gets a final response", async || {

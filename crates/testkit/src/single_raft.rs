@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::election::CampaignKind;
-use image_cloud_base::protocol::frame::RaftLane;
-use image_cloud_base::protocol::ledger::WriteCommand;
+use image_cloud_base::protocol::frame::RaftConnectionKind;
+use image_cloud_base::protocol::ledger::LedgerWriteCommand;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::time::now;
-use image_cloud_node::raft::error::CampaignError;
+use image_cloud_node::raft::error::ElectionCampaignError;
 use image_cloud_node::raft::{ProposeError, RaftConfig, RaftNode, RaftTransport, TransportError};
 
 use crate::wait::{WAIT_TIMEOUT, wait_for};
@@ -23,7 +23,7 @@ impl RaftTransport for NullTransport {
     fn call(
         &self,
         _: MemberId,
-        _: RaftLane,
+        _: RaftConnectionKind,
         _: Vec<u8>,
         _: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
@@ -52,7 +52,7 @@ pub async fn start_leader(settings: RaftConfig) -> RaftNode {
         };
         match result {
             // The view may lag behind an earlier iteration of this loop, and a busy disk can delay both calls.
-            Ok(()) | Err(CampaignError::AlreadyInitialised { .. } | CampaignError::Hung(_)) => {}
+            Ok(()) | Err(ElectionCampaignError::AlreadyInitialised { .. } | ElectionCampaignError::Hung(_)) => {}
             Err(error) => panic!("campaign failed: {error}"),
         }
         // A rejected campaign does not change the view, so this wait needs a timeout.
@@ -63,7 +63,7 @@ pub async fn start_leader(settings: RaftConfig) -> RaftNode {
 
 /// Retries a write until it commits. Writes queued behind a stalled disk are rejected, and retries are deduplicated by
 /// request ID.
-pub async fn write(raft: &RaftNode, write: WriteCommand) {
+pub async fn write(raft: &RaftNode, write: LedgerWriteCommand) {
     wait_for("the write commits", async || match raft.write(write.clone()).await {
         Err(ProposeError::NoQuorum | ProposeError::Unknown(_)) => None,
         result => Some(result.expect("the write was rejected")),

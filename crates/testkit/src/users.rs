@@ -6,17 +6,19 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
-use image_cloud_base::identity::{self, Authorization, SealContext, SignedRequest, UserSecret, ViewKey};
+use image_cloud_base::identity::{
+    self, AuthorizationHeader, HpkeContext, SignedRequestFields, UserPrivateKeys, ViewKey,
+};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::rights::ImageAction;
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::sharing::{
-    ClusterIdentity, Registration, RightsInfo, RightsInfoRequest, RightsRequest, RightsResponse, UserChangeResponse,
-    route,
+    ClusterIdentityResponse, ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
+    RegisterUserRequest, RightsInfo, UserChangeResponse, route,
 };
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use image_cloud_base::time;
-use image_cloud_image::{self as image, DataKey, Limits};
+use image_cloud_image::{self as image, DataKey, ImageSizeLimits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -33,7 +35,7 @@ pub fn unique_request_id() -> RequestId {
 #[derive(Clone)]
 pub struct TestUser {
     pub name: String,
-    pub secret: UserSecret,
+    pub secret: UserPrivateKeys,
     /// The user ID, which is stable across key rotation.
     pub user: UserId,
     pub cluster: ClusterId,
@@ -41,12 +43,12 @@ pub struct TestUser {
 }
 
 /// A signed request whose parts can be modified before it is sent.
-pub struct RawRequest {
+pub struct EditableSignedRequest {
     pub method: &'static str,
     pub path: String,
     pub body: Vec<u8>,
     pub id: RequestId,
-    pub authorization: Authorization,
+    pub authorization: AuthorizationHeader,
     pub headers: Vec<(&'static str, String)>,
 }
 
@@ -54,20 +56,26 @@ impl TestUser {
     /// Registers a user whose keys are derived from `number`.
     pub async fn register(cluster: &TestCluster, name: &str, number: u8) -> TestUser {
         let identity = cluster_identity(cluster).await;
-        let secret = UserSecret::from_bytes(&[number; 64]);
+        let secret = UserPrivateKeys::from_bytes(&[number; 64]);
         let user = secret.public().user();
         // Disable redirects, because the HTTP client would follow them without the signature.
         let no_redirects = reqwest::redirect::Policy::none();
         let http = reqwest::Client::builder().timeout(Duration::from_secs(5)).redirect(no_redirects).build().unwrap();
         let test_user = TestUser { name: name.to_owned(), secret, user, cluster: identity.cluster_id, http };
         let keys = test_user.secret.public();
-        let body = Registration { name: name.to_owned(), keys, invitation: None };
+        let body = RegisterUserRequest { name: name.to_owned(), keys, invitation: None };
         let _: UserChangeResponse = test_user.post_ok(cluster, "POST", route::USERS, &body, unique_request_id()).await;
         test_user
     }
 
     /// Builds a request signed with the current time.
-    pub fn sign_request(&self, method: &'static str, path: &str, body: Vec<u8>, id: RequestId) -> RawRequest {
+    pub fn sign_request(
+        &self,
+        method: &'static str,
+        path: &str,
+        body: Vec<u8>,
+        id: RequestId,
+    ) -> EditableSignedRequest {
         self.sign_request_at(method, path, body, id, time::unix_millis())
     }
 
@@ -79,8 +87,8 @@ impl TestUser {
         body: Vec<u8>,
         id: RequestId,
         timestamp: u64,
-    ) -> RawRequest {
-        let request = SignedRequest {
+    ) -> EditableSignedRequest {
+        let request = SignedRequestFields {
             cluster: self.cluster,
             user: self.user,
             key: self.secret.public().id(),
@@ -91,20 +99,24 @@ impl TestUser {
             id,
         };
         let authorization = request.sign(&self.secret);
-        RawRequest { method, path: path.to_owned(), body, id, authorization, headers: Vec::new() }
+        EditableSignedRequest { method, path: path.to_owned(), body, id, authorization, headers: Vec::new() }
     }
 
-    pub fn sign_json_request(&self, path: &str, body: &impl Serialize, id: RequestId) -> RawRequest {
+    pub fn sign_json_request(&self, path: &str, body: &impl Serialize, id: RequestId) -> EditableSignedRequest {
         self.sign_request("POST", path, serde_json::to_vec(body).unwrap(), id)
     }
 
     /// Sends a request to one node and parses the JSON response. Does not follow redirects.
-    pub async fn send<T: DeserializeOwned>(&self, base_url: &str, raw: &RawRequest) -> Result<T, Problem> {
+    pub async fn send<T: DeserializeOwned>(
+        &self,
+        base_url: &str,
+        raw: &EditableSignedRequest,
+    ) -> Result<T, ProblemDetails> {
         let bytes = self.send_for_bytes(base_url, raw).await?;
         Ok(serde_json::from_slice(&bytes).unwrap())
     }
 
-    pub async fn send_for_bytes(&self, base_url: &str, raw: &RawRequest) -> Result<Vec<u8>, Problem> {
+    pub async fn send_for_bytes(&self, base_url: &str, raw: &EditableSignedRequest) -> Result<Vec<u8>, ProblemDetails> {
         let mut request = self
             .http
             .request(raw.method.parse().unwrap(), format!("{base_url}{}", raw.path))
@@ -114,7 +126,7 @@ impl TestUser {
         for (name, value) in &raw.headers {
             request = request.header(*name, value);
         }
-        let unavailable = |error: &dyn std::fmt::Display| Problem::new(ProblemCode::Dropped, error.to_string());
+        let unavailable = |error: &dyn std::fmt::Display| ProblemDetails::new(ProblemCode::Dropped, error.to_string());
         let response = request.send().await.map_err(|error| unavailable(&error))?;
         let is_success = response.status().is_success();
         let bytes = response.bytes().await.map_err(|error| unavailable(&error))?;
@@ -128,7 +140,7 @@ impl TestUser {
         path: &str,
         body: &impl Serialize,
         id: RequestId,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, ProblemDetails> {
         self.post_with_retries_to(&cluster.urls(), path, body, id).await
     }
 
@@ -139,14 +151,14 @@ impl TestUser {
         path: &str,
         body: &impl Serialize,
         id: RequestId,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, ProblemDetails> {
         let mut base_urls = urls.to_vec();
         wait_for("the request gets a final response", async || {
             base_urls.truncate(urls.len());
             let base_url = base_urls[0].clone();
             base_urls.rotate_left(1);
             match self.send(&base_url, &self.sign_json_request(path, body, id)).await {
-                Err(Problem { leader: Some(leader), .. }) => {
+                Err(ProblemDetails { leader: Some(leader), .. }) => {
                     base_urls.insert(0, leader);
                     None
                 }
@@ -169,7 +181,7 @@ impl TestUser {
     }
 
     /// Seals an image on one node. `query` sets the rights.
-    pub async fn seal(&self, base_url: &str, original: &[u8], query: &str) -> Result<Vec<u8>, Problem> {
+    pub async fn seal(&self, base_url: &str, original: &[u8], query: &str) -> Result<Vec<u8>, ProblemDetails> {
         let path = format!("/api/v1/images/seal?name=photo.png{query}");
         wait_for("the seal request gets a final response", async || {
             let raw = self.sign_request("POST", &path, original.to_vec(), unique_request_id());
@@ -186,38 +198,38 @@ impl TestUser {
         &self,
         cluster: &TestCluster,
         header: &[u8],
-        action: ImageAction,
+        action: ImageRightsAction,
         id: RequestId,
-    ) -> Result<RightsResponse, Problem> {
+    ) -> Result<ImageRightsActionResponse, ProblemDetails> {
         self.post_with_retries(cluster, route::RIGHTS, &rights_request(header, action), id).await
     }
 
-    pub async fn query_rights(&self, cluster: &TestCluster, header: &[u8]) -> Result<RightsInfo, Problem> {
-        let body = RightsInfoRequest { header: BASE64_STANDARD.encode(header), after: 0 };
+    pub async fn query_rights(&self, cluster: &TestCluster, header: &[u8]) -> Result<RightsInfo, ProblemDetails> {
+        let body = ImageRightsLookupRequest { header: BASE64_STANDARD.encode(header), after: 0 };
         self.post_with_retries(cluster, route::RIGHTS_INFO, &body, unique_request_id()).await
     }
 
     /// Extracts the image key from a response, if it was released to this user.
-    pub fn extract_key(&self, response: &RightsResponse, id: RequestId) -> Option<ViewKey> {
+    pub fn extract_key(&self, response: &ImageRightsActionResponse, id: RequestId) -> Option<ViewKey> {
         let sealed = BASE64_STANDARD.decode(response.key.as_ref()?).unwrap();
-        let purpose = SealContext::Release { cluster: self.cluster, image: response.image, user: self.user, id };
+        let purpose = HpkeContext::Release { cluster: self.cluster, image: response.image, user: self.user, id };
         codec::decode(&identity::open(&sealed, &self.secret, &purpose)?).ok()
     }
 
     /// Spends a view and unseals the image.
-    pub async fn view(&self, cluster: &TestCluster, sealed: &[u8]) -> Result<Vec<u8>, Problem> {
+    pub async fn view(&self, cluster: &TestCluster, sealed: &[u8]) -> Result<Vec<u8>, ProblemDetails> {
         let id = unique_request_id();
-        let response = self.send_action(cluster, &read_header(sealed), ImageAction::View, id).await?;
+        let response = self.send_action(cluster, &read_header(sealed), ImageRightsAction::View, id).await?;
         let view_key = self.extract_key(&response, id).expect("the key is released to this user");
-        Ok(image::unseal_with_data_key(sealed, &DataKey(view_key.data_key), &Limits::default()).unwrap())
+        Ok(image::unseal_with_data_key(sealed, &DataKey(view_key.data_key), &ImageSizeLimits::default()).unwrap())
     }
 }
 
-pub fn rights_request(header: &[u8], action: ImageAction) -> RightsRequest {
-    RightsRequest { header: BASE64_STANDARD.encode(header), action }
+pub fn rights_request(header: &[u8], action: ImageRightsAction) -> ImageRightsActionRequest {
+    ImageRightsActionRequest { header: BASE64_STANDARD.encode(header), action }
 }
 
-pub async fn cluster_identity(cluster: &TestCluster) -> ClusterIdentity {
+pub async fn cluster_identity(cluster: &TestCluster) -> ClusterIdentityResponse {
     wait_for("the cluster has an ID", async || {
         let url = format!("{}{}", cluster.url(cluster.running()[0]), route::IDENTITY);
         let response = reqwest::get(url).await.ok()?;
@@ -228,7 +240,7 @@ pub async fn cluster_identity(cluster: &TestCluster) -> ClusterIdentity {
 
 /// Returns the header of a sealed image.
 pub fn read_header(sealed: &[u8]) -> Vec<u8> {
-    image::read_header(sealed, &Limits::default()).unwrap().as_bytes().to_vec()
+    image::read_header(sealed, &ImageSizeLimits::default()).unwrap().as_bytes().to_vec()
 }
 
 pub fn image_id(header: &[u8]) -> ImageId {

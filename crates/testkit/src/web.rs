@@ -8,18 +8,18 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
 /// A process that serves a page. It is killed on drop.
-pub struct ServedPage {
+pub struct PageServerProcess {
     /// The printed address, including the access code.
     pub address: String,
     _process: Child,
 }
 
-impl ServedPage {
-    pub async fn start(mut command: Command) -> ServedPage {
+impl PageServerProcess {
+    pub async fn start(mut command: Command) -> PageServerProcess {
         let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let mut address = String::new();
         BufReader::new(process.stdout.take().unwrap()).read_line(&mut address).await.unwrap();
-        ServedPage { address: address.trim().to_owned(), _process: process }
+        PageServerProcess { address: address.trim().to_owned(), _process: process }
     }
 
     /// Sends a POST request as the page's script would, and asserts that it succeeds.

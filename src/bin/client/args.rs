@@ -12,9 +12,9 @@ use crate::commands::images::{capacity, decrypt, encrypt, inspect, label, read_l
 use crate::commands::sharing::{album, fetch, inbox, lease, rights, serve, share, share_links, view, view_history};
 use crate::commands::users::{join, keys, manage, register, whoami};
 use crate::commands::{kv, shell};
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::Format;
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::OutputFormat;
+use crate::support::target::ClusterConnectionArguments;
 
 const EXAMPLES: &str = "Examples:\n  client 1 5                                Send 5 test images as client 1\n  client register \
      alice                     Create keys and register alice\n  client invite bob                         Print an \
@@ -52,123 +52,123 @@ const COMMAND_GROUPS: [(&str, &str); 6] = [
 /// Encrypt and share images with view limits, and manage the cluster that enforces them
 #[derive(Debug, Parser)]
 #[command(name = "client", version, max_term_width = 100, before_help = EXAMPLES, after_help = EXIT_CODES)]
-pub struct Cli {
+pub struct ClientCli {
     #[command(subcommand)]
-    pub command: Command,
+    pub command: ClientSubcommand,
     #[command(flatten)]
-    pub target: TargetArguments,
+    pub target: ClusterConnectionArguments,
     /// The output format for results and errors.
     #[arg(skip)]
-    pub format: Format,
+    pub format: OutputFormat,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum ClientSubcommand {
     /// Encrypt an image for specific recipients
-    Encrypt(encrypt::Arguments),
+    Encrypt(encrypt::EncryptArguments),
     /// Decrypt an image, using one of your views
-    View(view::Arguments),
+    View(view::ViewImageArguments),
     /// Show your permissions (all recipients' if you own the image)
-    Rights(rights::RightsArguments),
+    Rights(rights::ListRightsArguments),
     /// Grant a user more views
-    Grant(rights::GrantArguments),
+    Grant(rights::GrantViewsArguments),
     /// Set a user's remaining views
-    Quota(rights::QuotaArguments),
+    Quota(rights::ViewQuotaArguments),
     /// Revoke a user's remaining views
     Revoke(rights::RevokeArguments),
     /// Set when an image's permissions expire
-    Expire(rights::ExpireArguments),
+    Expire(rights::ImageExpiryArguments),
     /// Allow or forbid returning leased views
-    Returns(rights::ReturnsArguments),
+    Returns(rights::LeaseReturnPolicyArguments),
     /// Discard your remaining views
-    Burn(rights::BurnArguments),
+    Burn(rights::BurnViewsArguments),
     /// Show an image's view and permission history
-    Views(view_history::ViewsArguments),
+    Views(view_history::ViewHistoryArguments),
     /// List your images
-    Images(view_history::ImagesArguments),
+    Images(view_history::ListImagesArguments),
     /// Verify an image's audit chain
     Audit(view_history::AuditArguments),
     /// Reserve views for offline use
-    Lease(lease::Arguments),
+    Lease(lease::ViewLeaseArguments),
     /// Show an encrypted image's public metadata
-    Inspect(inspect::Arguments),
+    Inspect(inspect::InspectImageArguments),
     /// Decrypt an image locally with the cluster key
-    Decrypt(decrypt::Arguments),
+    Decrypt(decrypt::DecryptArguments),
     /// Embed user names and a quota in an image (not secret)
-    Label(label::Arguments),
+    Label(label::EmbedLabelArguments),
     /// Print an image's label as JSON
-    ReadLabel(read_label::Arguments),
+    ReadLabel(read_label::ReadLabelArguments),
     /// Show the maximum label size for an image
-    Capacity(capacity::Arguments),
+    Capacity(capacity::LabelCapacityArguments),
     /// Send test images for encryption (`client 1 5`)
-    Send(send::Arguments),
+    Send(send::SendTestImagesArguments),
     /// Encrypt images and offer them to recipients
-    Share(share::Arguments),
+    Share(share::ShareArguments),
     /// Create, edit and share albums
-    Album(album::Arguments),
+    Album(album::AlbumArguments),
     /// List your share links
-    Links(share_links::Arguments),
+    Links(share_links::ShareLinksArguments),
     /// Serve the web gallery and the images you have offered
-    Serve(serve::Arguments),
+    Serve(serve::ServeImagesArguments),
     /// Download images that were offered to you
-    Fetch(fetch::Arguments),
+    Fetch(fetch::FetchImagesArguments),
     /// Request views from an image's owner
-    Request(inbox::RequestArguments),
+    Request(inbox::RequestViewsArguments),
     /// List view requests and offers
     Inbox(inbox::InboxArguments),
     /// Approve a view request
-    Approve(inbox::ApproveArguments),
+    Approve(inbox::ApproveViewsArguments),
     /// Decline a request or an offer
     #[command(alias = "decline")]
-    Refuse(inbox::CloseArguments),
+    Refuse(inbox::CloseInboxItemArguments),
     /// Withdraw your request, offer or share link
-    Withdraw(inbox::CloseArguments),
+    Withdraw(inbox::CloseInboxItemArguments),
     /// Join a cluster with an invitation code
-    Join(join::Arguments),
+    Join(join::JoinClusterArguments),
     /// Create keys on this machine and register a user
-    Register(register::Arguments),
+    Register(register::RegisterUserArguments),
     /// Show the current user and whether the keys are valid
-    Whoami(whoami::Arguments),
+    Whoami(whoami::WhoamiArguments),
     /// List all users
-    Users(manage::UsersArguments),
+    Users(manage::ListUsersArguments),
     /// Create an invitation code
     Invite(manage::InviteArguments),
     /// Permanently ban a user
-    Expel(manage::ExpelArguments),
+    Expel(manage::ExpelUserArguments),
     /// Rotate, export, import or reset keys
-    Keys(keys::Arguments),
+    Keys(keys::UserKeysArguments),
     /// Set a key
     #[command(visible_alias = "write", aliases = ["store", "STORE"])]
-    Set(kv::SetArguments),
+    Set(kv::KvSetArguments),
     /// Print the value of a key
     #[command(visible_alias = "read", aliases = ["retrieve", "RETRIEVE"])]
-    Get(kv::GetArguments),
+    Get(kv::KvGetArguments),
     /// Delete a key
-    Delete(kv::DeleteArguments),
+    Delete(kv::KvDeleteArguments),
     /// List keys and values
-    List(kv::ListArguments),
+    List(kv::KvListArguments),
     /// Set a key only if it has the expected value
-    Cas(kv::CasArguments),
+    Cas(kv::KvCasArguments),
     /// Add to a counter, with an optional lower bound
-    Incr(kv::IncrArguments),
+    Incr(kv::KvIncrementArguments),
     /// Stream changes to keys
-    Watch(kv::WatchArguments),
+    Watch(kv::KvWatchArguments),
     /// Show the status of all nodes
-    Status(status::Arguments),
+    Status(status::StatusArguments),
     /// Serve a live web dashboard of the cluster
-    Dashboard(dashboard::Arguments),
+    Dashboard(dashboard::DashboardArguments),
     /// Show the current coordinator
     Leader(hash::LeaderArguments),
     /// Show the Raft log of each node
-    Log(log::Arguments),
+    Log(log::ClusterLogArguments),
     /// Show recent node events
     Events(events::EventsArguments),
     /// Explain an election: initiator, loads and votes
-    ExplainElection(events::ExplainArguments),
+    ExplainElection(events::ExplainElectionArguments),
     /// List, add, replace or remove cluster members
-    Members(members::Arguments),
+    Members(members::MembersArguments),
     /// Compare the state hashes of all replicas
-    Hash(hash::HashArguments),
+    Hash(hash::StateHashArguments),
     /// Drain a node and put it on standby
     #[command(aliases = ["SHUTDOWN"])]
     Shutdown(shutdown::ShutdownArguments),
@@ -176,94 +176,95 @@ pub enum Command {
     #[command(aliases = ["RESTART"])]
     Restart(shutdown::RestartArguments),
     /// Back up the running cluster to a file
-    Backup(backup::Arguments),
+    Backup(backup::BackupArguments),
     /// Show the progress of an upgrade, or finish it
-    Upgrade(upgrade::Arguments),
+    Upgrade(upgrade::UpgradeArguments),
     /// Start an interactive shell
-    Shell(shell::Arguments),
+    Shell(shell::ShellArguments),
     /// Simulate a temporary node failure
-    Fail(fail::Arguments),
+    Fail(fail::FailNodeArguments),
     /// Simulate a network partition
-    Partition(partition::Arguments),
+    Partition(partition::PartitionArguments),
     /// Simulate network latency and packet loss
-    Slow(slow::Arguments),
+    Slow(slow::SlowNetworkArguments),
     /// Clear all simulated link faults
-    Heal(heal::Arguments),
+    Heal(heal::HealNetworkArguments),
 }
 
-impl Command {
-    pub async fn run(self, target: &TargetArguments) -> Result<(), CommandError> {
+impl ClientSubcommand {
+    pub async fn run(self, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
         match self {
-            Command::Send(arguments) => send::run(arguments, target).await,
-            Command::Encrypt(arguments) => encrypt::run(arguments, target).await,
-            Command::Label(arguments) => label::run(arguments, target).await,
-            Command::Decrypt(arguments) => decrypt::run(&arguments, target).await,
-            Command::Inspect(arguments) => inspect::run(&arguments, target).await,
-            Command::ReadLabel(arguments) => read_label::run(&arguments, target).await,
-            Command::Capacity(arguments) => capacity::run(&arguments, target).await,
-            Command::Status(arguments) => status::run(&arguments, target).await,
-            Command::Dashboard(arguments) => dashboard::run(&arguments, target).await,
-            Command::Fail(arguments) => fail::run(&arguments, target).await,
-            Command::Shutdown(arguments) => shutdown::shutdown(&arguments, target).await,
-            Command::Restart(arguments) => shutdown::restart(&arguments, target).await,
-            Command::Set(arguments) => kv::set(arguments, target).await,
-            Command::Get(arguments) => kv::get(arguments, target).await,
-            Command::Delete(arguments) => kv::delete(arguments, target).await,
-            Command::List(arguments) => kv::list(arguments, target).await,
-            Command::Cas(arguments) => kv::cas(arguments, target).await,
-            Command::Incr(arguments) => kv::incr(arguments, target).await,
-            Command::Leader(arguments) => hash::leader(&arguments, target).await,
-            Command::Watch(arguments) => kv::watch(&arguments, target).await,
-            Command::Log(arguments) => log::run(&arguments, target).await,
-            Command::Events(arguments) => events::show_events(&arguments, target).await,
-            Command::ExplainElection(arguments) => events::explain_election(&arguments, target).await,
-            Command::Hash(arguments) => hash::hash(&arguments, target).await,
-            Command::Backup(arguments) => backup::run(&arguments, target).await,
-            Command::Upgrade(arguments) => upgrade::run(&arguments, target).await,
+            ClientSubcommand::Send(arguments) => send::run(arguments, target).await,
+            ClientSubcommand::Encrypt(arguments) => encrypt::run(arguments, target).await,
+            ClientSubcommand::Label(arguments) => label::run(arguments, target).await,
+            ClientSubcommand::Decrypt(arguments) => decrypt::run(&arguments, target).await,
+            ClientSubcommand::Inspect(arguments) => inspect::run(&arguments, target).await,
+            ClientSubcommand::ReadLabel(arguments) => read_label::run(&arguments, target).await,
+            ClientSubcommand::Capacity(arguments) => capacity::run(&arguments, target).await,
+            ClientSubcommand::Status(arguments) => status::run(&arguments, target).await,
+            ClientSubcommand::Dashboard(arguments) => dashboard::run(&arguments, target).await,
+            ClientSubcommand::Fail(arguments) => fail::run(&arguments, target).await,
+            ClientSubcommand::Shutdown(arguments) => shutdown::shutdown(&arguments, target).await,
+            ClientSubcommand::Restart(arguments) => shutdown::restart(&arguments, target).await,
+            ClientSubcommand::Set(arguments) => kv::set(arguments, target).await,
+            ClientSubcommand::Get(arguments) => kv::get(arguments, target).await,
+            ClientSubcommand::Delete(arguments) => kv::delete(arguments, target).await,
+            ClientSubcommand::List(arguments) => kv::list(arguments, target).await,
+            ClientSubcommand::Cas(arguments) => kv::cas(arguments, target).await,
+            ClientSubcommand::Incr(arguments) => kv::incr(arguments, target).await,
+            ClientSubcommand::Leader(arguments) => hash::leader(&arguments, target).await,
+            ClientSubcommand::Watch(arguments) => kv::watch(&arguments, target).await,
+            ClientSubcommand::Log(arguments) => log::run(&arguments, target).await,
+            ClientSubcommand::Events(arguments) => events::show_events(&arguments, target).await,
+            ClientSubcommand::ExplainElection(arguments) => events::explain_election(&arguments, target).await,
+            ClientSubcommand::Hash(arguments) => hash::hash(&arguments, target).await,
+            ClientSubcommand::Backup(arguments) => backup::run(&arguments, target).await,
+            ClientSubcommand::Upgrade(arguments) => upgrade::run(&arguments, target).await,
             // `main` starts the shell itself, so this is a nested one.
-            Command::Shell(_) => {
-                Err(CommandError::new(Exit::Usage, "already in a shell; hint: enter a command, such as `status`"))
-            }
-            Command::Members(arguments) => members::run(&arguments, target).await,
-            Command::Partition(arguments) => partition::run(&arguments, target).await,
-            Command::Slow(arguments) => slow::run(&arguments, target).await,
-            Command::Join(arguments) => join::run(&arguments, target).await,
-            Command::Register(arguments) => register::run(&arguments, target).await,
-            Command::Whoami(arguments) => whoami::run(&arguments, target).await,
-            Command::Users(arguments) => manage::users(&arguments, target).await,
-            Command::Invite(arguments) => manage::invite(&arguments, target).await,
-            Command::Expel(arguments) => manage::expel(&arguments, target).await,
-            Command::Keys(arguments) => keys::run(&arguments, target).await,
-            Command::View(arguments) => view::run(&arguments, target).await,
-            Command::Rights(arguments) => rights::rights(&arguments, target).await,
-            Command::Grant(arguments) => rights::grant(&arguments, target).await,
-            Command::Quota(arguments) => rights::quota(&arguments, target).await,
-            Command::Revoke(arguments) => rights::revoke(&arguments, target).await,
-            Command::Expire(arguments) => rights::expire(&arguments, target).await,
-            Command::Returns(arguments) => rights::returns(&arguments, target).await,
-            Command::Burn(arguments) => rights::burn(&arguments, target).await,
-            Command::Views(arguments) => view_history::views(&arguments, target).await,
-            Command::Images(arguments) => view_history::images(&arguments, target).await,
-            Command::Audit(arguments) => view_history::audit(&arguments, target).await,
-            Command::Lease(arguments) => lease::run(&arguments, target).await,
-            Command::Share(arguments) => share::run(arguments, target).await,
-            Command::Album(arguments) => album::run(arguments, target).await,
-            Command::Links(arguments) => share_links::run(&arguments, target).await,
-            Command::Serve(arguments) => serve::run(&arguments, target).await,
-            Command::Fetch(arguments) => fetch::run(&arguments, target).await,
-            Command::Request(arguments) => inbox::request(&arguments, target).await,
-            Command::Inbox(arguments) => inbox::inbox(&arguments, target).await,
-            Command::Approve(arguments) => inbox::approve(&arguments, target).await,
-            Command::Refuse(arguments) => inbox::refuse(&arguments, target).await,
-            Command::Withdraw(arguments) => inbox::withdraw(&arguments, target).await,
-            Command::Heal(arguments) => heal::run(&arguments, target).await,
+            ClientSubcommand::Shell(_) => Err(CommandError::new(
+                CliExitCode::Usage,
+                "already in a shell; hint: enter a command, such as `status`",
+            )),
+            ClientSubcommand::Members(arguments) => members::run(&arguments, target).await,
+            ClientSubcommand::Partition(arguments) => partition::run(&arguments, target).await,
+            ClientSubcommand::Slow(arguments) => slow::run(&arguments, target).await,
+            ClientSubcommand::Join(arguments) => join::run(&arguments, target).await,
+            ClientSubcommand::Register(arguments) => register::run(&arguments, target).await,
+            ClientSubcommand::Whoami(arguments) => whoami::run(&arguments, target).await,
+            ClientSubcommand::Users(arguments) => manage::users(&arguments, target).await,
+            ClientSubcommand::Invite(arguments) => manage::invite(&arguments, target).await,
+            ClientSubcommand::Expel(arguments) => manage::expel(&arguments, target).await,
+            ClientSubcommand::Keys(arguments) => keys::run(&arguments, target).await,
+            ClientSubcommand::View(arguments) => view::run(&arguments, target).await,
+            ClientSubcommand::Rights(arguments) => rights::rights(&arguments, target).await,
+            ClientSubcommand::Grant(arguments) => rights::grant(&arguments, target).await,
+            ClientSubcommand::Quota(arguments) => rights::quota(&arguments, target).await,
+            ClientSubcommand::Revoke(arguments) => rights::revoke(&arguments, target).await,
+            ClientSubcommand::Expire(arguments) => rights::expire(&arguments, target).await,
+            ClientSubcommand::Returns(arguments) => rights::returns(&arguments, target).await,
+            ClientSubcommand::Burn(arguments) => rights::burn(&arguments, target).await,
+            ClientSubcommand::Views(arguments) => view_history::views(&arguments, target).await,
+            ClientSubcommand::Images(arguments) => view_history::images(&arguments, target).await,
+            ClientSubcommand::Audit(arguments) => view_history::audit(&arguments, target).await,
+            ClientSubcommand::Lease(arguments) => lease::run(&arguments, target).await,
+            ClientSubcommand::Share(arguments) => share::run(arguments, target).await,
+            ClientSubcommand::Album(arguments) => album::run(arguments, target).await,
+            ClientSubcommand::Links(arguments) => share_links::run(&arguments, target).await,
+            ClientSubcommand::Serve(arguments) => serve::run(&arguments, target).await,
+            ClientSubcommand::Fetch(arguments) => fetch::run(&arguments, target).await,
+            ClientSubcommand::Request(arguments) => inbox::request(&arguments, target).await,
+            ClientSubcommand::Inbox(arguments) => inbox::inbox(&arguments, target).await,
+            ClientSubcommand::Approve(arguments) => inbox::approve(&arguments, target).await,
+            ClientSubcommand::Refuse(arguments) => inbox::refuse(&arguments, target).await,
+            ClientSubcommand::Withdraw(arguments) => inbox::withdraw(&arguments, target).await,
+            ClientSubcommand::Heal(arguments) => heal::run(&arguments, target).await,
         }
     }
 }
 
 /// Builds the clap command, with a help template that groups the subcommands.
 pub fn build_command() -> clap::Command {
-    let root = with_build_id(with_tilde_expansion(Cli::command()));
+    let root = with_build_id(with_tilde_expansion(ClientCli::command()));
     let mut commands = String::new();
     for (group, names) in COMMAND_GROUPS {
         commands += &format!("{group}:\n");
@@ -281,20 +282,23 @@ pub fn build_command() -> clap::Command {
 }
 
 /// Parses the arguments, including the program name. `client 1 5` is parsed as `client send 1 5`.
-pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
+pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<ClientCli, clap::Error> {
     parse_with(build_command(), arguments)
 }
 
 /// Like [`parse`], with a caller-provided clap command, e.g. one with different defaults.
-pub fn parse_with(mut root: clap::Command, arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
+pub fn parse_with(
+    mut root: clap::Command,
+    arguments: impl IntoIterator<Item = OsString>,
+) -> Result<ClientCli, clap::Error> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     if let Some(position) = find_implicit_send(&arguments) {
         arguments.insert(position, "send".into());
     }
     let matches = root.try_get_matches_from_mut(arguments)?;
-    let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
-    let target = TargetArguments { keys: find_keys_flag(&matches), ..cli.target };
-    Ok(Cli { format: find_output_format(&matches), target, ..cli })
+    let cli = ClientCli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
+    let target = ClusterConnectionArguments { keys: find_keys_flag(&matches), ..cli.target };
+    Ok(ClientCli { format: find_output_format(&matches), target, ..cli })
 }
 
 /// Returns the value of `--keys`, if the subcommand has that flag.
@@ -304,18 +308,18 @@ fn find_keys_flag(matches: &ArgMatches) -> Option<PathBuf> {
 }
 
 /// Returns the value of `-o` if the subcommand uses it for a format rather than a file.
-fn find_output_format(matches: &ArgMatches) -> Format {
-    let format = matches.try_get_one::<Format>("output").ok().flatten();
+fn find_output_format(matches: &ArgMatches) -> OutputFormat {
+    let format = matches.try_get_one::<OutputFormat>("output").ok().flatten();
     match (format, matches.subcommand()) {
         (Some(format), _) => *format,
         (None, Some((_, sub_matches))) => find_output_format(sub_matches),
-        (None, None) => Format::default(),
+        (None, None) => OutputFormat::default(),
     }
 }
 
 /// Returns the index of the first positional argument if it is a number, which implies the `send` subcommand.
 fn find_implicit_send(arguments: &[OsString]) -> Option<usize> {
-    let command = Cli::command();
+    let command = ClientCli::command();
     let takes_value = |argument: &str| {
         argument.strip_prefix("--").is_some_and(|name| {
             let mut flags = command.get_arguments().filter(|flag| flag.get_action().takes_values());
@@ -342,7 +346,7 @@ mod tests {
 
     use super::*;
 
-    fn parse_line(line: &str) -> Result<Command, clap::Error> {
+    fn parse_line(line: &str) -> Result<ClientSubcommand, clap::Error> {
         parse(line.split_whitespace().map(OsString::from)).map(|cli| cli.command)
     }
 
@@ -356,7 +360,7 @@ mod tests {
             "client 1 5 --nodes 127.0.0.1:1",
             "client --config x.toml 1 5 --form compact",
         ] {
-            let Ok(Command::Send(arguments)) = parse_line(line) else { panic!("{line}") };
+            let Ok(ClientSubcommand::Send(arguments)) = parse_line(line) else { panic!("{line}") };
             assert_eq!((arguments.client, arguments.requests), (1, 5), "{line}");
         }
     }
@@ -473,13 +477,13 @@ mod tests {
     #[test]
     fn errors_use_output_format() {
         for (line, expected) in [
-            ("client get color", Format::Table),
-            ("client get color -o json", Format::Json),
-            ("client members remove 2 -o json", Format::Json),
-            ("client lease return a.png --views 1 -o json", Format::Json),
-            ("client audit verify a.png -o json", Format::Json),
-            ("client encrypt cat.jpg -o json", Format::Table),
-            ("client 1 5", Format::Table),
+            ("client get color", OutputFormat::Table),
+            ("client get color -o json", OutputFormat::Json),
+            ("client members remove 2 -o json", OutputFormat::Json),
+            ("client lease return a.png --views 1 -o json", OutputFormat::Json),
+            ("client audit verify a.png -o json", OutputFormat::Json),
+            ("client encrypt cat.jpg -o json", OutputFormat::Table),
+            ("client 1 5", OutputFormat::Table),
         ] {
             assert_eq!(parse(line.split_whitespace().map(OsString::from)).unwrap().format, expected, "{line}");
         }
@@ -487,12 +491,12 @@ mod tests {
 
     #[test]
     fn lease_and_lease_return_parse() {
-        let Ok(Command::Lease(lease)) = parse_line("client lease a.png --views 2 --for 1h") else {
+        let Ok(ClientSubcommand::Lease(lease)) = parse_line("client lease a.png --views 2 --for 1h") else {
             panic!("expected a lease command")
         };
         assert_eq!((lease.views, lease.time), (Some(2), Some(Duration::from_secs(3600))));
         assert!(lease.command.is_none());
-        let Ok(Command::Lease(lease)) = parse_line("client lease return a.png --views 1") else {
+        let Ok(ClientSubcommand::Lease(lease)) = parse_line("client lease return a.png --views 1") else {
             panic!("expected a lease return command")
         };
         assert!(lease.command.is_some());
@@ -591,7 +595,7 @@ mod tests {
         let help = parse_line("client --help").unwrap_err().to_string();
         let mut listed: Vec<&str> = COMMAND_GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
         listed.sort_unstable();
-        let cli = Cli::command();
+        let cli = ClientCli::command();
         let mut subcommands: Vec<&str> = cli.get_subcommands().map(clap::Command::get_name).collect();
         subcommands.sort_unstable();
         assert_eq!(listed, subcommands);
@@ -605,7 +609,7 @@ mod tests {
     /// must fit in 80 columns.
     #[test]
     fn help_paragraphs_are_not_hard_wrapped() {
-        let mut commands = vec![Cli::command()];
+        let mut commands = vec![ClientCli::command()];
         while let Some(command) = commands.pop() {
             commands.extend(command.get_subcommands().cloned());
             let name = command.get_name();
@@ -620,6 +624,6 @@ mod tests {
 
     #[test]
     fn clap_definition_is_valid() {
-        Cli::command().debug_assert();
+        ClientCli::command().debug_assert();
     }
 }

@@ -12,8 +12,8 @@ use std::process::ExitCode;
 
 use tokio::signal::unix::SignalKind;
 
-use args::{Cli, Command};
-use support::exit::{CommandError, Exit};
+use args::{ClientCli, ClientSubcommand};
+use support::exit::{CliExitCode, CommandError};
 use support::signals::{force_exit_after_signal, listen_for_signal};
 
 fn main() -> ExitCode {
@@ -31,10 +31,10 @@ fn main() -> ExitCode {
     let format = cli.format;
     let result = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime.block_on(run_until_interrupted(cli)),
-        Err(error) => Err(CommandError::new(Exit::Failure, format!("cannot start the async runtime: {error}"))),
+        Err(error) => Err(CommandError::new(CliExitCode::Failure, format!("cannot start the async runtime: {error}"))),
     };
     match result {
-        Ok(()) => Exit::Success.into(),
+        Ok(()) => CliExitCode::Success.into(),
         Err(error) => {
             if let Some(line) = error.render(format) {
                 eprintln!("{line}");
@@ -44,8 +44,8 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run_until_interrupted(cli: Cli) -> Result<(), CommandError> {
-    if let Command::Shell(arguments) = &cli.command
+async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
+    if let ClientSubcommand::Shell(arguments) = &cli.command
         && shell::is_interactive()
     {
         // In an interactive shell, Ctrl-C cancels the running command instead of exiting.
@@ -54,21 +54,21 @@ async fn run_until_interrupted(cli: Cli) -> Result<(), CommandError> {
     let (mut interrupt, mut terminate) =
         (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
     // `client serve` handles signals itself so that it can deregister from the cluster.
-    let handles_signals = matches!(cli.command, Command::Serve(_));
+    let handles_signals = matches!(cli.command, ClientSubcommand::Serve(_));
     tokio::spawn(force_exit_after_signal(
         listen_for_signal(SignalKind::interrupt())?,
         listen_for_signal(SignalKind::terminate())?,
     ));
     let runs_until_interrupted = match &cli.command {
-        Command::Status(status) => status.watch,
-        Command::Events(events) => events.follow,
-        Command::Watch(_) | Command::Dashboard(_) => true,
-        Command::Invite(invite) => invite.name.is_some(),
+        ClientSubcommand::Status(status) => status.watch,
+        ClientSubcommand::Events(events) => events.follow,
+        ClientSubcommand::Watch(_) | ClientSubcommand::Dashboard(_) => true,
+        ClientSubcommand::Invite(invite) => invite.name.is_some(),
         _ => false,
     };
     let command = async {
         match cli.command {
-            Command::Shell(arguments) => shell::run_piped(&arguments, &cli.target).await,
+            ClientSubcommand::Shell(arguments) => shell::run_piped(&arguments, &cli.target).await,
             command => command.run(&cli.target).await,
         }
     };
@@ -76,8 +76,8 @@ async fn run_until_interrupted(cli: Cli) -> Result<(), CommandError> {
         result = command => result,
         _ = interrupt.recv(), if !handles_signals => match runs_until_interrupted {
             true => Ok(()),
-            false => Err(CommandError::silent(Exit::Interrupted)),
+            false => Err(CommandError::silent(CliExitCode::Interrupted)),
         },
-        _ = terminate.recv(), if !handles_signals => Err(CommandError::silent(Exit::Terminated)),
+        _ = terminate.recv(), if !handles_signals => Err(CommandError::silent(CliExitCode::Terminated)),
     }
 }

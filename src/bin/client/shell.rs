@@ -8,15 +8,15 @@ use std::io::{self, BufRead, IsTerminal};
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use crate::commands::shell::Arguments;
+use crate::commands::shell::ShellArguments;
 
 pub use terminal::run_interactive;
 
 use crate::args;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::UserArguments;
-use crate::support::output::Format;
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::UserIdentityArguments;
+use crate::support::output::OutputFormat;
+use crate::support::target::ClusterConnectionArguments;
 
 /// Returns whether stdin and stdout are both terminals.
 pub fn is_interactive() -> bool {
@@ -24,8 +24,8 @@ pub fn is_interactive() -> bool {
 }
 
 /// Runs commands from stdin, continuing after failures.
-pub async fn run_piped(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let shell = Shell::new(arguments, target);
+pub async fn run_piped(arguments: &ShellArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let shell = InteractiveShell::new(arguments, target);
     let mut last_failure = None;
     for number in 1_u64.. {
         let mut line = Vec::new();
@@ -38,34 +38,34 @@ pub async fn run_piped(arguments: &Arguments, target: &TargetArguments) -> Resul
         // Some editors write a byte order mark before the first line.
         let line = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line);
         match shell.run(line, &format!("line {number}: ")).await {
-            LineOutcome::Done => {}
-            LineOutcome::Failed(exit) => last_failure = Some(exit),
-            LineOutcome::Quit => break,
+            ShellLineOutcome::Done => {}
+            ShellLineOutcome::Failed(exit) => last_failure = Some(exit),
+            ShellLineOutcome::Quit => break,
         }
     }
     last_failure.map_or(Ok(()), |exit| Err(CommandError::silent(exit)))
 }
 
 /// Parses and runs shell input lines.
-struct Shell {
+struct InteractiveShell {
     /// The CLI definition, with the shell's flags as defaults for every command.
     command_line: clap::Command,
 }
 
 /// The result of running one line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LineOutcome {
+enum ShellLineOutcome {
     Done,
     /// The command failed and its error has been printed.
-    Failed(Exit),
+    Failed(CliExitCode),
     /// The line was `exit` or `quit`.
     Quit,
 }
 
-impl Shell {
-    fn new(arguments: &Arguments, target: &TargetArguments) -> Shell {
+impl InteractiveShell {
+    fn new(arguments: &ShellArguments, target: &ClusterConnectionArguments) -> InteractiveShell {
         let path = |path: &Option<PathBuf>| path.clone().map(OsString::from);
-        let UserArguments { user, keys } = &arguments.user;
+        let UserIdentityArguments { user, keys } = &arguments.user;
         let flags = [
             ("nodes", Some(target.nodes.join(",").into()).filter(|nodes: &OsString| !nodes.is_empty())),
             ("config", path(&target.config)),
@@ -77,28 +77,28 @@ impl Shell {
         ];
         // Clap requires `'static` defaults, so they are leaked once per shell.
         let defaults = flags.into_iter().filter_map(|(name, value)| Some((name, &*value?.leak())));
-        Shell { command_line: with_defaults(args::build_command(), &defaults.collect::<Vec<_>>()) }
+        InteractiveShell { command_line: with_defaults(args::build_command(), &defaults.collect::<Vec<_>>()) }
     }
 
     /// Runs the command on `line`, if any. Errors are prefixed with `prefix`, e.g. "line 3: ".
-    async fn run(&self, line: &[u8], prefix: &str) -> LineOutcome {
+    async fn run(&self, line: &[u8], prefix: &str) -> ShellLineOutcome {
         let fail = |mut error: CommandError, format| {
             error.message = error.message.map(|text| format!("{prefix}{text}"));
             if let Some(line) = error.render(format) {
                 eprintln!("{line}");
             }
-            LineOutcome::Failed(error.exit)
+            ShellLineOutcome::Failed(error.exit)
         };
         let Some(mut words) = split_words(line) else {
-            return fail(CommandError::new(Exit::Usage, "unterminated quote"), Format::Table);
+            return fail(CommandError::new(CliExitCode::Usage, "unterminated quote"), OutputFormat::Table);
         };
         // Accept an optional leading `client`, as in the documentation's examples.
         if words.first().is_none_or(|word| word != "client") {
             words.insert(0, "client".into());
         }
         match words.get(1) {
-            None => return LineOutcome::Done,
-            Some(word) if word == "exit" || word == "quit" => return LineOutcome::Quit,
+            None => return ShellLineOutcome::Done,
+            Some(word) if word == "exit" || word == "quit" => return ShellLineOutcome::Quit,
             Some(_) => {}
         }
         let cli = match args::parse_with(self.command_line.clone(), words) {
@@ -110,12 +110,12 @@ impl Shell {
                 }
                 // Ignore a broken pipe.
                 let _ = error.print();
-                return if is_help { LineOutcome::Done } else { LineOutcome::Failed(Exit::Usage) };
+                return if is_help { ShellLineOutcome::Done } else { ShellLineOutcome::Failed(CliExitCode::Usage) };
             }
         };
         let format = cli.format;
         let result = Box::pin(cli.command.run(&cli.target)).await;
-        result.map_or_else(|error| fail(error, format), |()| LineOutcome::Done)
+        result.map_or_else(|error| fail(error, format), |()| ShellLineOutcome::Done)
     }
 }
 
@@ -141,7 +141,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::args::{ClientCli, ClientSubcommand};
 
     #[test]
     fn lines_are_split_like_sh() {
@@ -162,12 +162,14 @@ mod tests {
     #[test]
     fn shell_flags_become_command_defaults() {
         let line = "client shell --nodes 127.0.0.1:1,127.0.0.1:2 --ca my.pem --user alice --keys k";
-        let cli = Cli::parse_from(line.split(' '));
-        let Command::Shell(arguments) = &cli.command else { panic!("expected the shell command") };
-        let shell = Shell::new(arguments, &cli.target);
+        let cli = ClientCli::parse_from(line.split(' '));
+        let ClientSubcommand::Shell(arguments) = &cli.command else { panic!("expected the shell command") };
+        let shell = InteractiveShell::new(arguments, &cli.target);
         let parse = |line: &str| args::parse_with(shell.command_line.clone(), line.split(' ').map(OsString::from));
         let parse_user = |line: &str| match parse(line).unwrap().command {
-            Command::Whoami(arguments) => (arguments.user.user.unwrap(), arguments.user.keys.store.keys.unwrap()),
+            ClientSubcommand::Whoami(arguments) => {
+                (arguments.user.user.unwrap(), arguments.user.keys.store.keys.unwrap())
+            }
             _ => panic!("{line}"),
         };
         assert_eq!(parse_user("client whoami"), ("alice".into(), "k".into()));

@@ -6,13 +6,13 @@ use std::net::{IpAddr, SocketAddr};
 use image_cloud_client::runner::{SelectedCluster, is_listening};
 
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct LanArgument {
+pub struct ServeLanArgument {
     /// Also serve the home network, with TLS, for invited users; specify an address if this machine has several
     #[arg(long, value_name = "ADDRESS", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
     pub home: Option<Vec<IpAddr>>,
 }
 
-impl LanArgument {
+impl ServeLanArgument {
     /// Reconstructs the flag for a child process.
     pub fn to_flag(&self) -> Option<String> {
         let addresses: Vec<String> = self.home.as_ref()?.iter().map(ToString::to_string).collect();
@@ -62,15 +62,15 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct TestCli {
+    struct LanTestCli {
         #[command(flatten)]
-        home: LanArgument,
+        home: ServeLanArgument,
         node: Option<u16>,
     }
 
     #[test]
     fn address_is_optional_and_forwarded() {
-        let parse = |line: &str| TestCli::try_parse_from(format!("up {line}").split_whitespace());
+        let parse = |line: &str| LanTestCli::try_parse_from(format!("up {line}").split_whitespace());
         for (line, addresses, flag) in [
             ("", None, None),
             ("--home", Some(0), Some("--home")),
@@ -78,7 +78,7 @@ mod tests {
             ("--home=192.168.1.10", Some(1), Some("--home=192.168.1.10")),
             ("--home=192.168.1.10,10.0.0.7", Some(2), Some("--home=192.168.1.10,10.0.0.7")),
         ] {
-            let TestCli { home, node } = parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+            let LanTestCli { home, node } = parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
             assert_eq!((home.home.as_ref().map(Vec::len), home.to_flag().as_deref()), (addresses, flag), "{line}");
             assert_eq!(node.is_some(), line.ends_with(" 2"), "{line}");
         }

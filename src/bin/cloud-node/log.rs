@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use image_cloud_base::protocol::log_tail::MAX_ENTRIES;
 use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::units::parse::integer_parser;
-use image_cloud_client::observe::LogTable;
+use image_cloud_client::observe::LogComparisonTable;
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::data_dir::DataDir;
 
@@ -16,7 +16,7 @@ use image_cloud_node::admin::data_dir::DataDir;
      modifying them, even while the node is running. The commit status in the files can lag slightly behind the node. \
      To query running nodes, use `client log`."
 )]
-pub struct LogArguments {
+pub struct LogDumpArguments {
     /// Node data directories; multiple logs are shown side by side
     #[arg(required = true, value_name = "DIR")]
     directories: Vec<PathBuf>,
@@ -29,7 +29,7 @@ pub struct LogArguments {
 }
 
 /// Renders the last entries of each directory's log as a table.
-pub fn render_log(LogArguments { directories, last, all }: &LogArguments) -> Result<String, NodeError> {
+pub fn render_log(LogDumpArguments { directories, last, all }: &LogDumpArguments) -> Result<String, NodeError> {
     let tails = directories.iter().map(|directory| DataDir::last_entries(directory, *last, *all));
     let tails = tails.collect::<Result<Vec<_>, _>>()?;
     if let Some(node) = tails
@@ -39,6 +39,6 @@ pub fn render_log(LogArguments { directories, last, all }: &LogArguments) -> Res
     {
         return Err(NodeError::SameNode { node: node.node });
     }
-    let lines = LogTable::from_tails(&tails, *last).lines(terminal_width().map(usize::from));
+    let lines = LogComparisonTable::from_tails(&tails, *last).lines(terminal_width().map(usize::from));
     Ok(lines.join("\n") + "\n")
 }

@@ -18,7 +18,7 @@ use image_cloud_base::config::secrets::bundles::BundleAction;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command};
 use image_cloud_base::id::KeyId;
 use image_cloud_client::runner::SelectedCluster;
-use image_cloud_node::admin::key_command::{self, KeyLocation};
+use image_cloud_node::admin::key_command::{self, ClusterKeyLocation};
 use image_cloud_node::admin::reset::{reset, reset_all};
 use image_cloud_node::admin::{NodeError, init};
 use image_cloud_node::daemon::init_logging;
@@ -53,26 +53,26 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
          without finishing its jobs.\n\nExit codes: 0 stopped by Ctrl-C or SIGTERM, 1 failure, 2 usage or \
          configuration error, 5 removed from the cluster."
 )]
-struct Arguments {
+struct NodeCli {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<NodeSubcommand>,
     #[command(flatten)]
     node: node_args::NodeArguments,
 }
 
 #[derive(Subcommand)]
-enum Command {
+enum NodeSubcommand {
     /// Start local nodes and restart any that crash
     #[command(alias = "start")]
-    Up(up::UpArguments),
+    Up(up::StartNodesArguments),
     /// Stop all or some local nodes
     #[command(alias = "stop")]
-    Down(up::DownArguments),
+    Down(up::StopNodesArguments),
     /// Restart nodes one at a time
-    Restart(up::RestartArguments),
+    Restart(up::RestartNodesArguments),
     /// Check whether nodes accept requests; exit with code 4 if any does not
     #[command(alias = "status")]
-    Ready(up::ReadyArguments),
+    Ready(up::ReadinessCheckArguments),
     /// Create the secrets for a multi-machine cluster: one bundle per node and one for the operator
     #[command(
         before_help = "Examples:\n  cloud-node init --out secrets           for the nodes in config/cluster.toml\n  cloud-node \
@@ -109,9 +109,9 @@ enum Command {
         place: up::ClusterPathArguments,
     },
     /// Restore a single-node cluster from a backup created by `client backup`
-    Restore(restore::RestoreArguments),
+    Restore(restore::RestoreBackupArguments),
     /// Recover the cluster from one node's data after losing a majority of the disks
-    Rescue(restore::RescueArguments),
+    Rescue(restore::RescueClusterArguments),
     /// Rotate, retire or list the cluster keys that encrypt images
     #[command(
         before_help = "Examples:\n  cloud-node key list                      show each key's ID, state and date\n  cloud-node key \
@@ -121,20 +121,20 @@ enum Command {
     )]
     Key {
         #[command(subcommand)]
-        action: KeyAction,
+        action: ClusterKeySubcommand,
         #[command(flatten)]
-        place: KeyArguments,
+        place: ClusterKeyArguments,
     },
     /// Show the last entries of a node's log, read from its files
-    Log(log::LogArguments),
+    Log(log::LogDumpArguments),
     /// Show every setting with its value and source
-    Config(settings::ConfigArguments),
+    Config(settings::ShowConfigArguments),
     /// Print the OpenAPI 3.1 description of the HTTP API, also served by every node at /api/v1/openapi.json
     Openapi,
 }
 
 #[derive(Subcommand)]
-enum KeyAction {
+enum ClusterKeySubcommand {
     /// Create a new current key; images that are already encrypted still open
     Rotate,
     /// Retire an old key; images encrypted with it can no longer be opened
@@ -149,7 +149,7 @@ enum KeyAction {
 }
 
 #[derive(clap::Args)]
-struct KeyArguments {
+struct ClusterKeyArguments {
     /// Secrets directory [default: data/cluster]
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR", global = true)]
     secrets: Option<PathBuf>,
@@ -164,15 +164,15 @@ struct KeyArguments {
     data: Option<PathBuf>,
 }
 
-impl KeyArguments {
-    fn location(&self) -> Result<KeyLocation, NodeError> {
+impl ClusterKeyArguments {
+    fn location(&self) -> Result<ClusterKeyLocation, NodeError> {
         if let Some(out) = &self.out {
-            return Ok(KeyLocation::Bundles(out.clone()));
+            return Ok(ClusterKeyLocation::Bundles(out.clone()));
         }
         let mut config = ClusterConfig::load(self.config.as_deref())?;
         config.data = self.data.clone().unwrap_or(config.data);
         config.secrets = self.secrets.clone().or(config.secrets);
-        Ok(KeyLocation::Directory(config.secrets_directory()))
+        Ok(ClusterKeyLocation::Directory(config.secrets_directory()))
     }
 }
 
@@ -183,9 +183,9 @@ fn parse_added_node(text: &str) -> Result<ConfiguredNode, String> {
     Ok(ConfiguredNode { id: id.parse()?, http: http.parse().map_err(|_| invalid())?, peer: None })
 }
 
-fn run(arguments: Arguments, matches: &ArgMatches) -> Result<(), NodeError> {
+fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
     match (&arguments.command, arguments.node.node) {
-        (Some(Command::Init { out, config, renew, add }), _) => {
+        (Some(NodeSubcommand::Init { out, config, renew, add }), _) => {
             let action = if *renew { BundleAction::Renew } else { BundleAction::Create };
             let text = match add {
                 Some(node) => init::add(node, out)?,
@@ -194,7 +194,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> Result<(), NodeError> {
             print_output(&text);
             Ok(())
         }
-        (Some(Command::Reset { node, yes, place }), _) => {
+        (Some(NodeSubcommand::Reset { node, yes, place }), _) => {
             let SelectedCluster { config, .. } = place.select_cluster_for_admin()?;
             print_output(&match node {
                 NodeSelector::Node(node) => reset(&config, *node, *yes)?,
@@ -202,29 +202,34 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> Result<(), NodeError> {
             });
             Ok(())
         }
-        (Some(Command::Restore(arguments)), _) => restore::restore(arguments).map(|text| print_output(&text)),
-        (Some(Command::Rescue(arguments)), _) => restore::rescue(arguments).map(|text| print_output(&text)),
-        (Some(Command::Key { action, place }), _) => {
+        (Some(NodeSubcommand::Restore(arguments)), _) => restore::restore(arguments).map(|text| print_output(&text)),
+        (Some(NodeSubcommand::Rescue(arguments)), _) => restore::rescue(arguments).map(|text| print_output(&text)),
+        (Some(NodeSubcommand::Key { action, place }), _) => {
             let location = place.location()?;
             print_output(&match action {
-                KeyAction::Rotate => key_command::rotate(&location)?,
-                KeyAction::Retire { id } => key_command::retire(&location, *id)?,
-                KeyAction::List => key_command::list(&location)?,
-                KeyAction::NewToken => key_command::rotate_admin_token(&location)?,
+                ClusterKeySubcommand::Rotate => key_command::rotate(&location)?,
+                ClusterKeySubcommand::Retire { id } => key_command::retire(&location, *id)?,
+                ClusterKeySubcommand::List => key_command::list(&location)?,
+                ClusterKeySubcommand::NewToken => key_command::rotate_admin_token(&location)?,
             });
             Ok(())
         }
-        (Some(Command::Log(arguments)), _) => log::render_log(arguments).map(|text| print_output(&text)),
-        (Some(Command::Openapi), _) => {
+        (Some(NodeSubcommand::Log(arguments)), _) => log::render_log(arguments).map(|text| print_output(&text)),
+        (Some(NodeSubcommand::Openapi), _) => {
             print_output(&(image_cloud_node::http::openapi_json() + "\n"));
             Ok(())
         }
-        (Some(Command::Config(arguments)), _) => {
+        (Some(NodeSubcommand::Config(arguments)), _) => {
             print_output(&settings::render_config(arguments, matches)?);
             Ok(())
         }
         (None, _) => node::run(&arguments.node, matches),
-        (Some(Command::Up(_) | Command::Down(_) | Command::Restart(_) | Command::Ready(_)), _) => {
+        (
+            Some(
+                NodeSubcommand::Up(_) | NodeSubcommand::Down(_) | NodeSubcommand::Restart(_) | NodeSubcommand::Ready(_),
+            ),
+            _,
+        ) => {
             unreachable!("handled in `main`")
         }
     }
@@ -236,16 +241,16 @@ fn print_output(text: &str) {
 }
 
 fn main() -> ExitCode {
-    let (arguments, matches): (Arguments, _) = parse_with_command(env_args::command(Arguments::command()));
+    let (arguments, matches): (NodeCli, _) = parse_with_command(env_args::command(NodeCli::command()));
     // A node initializes logging itself, after loading the configured log level.
-    if !matches!(arguments.command, None | Some(Command::Config(_))) {
+    if !matches!(arguments.command, None | Some(NodeSubcommand::Config(_))) {
         init_logging(None);
     }
     let result = match &arguments.command {
-        Some(Command::Up(arguments)) => up::up(arguments),
-        Some(Command::Down(arguments)) => up::down(arguments),
-        Some(Command::Restart(arguments)) => up::restart(arguments),
-        Some(Command::Ready(arguments)) => up::ready(arguments),
+        Some(NodeSubcommand::Up(arguments)) => up::up(arguments),
+        Some(NodeSubcommand::Down(arguments)) => up::down(arguments),
+        Some(NodeSubcommand::Restart(arguments)) => up::restart(arguments),
+        Some(NodeSubcommand::Ready(arguments)) => up::ready(arguments),
         _ => return node_exit_code(run(arguments, &matches)),
     };
     ExitCode::from(result.unwrap_or_else(|error| {

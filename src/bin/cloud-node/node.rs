@@ -2,9 +2,9 @@
 //! the node.
 
 use clap::ArgMatches;
-use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTls};
+use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTlsMode};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::admin::NodeError;
@@ -43,7 +43,7 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
     let mut config = load_config(arguments)?;
     let default_secrets = config.secrets_directory();
     if let Some(variables) = &args.variables {
-        let listen_port = arguments.listen.as_ref().map(Address::port).zip(args.origin("listen"));
+        let listen_port = arguments.listen.as_ref().map(HostAndPort::port).zip(args.origin("listen"));
         variables.apply(&mut config, listen_port)?;
     }
     if arguments.secrets.is_some() && !config.has_explicit_nodes() {
@@ -107,7 +107,7 @@ fn apply_arguments(config: &mut ClusterConfig, args: &ArgsWithEnv) {
     config.data = arguments.data.unwrap_or_else(|| config.data.clone());
     config.secrets = arguments.secrets.or_else(|| config.secrets.clone());
     if arguments.insecure_http {
-        config.http.tls = HttpTls::Never;
+        config.http.tls = HttpTlsMode::Never;
     }
     config.election.strategy = arguments.strategy.unwrap_or(config.election.strategy);
     config.jobs.workers = arguments.workers.unwrap_or(config.jobs.workers);
@@ -123,6 +123,6 @@ fn apply_arguments(config: &mut ClusterConfig, args: &ArgsWithEnv) {
 
 /// Returns the address to advertise for a node bound to `listen_address`. A wildcard address (0.0.0.0) has no usable host, so
 /// the configured host is used.
-fn reachable_address(listen_address: &Address, configured: &Address) -> Address {
+fn reachable_address(listen_address: &HostAndPort, configured: &HostAndPort) -> HostAndPort {
     if listen_address.is_unspecified() { configured.with_port(listen_address.port()) } else { listen_address.clone() }
 }

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use image_cloud_base::config::StrategyName;
+use image_cloud_base::config::ElectionStrategyName;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 
-use crate::lan::LanArgument;
+use crate::lan::ServeLanArgument;
 
 #[derive(Clone, clap::Args)]
 pub struct NodeArguments {
@@ -18,10 +18,10 @@ pub struct NodeArguments {
     pub config: Option<PathBuf>,
     /// Listen address for client traffic (HTTP)
     #[arg(long, env = "CLOUD_LISTEN", value_name = "HOST:PORT")]
-    pub listen: Option<Address>,
+    pub listen: Option<HostAndPort>,
     /// Listen address for peer traffic [default: HTTP port + 1000]
     #[arg(long, env = "CLOUD_PEER_LISTEN", value_name = "HOST:PORT")]
-    pub peer_listen: Option<Address>,
+    pub peer_listen: Option<HostAndPort>,
     /// Data directory for logs and secrets [default: data]
     #[arg(long, env = "CLOUD_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
@@ -34,7 +34,7 @@ pub struct NodeArguments {
     pub insecure_http: bool,
     /// Election strategy
     #[arg(long, env = "CLOUD_STRATEGY", value_enum)]
-    pub strategy: Option<StrategyName>,
+    pub strategy: Option<ElectionStrategyName>,
     /// Number of image workers; 0 means one per core
     #[arg(long, env = "CLOUD_WORKERS", value_name = "N")]
     pub workers: Option<u32>,
@@ -42,7 +42,7 @@ pub struct NodeArguments {
     #[arg(long, env = "CLOUD_SIMULATED_DELAY_MS", value_name = "MS")]
     pub simulated_delay: Option<u64>,
     #[command(flatten)]
-    pub home: LanArgument,
+    pub home: ServeLanArgument,
     /// Simulate random failures (by default a 20% chance every 30 s, lasting 10 to 20 s)
     #[arg(long, env = "CLOUD_FAILURES")]
     pub failures: bool,

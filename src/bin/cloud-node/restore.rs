@@ -13,7 +13,7 @@ use image_cloud_client::api::RunningNode;
 use image_cloud_client::runner::SelectedCluster;
 use image_cloud_client::{ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
 use image_cloud_node::admin::NodeError;
-use image_cloud_node::admin::restore::{RecoveryPlan, verify_backup};
+use image_cloud_node::admin::restore::{DisasterRecoveryPlan, verify_backup};
 use image_cloud_node::admin::restore_error::DisasterRecoveryError;
 
 use crate::up::ClusterPathArguments;
@@ -30,7 +30,7 @@ const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
      keys. All changes since the backup are rolled back, including spent views. The command fails if a former member \
      is still running or the cluster keys are missing."
 )]
-pub struct RestoreArguments {
+pub struct RestoreBackupArguments {
     /// Backup file, or `-` for stdin
     file: PathBuf,
     /// Node to restore to; it must have no data
@@ -55,7 +55,7 @@ pub struct RestoreArguments {
      Every entry in that log is treated as committed. The old data directory is renamed and kept. The command fails \
      if another member is still running."
 )]
-pub struct RescueArguments {
+pub struct RescueClusterArguments {
     /// Node whose data survived
     node: NodeId,
     /// Apply the changes (default: dry run)
@@ -69,7 +69,7 @@ pub struct RescueArguments {
 }
 
 /// The configuration and paths of the cluster being recovered.
-struct Recovery<'a> {
+struct ClusterRecoveryContext<'a> {
     config: ClusterConfig,
     /// The configuration file, if it is not in a default location and must be passed explicitly.
     file: Option<PathBuf>,
@@ -77,7 +77,7 @@ struct Recovery<'a> {
     bundle: Option<&'a Path>,
 }
 
-impl<'a> Recovery<'a> {
+impl<'a> ClusterRecoveryContext<'a> {
     fn new(location: &'a ClusterPathArguments, bundle: Option<&'a Path>) -> Result<Self, NodeError> {
         let SelectedCluster { mut config, file } = match bundle {
             Some(bundle) => {
@@ -89,11 +89,11 @@ impl<'a> Recovery<'a> {
         let data = location.data.as_deref();
         config.data = data.map_or(config.data, Path::to_owned);
         config.secrets = bundle.map(Path::to_owned).or(config.secrets);
-        Ok(Recovery { config, file, data, bundle })
+        Ok(ClusterRecoveryContext { config, file, data, bundle })
     }
 
     /// Returns each node's configured addresses, falling back to its former ones.
-    fn member_addresses(&self, member: &RecoveryPlan) -> BTreeMap<NodeId, MemberAddresses> {
+    fn member_addresses(&self, member: &DisasterRecoveryPlan) -> BTreeMap<NodeId, MemberAddresses> {
         let mut addresses: BTreeMap<_, _> =
             member.former_members().iter().map(|(former, address)| (former.node, address.clone())).collect();
         if self.config.has_explicit_nodes() {
@@ -161,13 +161,13 @@ impl<'a> Recovery<'a> {
 }
 
 /// Restores a backup with `node` as the only member. Returns the text to print.
-pub fn restore(arguments: &RestoreArguments) -> Result<String, NodeError> {
-    let RestoreArguments { file, node, secrets, place, .. } = arguments;
-    let recovery = Recovery::new(place, secrets.as_deref().filter(|secrets| is_bundle(secrets)))?;
+pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> {
+    let RestoreBackupArguments { file, node, secrets, place, .. } = arguments;
+    let recovery = ClusterRecoveryContext::new(place, secrets.as_deref().filter(|secrets| is_bundle(secrets)))?;
     let secrets = secrets.clone().unwrap_or_else(|| recovery.config.secrets_directory());
     let Some(node) = node.filter(|_| !arguments.check) else { return verify_backup(file, &secrets) };
     block_on_runtime(async {
-        let member = RecoveryPlan::from_backup(file, node, &recovery.config, &secrets)?;
+        let member = DisasterRecoveryPlan::from_backup(file, node, &recovery.config, &secrets)?;
         let addresses = recovery.member_addresses(&member);
         ensure_no_member_is_running(&member, &recovery.config, &secrets).await?;
         member.check_local_peers(&recovery.config).await?;
@@ -182,11 +182,11 @@ pub fn restore(arguments: &RestoreArguments) -> Result<String, NodeError> {
 }
 
 /// Recovers the cluster from the data of `node`, which becomes the only member. Returns the text to print.
-pub fn rescue(arguments: &RescueArguments) -> Result<String, NodeError> {
-    let RescueArguments { node, yes, secrets, place } = arguments;
-    let recovery = Recovery::new(place, secrets.as_deref())?;
+pub fn rescue(arguments: &RescueClusterArguments) -> Result<String, NodeError> {
+    let RescueClusterArguments { node, yes, secrets, place } = arguments;
+    let recovery = ClusterRecoveryContext::new(place, secrets.as_deref())?;
     block_on_runtime(async {
-        let member = RecoveryPlan::from_disk(*node, &recovery.config).await?;
+        let member = DisasterRecoveryPlan::from_disk(*node, &recovery.config).await?;
         let addresses = recovery.member_addresses(&member);
         ensure_no_member_is_running(&member, &recovery.config, &recovery.config.secrets_directory()).await?;
         member.check_local_peers(&recovery.config).await?;
@@ -210,7 +210,7 @@ fn block_on_runtime<T>(work: impl Future<Output = Result<T, NodeError>>) -> Resu
 /// Guards against split brain by failing if a former member is still running. Probes each member's old address and, in
 /// case it has moved, the configured addresses. `secrets` is the directory with the credentials for the probes.
 async fn ensure_no_member_is_running(
-    member: &RecoveryPlan,
+    member: &DisasterRecoveryPlan,
     config: &ClusterConfig,
     secrets: &Path,
 ) -> Result<(), NodeError> {

@@ -7,7 +7,7 @@ use image_cloud_node::admin::NodeError;
 
 use crate::env_args::ArgsWithEnv;
 use crate::node_args::NodeArguments;
-use crate::{Arguments, node};
+use crate::{NodeCli, node};
 
 #[derive(clap::Args)]
 #[command(
@@ -16,7 +16,7 @@ use crate::{Arguments, node};
      --config all.toml\n  cloud-node config -o json | jq '.\"jobs.workers\".value'\n\nEach setting is followed by its \
      source: the default, the configuration file, a flag or an environment variable."
 )]
-pub struct ConfigArguments {
+pub struct ShowConfigArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: ConfigFormat,
@@ -34,7 +34,7 @@ enum ConfigFormat {
 }
 
 /// Renders the effective settings in the requested format.
-pub fn render_config(arguments: &ConfigArguments, matches: &ArgMatches) -> Result<String, NodeError> {
+pub fn render_config(arguments: &ShowConfigArguments, matches: &ArgMatches) -> Result<String, NodeError> {
     let matches = matches.subcommand_matches("config").unwrap_or(matches);
     let args = ArgsWithEnv::new(&arguments.node, matches)?;
     let config = match args.node {
@@ -45,7 +45,7 @@ pub fn render_config(arguments: &ConfigArguments, matches: &ArgMatches) -> Resul
                 let text = format!(
                     "{flag} applies to a single node; specify the node, e.g. cloud-node config 2 {flag} HOST:PORT"
                 );
-                Arguments::command().error(ErrorKind::MissingRequiredArgument, text).exit()
+                NodeCli::command().error(ErrorKind::MissingRequiredArgument, text).exit()
             }
             node::cluster_config(&args)?
         }

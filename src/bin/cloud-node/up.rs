@@ -13,22 +13,24 @@ use std::time::Duration;
 use clap::value_parser;
 use futures::future::join_all;
 use image_cloud_base::config::env::NODE_ID;
-use image_cloud_base::config::secrets::{CredentialsError, SecretsError};
+use image_cloud_base::config::secrets::{NodeCertificateError, SecretsError};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::signals::ShutdownListener;
+use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::time::now;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::observe::Overview;
-use image_cloud_client::runner::control_socket::{self, ControlRequest, ControlServer};
-use image_cloud_client::runner::{CombinedLog, RotatingFile, Runner, RunnerConfig, RunnerError, SelectedCluster};
-use image_cloud_client::{AttemptError, ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
+use image_cloud_client::observe::ClusterOverview;
+use image_cloud_client::runner::control_socket::{self, ControlServer, RunnerControlRequest};
+use image_cloud_client::runner::{
+    CombinedNodeLog, NodeRunner, NodeRunnerConfig, NodeRunnerError, RotatingLogFile, SelectedCluster,
+};
+use image_cloud_client::{ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress, NodeRequestError};
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::lan_addresses;
 use tokio::runtime;
 use tokio::sync::mpsc::channel;
 use tokio::time::timeout;
 
-use crate::lan::{self, LanArgument, format_addresses};
+use crate::lan::{self, ServeLanArgument, format_addresses};
 
 /// Exit code when the request fails, fully or in part.
 const EXIT_FAILED: u8 = 1;
@@ -61,7 +63,7 @@ pub struct ClusterPathArguments {
      configuration or was removed from the cluster. A node that crashes five times before becoming ready is not \
      restarted again. Ctrl-C stops all nodes."
 )]
-pub struct UpArguments {
+pub struct StartNodesArguments {
     /// Number of nodes to run on this machine, starting at 127.0.0.1:8001
     #[arg(short = 'n', long = "count", value_name = "N", value_parser = value_parser!(u16).range(1..=31))]
     count: Option<u16>,
@@ -77,7 +79,7 @@ pub struct UpArguments {
     #[arg(long, hide = true)]
     in_background: bool,
     #[command(flatten)]
-    home: LanArgument,
+    home: ServeLanArgument,
     #[command(flatten)]
     place: ClusterPathArguments,
 }
@@ -87,7 +89,7 @@ pub struct UpArguments {
     before_help = "Examples:\n  cloud-node down         stop all nodes started here by `cloud-node up`\n  cloud-node down \
      2       stop only node 2\n\nNodes transfer leadership, finish their jobs and exit. Their data is kept."
 )]
-pub struct DownArguments {
+pub struct StopNodesArguments {
     /// Node IDs, or `all`
     #[arg(value_name = "NODES", value_delimiter = ',', default_value = "all")]
     nodes: Vec<NodeSelector>,
@@ -100,7 +102,7 @@ pub struct DownArguments {
     before_help = "Examples:\n  cloud-node restart 2\n  cloud-node restart all      rolling restart, e.g. for a new release\n\n\
      Each node is stopped only after the previous one is ready again, so the cluster stays available."
 )]
-pub struct RestartArguments {
+pub struct RestartNodesArguments {
     /// Node IDs, or `all`
     #[arg(value_name = "NODES", value_delimiter = ',', required = true)]
     nodes: Vec<NodeSelector>,
@@ -117,7 +119,7 @@ pub struct RestartArguments {
      ready                      one line per node\n  cloud-node ready 1 --secrets node-1   for a node with a secrets \
      bundle\n\nA node is ready when it accepts requests."
 )]
-pub struct ReadyArguments {
+pub struct ReadinessCheckArguments {
     /// Node ID, or `all`
     #[arg(default_value = "all")]
     node: NodeSelector,
@@ -157,21 +159,21 @@ fn node_ids(nodes: &[NodeSelector]) -> Option<Vec<NodeId>> {
 }
 
 impl ClusterPathArguments {
-    pub fn select_cluster(&self) -> Result<SelectedCluster, RunnerError> {
+    pub fn select_cluster(&self) -> Result<SelectedCluster, NodeRunnerError> {
         SelectedCluster::load(self.config.as_deref(), self.data.as_deref())
     }
 
     /// Like [`ClusterPathArguments::select_cluster`], for commands that administer a node's files.
     pub fn select_cluster_for_admin(&self) -> Result<SelectedCluster, NodeError> {
         self.select_cluster().map_err(|error| match error {
-            RunnerError::Config(error) => NodeError::Config(error),
+            NodeRunnerError::Config(error) => NodeError::Config(error),
             error => NodeError::System(error.to_string()),
         })
     }
 }
 
-pub fn up(arguments: &UpArguments) -> Result<u8, RunnerError> {
-    let UpArguments { count, nodes, place, .. } = arguments;
+pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
+    let StartNodesArguments { count, nodes, place, .. } = arguments;
     let selected = match count {
         Some(count) => SelectedCluster::with_nodes(place.config.as_deref(), place.data.as_deref(), *count)?,
         None => place.select_cluster()?,
@@ -193,7 +195,9 @@ pub fn up(arguments: &UpArguments) -> Result<u8, RunnerError> {
             return run_in_background(arguments, selected).await;
         }
         // If a runner already exists, delegate to it.
-        if let Some(succeeded) = send_to_runner(&selected.directory(), &ControlRequest::Start(nodes.clone())).await? {
+        if let Some(succeeded) =
+            send_to_runner(&selected.directory(), &RunnerControlRequest::Start(nodes.clone())).await?
+        {
             if let Some(home) = &home {
                 if !lan::is_served(&selected, home) {
                     eprintln!(
@@ -217,10 +221,10 @@ pub fn up(arguments: &UpArguments) -> Result<u8, RunnerError> {
 }
 
 fn build_runner(
-    arguments: &UpArguments,
+    arguments: &StartNodesArguments,
     selected: &SelectedCluster,
-    log: CombinedLog,
-) -> Result<Arc<Runner>, RunnerError> {
+    log: CombinedNodeLog,
+) -> Result<Arc<NodeRunner>, NodeRunnerError> {
     let (program, file, data) = (std::env::current_exe()?, selected.file.clone(), arguments.place.data.clone());
     let home = arguments.home.to_flag();
     let command = move |node: NodeId| {
@@ -236,21 +240,21 @@ fn build_runner(
     };
     let config = selected.config.clone();
     let restarts = !arguments.no_auto_restart;
-    Ok(Arc::new(Runner::new(RunnerConfig { config, command: Box::new(command), restarts, log })?))
+    Ok(Arc::new(NodeRunner::new(NodeRunnerConfig { config, command: Box::new(command), restarts, log })?))
 }
 
 /// Builds a runner once the system clock is set. A machine without an RTC battery boots in 1970, before any certificate
 /// is valid.
 async fn build_runner_when_clock_is_set(
-    arguments: &UpArguments,
+    arguments: &StartNodesArguments,
     selected: &SelectedCluster,
-    log: &CombinedLog,
-) -> Result<Arc<Runner>, RunnerError> {
+    log: &CombinedNodeLog,
+) -> Result<Arc<NodeRunner>, NodeRunnerError> {
     let mut has_warned = false;
     loop {
         match build_runner(arguments, selected, log.clone()) {
-            Err(RunnerError::Secrets(
-                error @ SecretsError::Certificate { fault: CredentialsError::NotYetValid, .. },
+            Err(NodeRunnerError::Secrets(
+                error @ SecretsError::Certificate { fault: NodeCertificateError::NotYetValid, .. },
             )) => {
                 if !std::mem::replace(&mut has_warned, true) {
                     log.write_runner_line(&format!("waiting for the system clock to be set: {error}"));
@@ -264,12 +268,12 @@ async fn build_runner_when_clock_is_set(
 
 /// Runs the nodes until they are stopped, logging to the terminal.
 async fn run_in_foreground(
-    arguments: &UpArguments,
+    arguments: &StartNodesArguments,
     selected: SelectedCluster,
     nodes: Vec<NodeId>,
     home: Option<&[IpAddr]>,
-) -> Result<u8, RunnerError> {
-    let log = CombinedLog::new(std::io::stderr())?;
+) -> Result<u8, NodeRunnerError> {
+    let log = CombinedNodeLog::new(std::io::stderr())?;
     let runner = build_runner_when_clock_is_set(arguments, &selected, &log).await?;
     let startup = async {
         let (progress, mut lines) = channel::<String>(64);
@@ -300,7 +304,7 @@ async fn run_in_foreground(
 }
 
 /// Supervises the nodes until all have exited or a signal stops them.
-async fn supervise(runner: &Arc<Runner>, selected: &SelectedCluster) -> Result<u8, RunnerError> {
+async fn supervise(runner: &Arc<NodeRunner>, selected: &SelectedCluster) -> Result<u8, NodeRunnerError> {
     let Some(control) = ControlServer::open(&selected.directory())? else {
         eprintln!(
             "cloud-node: another runner has just started in {}; run the command again",
@@ -308,7 +312,7 @@ async fn supervise(runner: &Arc<Runner>, selected: &SelectedCluster) -> Result<u
         );
         return Ok(EXIT_FAILED);
     };
-    let mut signals = ShutdownListener::listen()?;
+    let mut signals = ShutdownSignalListener::listen()?;
     let supervision = runner.supervise();
     tokio::pin!(supervision);
     let is_success = tokio::select! {
@@ -332,11 +336,12 @@ async fn supervise(runner: &Arc<Runner>, selected: &SelectedCluster) -> Result<u
 }
 
 /// Runs as a daemon, controlled through the socket.
-async fn run_in_background(arguments: &UpArguments, selected: SelectedCluster) -> Result<u8, RunnerError> {
+async fn run_in_background(arguments: &StartNodesArguments, selected: SelectedCluster) -> Result<u8, NodeRunnerError> {
     // Start a new session so that the runner outlives the parent shell.
     rustix::process::setsid().map_err(std::io::Error::from)?;
-    let log =
-        CombinedLog::new(RotatingFile::open(&log_path(&selected)).map_err(|source| log_error(&selected, source))?)?;
+    let log = CombinedNodeLog::new(
+        RotatingLogFile::open(&log_path(&selected)).map_err(|source| log_error(&selected, source))?,
+    )?;
     supervise(&build_runner_when_clock_is_set(arguments, &selected, &log).await?, &selected).await
 }
 
@@ -344,17 +349,17 @@ fn log_path(selected: &SelectedCluster) -> PathBuf {
     selected.directory().join("nodes.log")
 }
 
-fn log_error(selected: &SelectedCluster, source: std::io::Error) -> RunnerError {
-    RunnerError::File { path: log_path(selected), source }
+fn log_error(selected: &SelectedCluster, source: std::io::Error) -> NodeRunnerError {
+    NodeRunnerError::File { path: log_path(selected), source }
 }
 
 /// Spawns a background runner and asks it to start the nodes.
 async fn detach(
-    arguments: &UpArguments,
+    arguments: &StartNodesArguments,
     selected: &SelectedCluster,
     nodes: Vec<NodeId>,
     home: Option<&[IpAddr]>,
-) -> Result<u8, RunnerError> {
+) -> Result<u8, NodeRunnerError> {
     image_cloud_base::fs::create_directory(&selected.directory()).map_err(|source| log_error(selected, source))?;
     let log = File::options()
         .create(true)
@@ -367,10 +372,10 @@ async fn detach(
     command.args(selected.file.iter().flat_map(|file| [Path::new("--config"), file]));
     command.args(arguments.place.data.iter().flat_map(|data| [Path::new("--data"), data]));
     // Wait for the clock here so that the message appears on the terminal, not only in the log.
-    drop(build_runner_when_clock_is_set(arguments, selected, &CombinedLog::new(std::io::stderr())?).await?);
+    drop(build_runner_when_clock_is_set(arguments, selected, &CombinedNodeLog::new(std::io::stderr())?).await?);
     let mut runner = command.spawn()?;
     let deadline = now() + RUNNER_START_TIMEOUT;
-    let request = ControlRequest::Start(nodes.clone());
+    let request = RunnerControlRequest::Start(nodes.clone());
     let succeeded = loop {
         if let Some(succeeded) = send_to_runner(&selected.directory(), &request).await? {
             break succeeded;
@@ -390,7 +395,7 @@ async fn detach(
 }
 
 /// Reports each started node whose configured address differs from the one recorded by the cluster.
-async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -> Result<(), RunnerError> {
+async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -> Result<(), NodeRunnerError> {
     let mut moved = BTreeMap::new();
     for status in cluster_for(selected)?.status().await.into_iter().filter_map(|report| report.result.ok()) {
         for peer in status.peers.into_iter().filter(|peer| started.contains(&peer.node)) {
@@ -411,12 +416,12 @@ fn print_next_commands() {
     eprintln!("next: client status      stop: cloud-node down");
 }
 
-pub fn down(arguments: &DownArguments) -> Result<u8, RunnerError> {
+pub fn down(arguments: &StopNodesArguments) -> Result<u8, NodeRunnerError> {
     let nodes = node_ids(&arguments.nodes);
-    run_control_request(&arguments.place, &ControlRequest::Stop(nodes), 0)
+    run_control_request(&arguments.place, &RunnerControlRequest::Stop(nodes), 0)
 }
 
-pub fn restart(arguments: &RestartArguments) -> Result<u8, RunnerError> {
+pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError> {
     let nodes = node_ids(&arguments.nodes);
     if !arguments.yes
         && let Some(warning) = quorum_warning(&arguments.place.select_cluster()?, nodes.as_deref())?
@@ -424,11 +429,11 @@ pub fn restart(arguments: &RestartArguments) -> Result<u8, RunnerError> {
         eprintln!("{warning}");
         return Ok(EXIT_FAILED);
     }
-    run_control_request(&arguments.place, &ControlRequest::Restart(nodes), EXIT_FAILED)
+    run_control_request(&arguments.place, &RunnerControlRequest::Restart(nodes), EXIT_FAILED)
 }
 
 /// Returns a warning if restarting one of `nodes` would break quorum because another node is down.
-fn quorum_warning(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<Option<String>, RunnerError> {
+fn quorum_warning(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<Option<String>, NodeRunnerError> {
     let all_nodes: Vec<NodeId> = selected.config.nodes.iter().map(|node| node.id).collect();
     let (cluster, runtime) = cluster_with_runtime(selected)?;
     runtime.block_on(async {
@@ -451,21 +456,21 @@ fn quorum_warning(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Resul
 
 /// Sends a request to the runner for `directory` and prints its output. Returns whether the request succeeded, or
 /// `None` if there is no runner.
-async fn send_to_runner(directory: &Path, request: &ControlRequest) -> Result<Option<bool>, RunnerError> {
+async fn send_to_runner(directory: &Path, request: &RunnerControlRequest) -> Result<Option<bool>, NodeRunnerError> {
     let result = control_socket::send_request(directory, request, |line| eprintln!("{line}")).await;
-    result.map_err(|source| RunnerError::File { path: directory.to_owned(), source })
+    result.map_err(|source| NodeRunnerError::File { path: directory.to_owned(), source })
 }
 
 fn run_control_request(
     paths: &ClusterPathArguments,
-    request: &ControlRequest,
+    request: &RunnerControlRequest,
     no_runner_exit_code: u8,
-) -> Result<u8, RunnerError> {
+) -> Result<u8, NodeRunnerError> {
     let directory = paths.select_cluster()?.directory();
     runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         match send_to_runner(&directory, request).await? {
             Some(succeeded) => {
-                if *request == ControlRequest::Stop(None) {
+                if *request == RunnerControlRequest::Stop(None) {
                     control_socket::wait_for_exit(&directory).await;
                 }
                 Ok(if succeeded { 0 } else { EXIT_FAILED })
@@ -482,7 +487,7 @@ fn run_control_request(
 }
 
 /// Creates a runtime and a client for the local nodes.
-fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runtime::Runtime), RunnerError> {
+fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runtime::Runtime), NodeRunnerError> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let guard = runtime.enter();
     let cluster = cluster_for(selected)?;
@@ -491,13 +496,13 @@ fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runtime:
 }
 
 /// Creates a client for the local nodes on the current runtime.
-fn cluster_for(selected: &SelectedCluster) -> Result<Cluster, RunnerError> {
+fn cluster_for(selected: &SelectedCluster) -> Result<Cluster, NodeRunnerError> {
     let credentials = ClientCredentials::load(&selected.config, None, None)?;
     let settings = ClientSettings::new(NodeAddress::from_config(&selected.config), rand::random());
     Ok(Cluster::new(ClientSettings { credentials, ..settings })?)
 }
 
-pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
+pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError> {
     let mut selected = arguments.place.select_cluster()?;
     selected.config.secrets = arguments.secrets.clone().or(selected.config.secrets);
     let config = &selected.config;
@@ -521,7 +526,7 @@ pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
         // Best effort: without a runner, there is no process state to show.
         let _ = timeout(
             Duration::from_secs(1),
-            control_socket::send_request(&selected.directory(), &ControlRequest::Status, record_state),
+            control_socket::send_request(&selected.directory(), &RunnerControlRequest::Status, record_state),
         )
         .await;
         let (mut not_ready, mut any_unreachable) = (Vec::new(), false);
@@ -532,7 +537,7 @@ pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
                 (Err(error), process) => {
                     not_ready.push(node);
                     any_unreachable |=
-                        matches!(error, ClientError::Exchange { source: AttemptError::Connection(_), .. });
+                        matches!(error, ClientError::Exchange { source: NodeRequestError::Connection(_), .. });
                     // Ignore the runner's "ready": it describes only the process, and the node itself is not ready.
                     let process = process.filter(|process| !process.starts_with("ready"));
                     process.cloned().unwrap_or_else(|| match error {
@@ -548,8 +553,8 @@ pub fn ready(arguments: &ReadyArguments) -> Result<u8, RunnerError> {
             return Ok(0);
         }
         // Only a coordinator can admit nodes, so there is nothing to suggest without one.
-        let overview =
-            Some(Overview::from_reports(&cluster.status().await)).filter(|overview| overview.coordinator.is_some());
+        let overview = Some(ClusterOverview::from_reports(&cluster.status().await))
+            .filter(|overview| overview.coordinator.is_some());
         let advice = not_ready.into_iter().filter_map(|node| overview.as_ref()?.advice_for(node));
         advice.for_each(|advice| eprintln!("{advice}"));
         // `cloud-node up` does not start nodes that use a secrets bundle.

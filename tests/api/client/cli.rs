@@ -5,14 +5,14 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets;
-use image_cloud_base::protocol::job::{Label, SealFormat};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
-use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, Limits, SealKeys};
+use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, ImageSizeLimits, SealKeys};
 use serde_json::json;
 use testkit::wait::eventually;
 
-use super::fake_node::{AnnounceBehavior, FakeNode, UploadBehavior, fake_output};
+use super::fake_node::{FakeAnnounceBehavior, FakeNode, FakeUploadBehavior, fake_output};
 
 /// Returns a `client` command that runs in `directory` against the given nodes.
 pub fn client_command(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> Command {
@@ -119,9 +119,9 @@ fn each_error_kind_has_a_message_and_exit_code() {
     std::fs::write(directory.path().join("cat.jpg"), b"meow").unwrap();
     let node = FakeNode::start(1);
     let reject_uploads = |code| {
-        let problem = Problem::new(code, "refused by the test");
+        let problem = ProblemDetails::new(code, "refused by the test");
         // Reject several uploads, because the client retries if the first response is slow.
-        node.configure(|script| script.uploads = vec![UploadBehavior::Reject(Box::new(problem)); 9].into());
+        node.configure(|script| script.uploads = vec![FakeUploadBehavior::Reject(Box::new(problem)); 9].into());
     };
     let check = |arguments: &[&str], expected: i32, fragment: &str| {
         let (code, stdout, stderr) = run(directory.path(), &[&node], arguments);
@@ -167,17 +167,20 @@ fn json_mode_prints_errors_as_one_json_line() {
     let id = "07".repeat(16);
     let add = ["incr", "views", "--request-id", &id, "-o", "json"];
 
-    reject_kv_requests(Problem { retry_after_ms: Some(50), ..Problem::new(ProblemCode::NoQuorum, "no quorum") });
+    reject_kv_requests(ProblemDetails {
+        retry_after_ms: Some(50),
+        ..ProblemDetails::new(ProblemCode::NoQuorum, "no quorum")
+    });
     let no_quorum = json!({"code": "no_quorum", "exit_code": 4, "retryable": true, "retry_after_ms": 50});
     check(&["get", "color", "--timeout", "300ms", "-o", "json"], no_quorum);
-    reject_kv_requests(Problem::new(ProblemCode::OutcomeUnknown, "it may be done later"));
+    reject_kv_requests(ProblemDetails::new(ProblemCode::OutcomeUnknown, "it may be done later"));
     check(
         &[&add[..], &["--timeout", "300ms"]].concat(),
         json!({"code": "outcome_unknown", "exit_code": 4, "retryable": false, "request_id": id}),
     );
-    reject_kv_requests(Problem::new(ProblemCode::Conflict, "views is no number"));
+    reject_kv_requests(ProblemDetails::new(ProblemCode::Conflict, "views is no number"));
     check(&add, json!({"code": "conflict", "exit_code": 1, "retryable": false, "request_id": null}));
-    reject_kv_requests(Problem::new(ProblemCode::NotFound, "no such key"));
+    reject_kv_requests(ProblemDetails::new(ProblemCode::NotFound, "no such key"));
     check(&["get", "color", "-o", "json"], json!({"code": "not_found", "exit_code": 3, "retryable": false}));
     check(&["leader", "-o", "json"], json!({"code": "unavailable", "exit_code": 4, "retryable": true}));
     check(&["fail", "9", "--for", "1s", "-o", "json"], json!({"code": "not_found", "exit_code": 3}));
@@ -234,7 +237,7 @@ fn hash_reports_partitioned_node_without_waiting() {
     let lag_message = format!("{} has applied 7 of 10 entries (no quorum for 3.0 s)", nodes[2].url);
     assert!(stderr.contains(&lag_message), "{stderr}");
 
-    nodes[2].configure(|script| script.announce_behavior = AnnounceBehavior::Hang);
+    nodes[2].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Hang);
     let before = nodes[2].received().hash_calls;
     let (code, table, stderr) = hash();
     assert_eq!(code, 0, "{table}{stderr}");
@@ -263,7 +266,7 @@ fn status_shows_all_nodes_as_a_table_and_as_json() {
     let directory = tempfile::tempdir().unwrap();
     let nodes = [1, 2, 3].map(FakeNode::start);
     nodes[0].configure(|script| script.coordinator = Some((4, 2)));
-    nodes[2].configure(|script| script.announce_behavior = AnnounceBehavior::Hang);
+    nodes[2].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Hang);
     let node_refs = [&nodes[0], &nodes[1], &nodes[2]];
     let (code, table, _) = run(directory.path(), &node_refs, &["status"]);
     assert_eq!(code, 0);
@@ -285,7 +288,8 @@ fn interrupt_keeps_completed_results_and_exits_with_130() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
     // The client retries slow requests, so many uploads must hang.
-    let uploads = [UploadBehavior::Ok, UploadBehavior::Ok].into_iter().chain(vec![UploadBehavior::Hang; 99]);
+    let uploads =
+        [FakeUploadBehavior::Ok, FakeUploadBehavior::Ok].into_iter().chain(vec![FakeUploadBehavior::Hang; 99]);
     node.configure(|script| script.uploads = uploads.collect());
     let child = client_command(directory.path(), &[&node], &["1", "5"]).stdout(Stdio::piped()).spawn().unwrap();
     eventually("a request hangs", || (node.received().uploads.len() >= 3).then_some(()));
@@ -310,7 +314,7 @@ fn decrypt_requires_cluster_key_and_inspect_shows_only_public_fields() {
         image_nonce: ImageNonce([2; 32]),
         data_key: DataKey([3; 32]),
     };
-    let sealed = image_cloud_image::encrypt_image(&original, "cat.png", &keys, &Limits::default()).unwrap();
+    let sealed = image_cloud_image::encrypt_image(&original, "cat.png", &keys, &ImageSizeLimits::default()).unwrap();
     std::fs::write(path("sealed.png"), &sealed).unwrap();
 
     let decrypt = ["decrypt", "sealed.png", "--cluster-key", "cluster/cluster.key"];
@@ -352,9 +356,9 @@ fn decrypt_requires_cluster_key_and_inspect_shows_only_public_fields() {
 #[test]
 fn read_label_prints_json() {
     let directory = tempfile::tempdir().unwrap();
-    let label = Label { usernames: vec!["alice".into(), "bob".into()], quota: 5 };
-    let limits = Limits::default();
-    let (form, mut scratch) = (SealFormat::Compact, BufferPool::new(0));
+    let label = ImageLabel { usernames: vec!["alice".into(), "bob".into()], quota: 5 };
+    let limits = ImageSizeLimits::default();
+    let (form, mut scratch) = (SealedImageEncoding::Compact, BufferPool::new(0));
     let labeled = image_cloud_image::label(&small_png(), &label, &limits, form, &mut scratch).unwrap();
     std::fs::write(directory.path().join("labelled.png"), labeled).unwrap();
     std::fs::write(directory.path().join("plain.png"), small_png()).unwrap();

@@ -8,20 +8,22 @@ use std::time::Duration;
 
 use actix_web::dev::ServerHandle;
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
-use image_cloud_base::id::{Incarnation, Load, LogPosition, NodeId, RequestId, Term};
+use image_cloud_base::id::{Incarnation, LogPosition, NodeId, NodeLoad, RequestId, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::event::{Event, EventKind};
-use image_cloud_base::protocol::job::{Announcement, EncryptionResponse, route};
-use image_cloud_base::protocol::kv::{KvItem, ListResponse, StateHash, route as kv_route};
-use image_cloud_base::protocol::ledger::{KeyValue, LedgerTime};
-use image_cloud_base::protocol::problem::Problem;
-use image_cloud_base::protocol::state_sync::FailCommand;
-use image_cloud_base::protocol::status::{Leadership, NodeResources, NodeState, NodeStatus, PeerStatus, RaftRole};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
+use image_cloud_base::protocol::kv::{KvItem, KvListResponse, StateHashResponse, route as kv_route};
+use image_cloud_base::protocol::ledger::{LedgerTime, VersionedKeyValue};
+use image_cloud_base::protocol::problem::ProblemDetails;
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
+use image_cloud_base::protocol::status::{
+    ElectedCoordinator, NodeResources, NodeState, NodeStatus, PeerStatus, RaftRole,
+};
 use image_cloud_client::NodeAddress;
 
 /// How the node responds to job announcements.
 #[derive(Clone, Debug)]
-pub enum AnnounceBehavior {
+pub enum FakeAnnounceBehavior {
     Respond,
     RespondAfter(Duration),
     Hang,
@@ -30,10 +32,10 @@ pub enum AnnounceBehavior {
 
 /// How the node responds to one upload.
 #[derive(Clone, Debug)]
-pub enum UploadBehavior {
+pub enum FakeUploadBehavior {
     Ok,
     OkAfter(Duration),
-    Reject(Box<Problem>),
+    Reject(Box<ProblemDetails>),
     Hang,
     EndlessBody,
     Status(u16),
@@ -41,24 +43,24 @@ pub enum UploadBehavior {
 
 /// The node's scripted behavior and the requests that it has received.
 #[derive(Clone, Debug)]
-pub struct NodeScript {
+pub struct FakeNodeScript {
     pub state: NodeState,
     pub load: f64,
     pub coordinator: Option<(u64, u16)>,
     pub placement: Option<u16>,
-    pub announce_behavior: AnnounceBehavior,
+    pub announce_behavior: FakeAnnounceBehavior,
     /// Responses to upcoming uploads. Defaults to `Ok` once the queue is empty.
-    pub uploads: VecDeque<UploadBehavior>,
+    pub uploads: VecDeque<FakeUploadBehavior>,
     /// If set, the key-value store returns this error instead of its key.
-    pub store_error: Option<Problem>,
+    pub store_error: Option<ProblemDetails>,
     /// The applied entry count reported with the state hash.
     pub applied: u64,
     pub without_quorum_ms: Option<u64>,
-    pub received: RequestLog,
+    pub received: FakeNodeRequestLog,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct RequestLog {
+pub struct FakeNodeRequestLog {
     pub announce_calls: usize,
     pub announced: Vec<RequestId>,
     /// The request ID, query string and body size of each upload.
@@ -70,14 +72,14 @@ pub struct RequestLog {
 pub struct FakeNode {
     pub id: NodeId,
     pub url: String,
-    script: Arc<Mutex<NodeScript>>,
+    script: Arc<Mutex<FakeNodeScript>>,
     handle: ServerHandle,
     thread: Option<JoinHandle<()>>,
 }
 
-struct HandlerState {
+struct FakeNodeHandlerState {
     id: NodeId,
-    script: Arc<Mutex<NodeScript>>,
+    script: Arc<Mutex<FakeNodeScript>>,
 }
 
 impl FakeNode {
@@ -87,20 +89,20 @@ impl FakeNode {
 
     pub fn start_on(id: u16, listener: TcpListener) -> FakeNode {
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let script = Arc::new(Mutex::new(NodeScript {
+        let script = Arc::new(Mutex::new(FakeNodeScript {
             state: NodeState::Active,
             load: 0.0,
             coordinator: None,
             placement: None,
-            announce_behavior: AnnounceBehavior::Respond,
+            announce_behavior: FakeAnnounceBehavior::Respond,
             uploads: VecDeque::new(),
             store_error: None,
             applied: 10,
             without_quorum_ms: None,
-            received: RequestLog::default(),
+            received: FakeNodeRequestLog::default(),
         }));
         let id = NodeId(id);
-        let state = web::Data::new(HandlerState { id, script: script.clone() });
+        let state = web::Data::new(FakeNodeHandlerState { id, script: script.clone() });
         let (sender, receiver) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             let app = move || {
@@ -131,12 +133,12 @@ impl FakeNode {
         NodeAddress { node: None, url: self.url.clone() }
     }
 
-    pub fn configure(&self, update: impl FnOnce(&mut NodeScript)) -> &Self {
+    pub fn configure(&self, update: impl FnOnce(&mut FakeNodeScript)) -> &Self {
         update(&mut self.script.lock().unwrap());
         self
     }
 
-    pub fn received(&self) -> RequestLog {
+    pub fn received(&self) -> FakeNodeRequestLog {
         self.script.lock().unwrap().received.clone()
     }
 }
@@ -150,7 +152,10 @@ impl Drop for FakeNode {
     }
 }
 
-async fn handle_announcements(node: web::Data<HandlerState>, body: web::Json<Announcement>) -> HttpResponse {
+async fn handle_announcements(
+    node: web::Data<FakeNodeHandlerState>,
+    body: web::Json<JobAnnouncementBatch>,
+) -> HttpResponse {
     let script = {
         let mut script = node.script.lock().unwrap();
         script.received.announce_calls += 1;
@@ -158,51 +163,51 @@ async fn handle_announcements(node: web::Data<HandlerState>, body: web::Json<Ann
         script.clone()
     };
     match script.announce_behavior {
-        AnnounceBehavior::Respond => {}
-        AnnounceBehavior::RespondAfter(delay) => tokio::time::sleep(delay).await,
-        AnnounceBehavior::Hang => std::future::pending().await,
-        AnnounceBehavior::InvalidJson => return HttpResponse::Ok().body("{\"hello\": 1}"),
+        FakeAnnounceBehavior::Respond => {}
+        FakeAnnounceBehavior::RespondAfter(delay) => tokio::time::sleep(delay).await,
+        FakeAnnounceBehavior::Hang => std::future::pending().await,
+        FakeAnnounceBehavior::InvalidJson => return HttpResponse::Ok().body("{\"hello\": 1}"),
     }
     let to_response = |request_id| EncryptionResponse {
         request_id,
         node: node.id,
         state: script.state,
-        load: Load::from(script.load),
-        coordinator: script.coordinator.map(|(term, node)| Leadership { term: Term(term), node: NodeId(node) }),
+        load: NodeLoad::from(script.load),
+        coordinator: script.coordinator.map(|(term, node)| ElectedCoordinator { term: Term(term), node: NodeId(node) }),
         placement: script.placement.map(NodeId),
     };
     let responses: Vec<_> = body.requests.iter().map(|request| to_response(request.request_id)).collect();
     HttpResponse::Ok().json(responses)
 }
 
-async fn handle_upload(node: web::Data<HandlerState>, request: HttpRequest, body: web::Bytes) -> HttpResponse {
+async fn handle_upload(node: web::Data<FakeNodeHandlerState>, request: HttpRequest, body: web::Bytes) -> HttpResponse {
     let header = |name: &str| request.headers().get(name).unwrap().to_str().unwrap().to_owned();
     let behavior = {
         let mut script = node.script.lock().unwrap();
         let id = header(route::REQUEST_ID).parse().unwrap();
         let query = request.query_string().to_owned();
         script.received.uploads.push((id, query, body.len()));
-        script.uploads.pop_front().unwrap_or(UploadBehavior::Ok)
+        script.uploads.pop_front().unwrap_or(FakeUploadBehavior::Ok)
     };
     let mut response = HttpResponse::Ok();
     response.insert_header((route::NODE, node.id.to_string())).insert_header((route::JOB_MICROS, "1500"));
     match behavior {
-        UploadBehavior::Ok => {}
-        UploadBehavior::OkAfter(delay) => tokio::time::sleep(delay).await,
-        UploadBehavior::Reject(problem) => return problem_response(&problem),
-        UploadBehavior::Hang => std::future::pending().await,
-        UploadBehavior::EndlessBody => {
+        FakeUploadBehavior::Ok => {}
+        FakeUploadBehavior::OkAfter(delay) => tokio::time::sleep(delay).await,
+        FakeUploadBehavior::Reject(problem) => return problem_response(&problem),
+        FakeUploadBehavior::Hang => std::future::pending().await,
+        FakeUploadBehavior::EndlessBody => {
             let chunks = futures::stream::repeat_with(|| Ok::<_, std::io::Error>(web::Bytes::from_static(&[0; 4096])));
             return response.streaming(chunks);
         }
-        UploadBehavior::Status(status) => {
+        FakeUploadBehavior::Status(status) => {
             return HttpResponse::build(actix_web::http::StatusCode::from_u16(status).unwrap()).body("?");
         }
     }
     response.content_type("image/png").body(fake_output(&body))
 }
 
-fn problem_response(problem: &Problem) -> HttpResponse {
+fn problem_response(problem: &ProblemDetails) -> HttpResponse {
     HttpResponse::build(actix_web::http::StatusCode::from_u16(problem.status).unwrap()).json(problem)
 }
 
@@ -211,9 +216,9 @@ pub fn fake_output(image: &[u8]) -> Vec<u8> {
     [b"done:", image].concat()
 }
 
-async fn handle_status(node: web::Data<HandlerState>) -> HttpResponse {
+async fn handle_status(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
     let script = node.script.lock().unwrap().clone();
-    if matches!(script.announce_behavior, AnnounceBehavior::Hang) {
+    if matches!(script.announce_behavior, FakeAnnounceBehavior::Hang) {
         std::future::pending::<()>().await;
     }
     HttpResponse::Ok().json(NodeStatus {
@@ -230,10 +235,10 @@ async fn handle_status(node: web::Data<HandlerState>) -> HttpResponse {
         lost_majority: Vec::new(),
         role: RaftRole::Follower,
         term: Term(script.coordinator.map_or(0, |(term, _)| term)),
-        coordinator: script.coordinator.map(|(term, node)| Leadership { term: Term(term), node: NodeId(node) }),
+        coordinator: script.coordinator.map(|(term, node)| ElectedCoordinator { term: Term(term), node: NodeId(node) }),
         without_quorum_ms: script.without_quorum_ms,
         cause: None,
-        load: Load::from(script.load),
+        load: NodeLoad::from(script.load),
         workers: 1,
         queued: 0,
         running: 0,
@@ -256,33 +261,36 @@ async fn handle_status(node: web::Data<HandlerState>) -> HttpResponse {
             address: None,
             node: NodeId(3),
             state: NodeState::Active,
-            load: Load::from(0.75),
+            load: NodeLoad::from(0.75),
             last_seen_ms: Some(1234),
             problem: None,
         }],
     })
 }
 
-async fn handle_events(node: web::Data<HandlerState>, request: HttpRequest) -> HttpResponse {
+async fn handle_events(node: web::Data<FakeNodeHandlerState>, request: HttpRequest) -> HttpResponse {
     let since: u64 = request.query_string().strip_prefix("since=").unwrap().parse().unwrap();
-    let event = |seq| Event {
+    let event = |seq| NodeEvent {
         seq,
         at_unix_ms: 0,
         node: node.id,
         term: Term(1),
         state: NodeState::Active,
-        what: EventKind::Alarm { text: "x".into() },
+        what: NodeEventKind::Alarm { text: "x".into() },
     };
     HttpResponse::Ok().json((since..4).map(event).collect::<Vec<_>>())
 }
 
-async fn handle_fail(node: web::Data<HandlerState>, command: web::Json<FailCommand>) -> HttpResponse {
+async fn handle_fail(
+    node: web::Data<FakeNodeHandlerState>,
+    command: web::Json<SimulateFailureRequest>,
+) -> HttpResponse {
     node.script.lock().unwrap().received.fail_durations_ms.push(command.duration_ms);
     HttpResponse::Accepted().json(command.into_inner())
 }
 
 /// Serves a store with a single key, `session`, which expires at the end of 2030.
-async fn handle_kv(node: web::Data<HandlerState>, request: HttpRequest) -> HttpResponse {
+async fn handle_kv(node: web::Data<FakeNodeHandlerState>, request: HttpRequest) -> HttpResponse {
     if let Some(problem) = &node.script.lock().unwrap().store_error {
         return problem_response(problem);
     }
@@ -296,12 +304,13 @@ async fn handle_kv(node: web::Data<HandlerState>, request: HttpRequest) -> HttpR
         return response.body("alice");
     }
     let (key, value) = ("session".into(), "alice".into());
-    let entry = KeyValue { key, value, create_revision: 7, mod_revision: 7, version: 1, expires: Some(expires) };
-    HttpResponse::Ok().json(ListResponse { commit: 7, revision: 7, items: vec![KvItem::from(entry)], more: false })
+    let entry =
+        VersionedKeyValue { key, value, create_revision: 7, mod_revision: 7, version: 1, expires: Some(expires) };
+    HttpResponse::Ok().json(KvListResponse { commit: 7, revision: 7, items: vec![KvItem::from(entry)], more: false })
 }
 
-async fn handle_hash(node: web::Data<HandlerState>) -> HttpResponse {
+async fn handle_hash(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
     let mut script = node.script.lock().unwrap();
     script.received.hash_calls += 1;
-    HttpResponse::Ok().json(StateHash { commit: script.applied, hash: format!("{:064x}", script.applied) })
+    HttpResponse::Ok().json(StateHashResponse { commit: script.applied, hash: format!("{:064x}", script.applied) })
 }

@@ -12,18 +12,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::job::{Label, SealFormat};
-use image_cloud_base::protocol::kv::{Batch, BatchOperation, WatchEvent};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, KvWatchEvent};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::now;
 use image_cloud_client::{
-    AttemptError, ClientError, ClientSettings, Cluster, Consistency, FailTarget, Job, JobOutput, JobSpec, NodeAddress,
-    PlacedBy,
+    ClientError, ClientSettings, Cluster, Job, JobOutput, JobPlacementSource, JobSpec, NodeAddress, NodeRequestError,
+    ReadConsistency, SimulatedFailureTarget,
 };
 use testkit::wait::{WAIT_TIMEOUT, wait_for};
 
-use fake_node::{AnnounceBehavior, FakeNode, UploadBehavior, fake_output};
+use fake_node::{FakeAnnounceBehavior, FakeNode, FakeUploadBehavior, fake_output};
 
 const SEED: u64 = 42;
 
@@ -33,7 +33,7 @@ fn job(number: u128) -> Job {
         id: RequestId(number.to_be_bytes()),
         image: Bytes::from_static(b"a picture"),
         name: "cat.png".into(),
-        work: JobSpec::Seal(SealFormat::Compact),
+        work: JobSpec::Seal(SealedImageEncoding::Compact),
     }
 }
 
@@ -86,7 +86,7 @@ fn futures_are_send_and_cluster_is_shareable() {
         fn assert_send(_: impl Send) {}
         assert_send(cluster.run(job(1)));
         assert_send(cluster.status());
-        assert_send(cluster.fail(FailTarget::Coordinator, Duration::ZERO));
+        assert_send(cluster.fail(SimulatedFailureTarget::Coordinator, Duration::ZERO));
         assert_send(cluster.events(NodeId(1), 0));
         assert_send(cluster.coordinator());
     }
@@ -108,7 +108,7 @@ async fn coordinator_placement_overrides_lowest_load() {
         assert_eq!(output.node, NodeId(3));
         assert_eq!(output.image, fake_output(b"a picture"));
         assert_eq!(output.job_time, Duration::from_micros(1500));
-        assert_eq!(output.attempts[0].placed_by, PlacedBy::Coordinator);
+        assert_eq!(output.attempts[0].placed_by, JobPlacementSource::Coordinator);
         assert_eq!(attempt_outcomes(&output), ["ok"]);
     }
     let is_expected_upload = |query: &str, size| query == "form=compact&name=cat.png" && size == 9;
@@ -121,7 +121,7 @@ async fn coordinator_placement_overrides_lowest_load() {
 #[tokio::test(flavor = "multi_thread")]
 async fn label_request_includes_usernames_and_quota() {
     let nodes: [FakeNode; 1] = start_nodes();
-    let work = JobSpec::Label(Label { usernames: vec!["alice".into(), "bob".into()], quota: 5 });
+    let work = JobSpec::Label(ImageLabel { usernames: vec!["alice".into(), "bob".into()], quota: 5 });
     connect(&nodes).run(Job { work, ..job(1) }).await.unwrap();
     assert_eq!(nodes[0].received().uploads[0].1, "to=alice%2Cbob&quota=5");
 }
@@ -133,7 +133,7 @@ async fn client_picks_least_loaded_node_without_coordinator() {
     nodes[1].configure(|script| script.load = 0.5);
     nodes[2].configure(|script| script.state = NodeState::Recovering);
     let output = connect(&nodes).run(job(1)).await.unwrap();
-    assert_eq!((output.node, output.attempts[0].placed_by), (NodeId(2), PlacedBy::Client));
+    assert_eq!((output.node, output.attempts[0].placed_by), (NodeId(2), JobPlacementSource::Client));
     assert_eq!(nodes[1].received().uploads.len(), 1);
 }
 
@@ -141,11 +141,11 @@ async fn client_picks_least_loaded_node_without_coordinator() {
 async fn hung_coordinator_is_bypassed_after_announce_timeout() {
     let nodes: [FakeNode; 3] = start_nodes();
     set_coordinator(&nodes, 1, 2);
-    nodes[0].configure(|script| script.announce_behavior = AnnounceBehavior::Hang);
+    nodes[0].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Hang);
     let announce_timeout = Duration::from_millis(100);
     let first_client = Cluster::new(ClientSettings { announce_timeout, ..relaxed_settings(&nodes) }).unwrap();
     let first = first_client.run(job(1)).await.unwrap();
-    assert_eq!(first.attempts[0].placed_by, PlacedBy::Client);
+    assert_eq!(first.attempts[0].placed_by, JobPlacementSource::Client);
     assert!(first.attempts[0].announce >= Duration::from_millis(95), "{:?}", first.attempts);
     assert!(first.attempts[0].took < Duration::from_secs(10), "{:?}", first.attempts);
 
@@ -159,10 +159,10 @@ async fn hung_coordinator_is_bypassed_after_announce_timeout() {
     assert!(announce_time < Duration::from_secs(10), "{announce_time:?}");
 
     // The coordinator resumes placement as soon as it responds again.
-    nodes[0].configure(|script| script.announce_behavior = AnnounceBehavior::Respond);
+    nodes[0].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Respond);
     let start = now();
     let mut number = 1000;
-    while cluster.run(job(number)).await.unwrap().attempts[0].placed_by != PlacedBy::Coordinator {
+    while cluster.run(job(number)).await.unwrap().attempts[0].placed_by != JobPlacementSource::Coordinator {
         number += 1;
         assert!(now().since(start) < WAIT_TIMEOUT, "the client never retried the coordinator");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -172,7 +172,7 @@ async fn hung_coordinator_is_bypassed_after_announce_timeout() {
 #[tokio::test(flavor = "multi_thread")]
 async fn probes_of_unresponsive_node_are_rate_limited() {
     let nodes: [FakeNode; 2] = start_nodes();
-    nodes[0].configure(|script| script.announce_behavior = AnnounceBehavior::Hang);
+    nodes[0].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Hang);
     let cluster = connect_with_default_announce_timeouts(&nodes);
     let start = now();
     let mut number = 0;
@@ -189,7 +189,8 @@ async fn probes_of_unresponsive_node_are_rate_limited() {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_node_is_awaited_when_it_is_the_only_node() {
     let nodes: [FakeNode; 1] = start_nodes();
-    nodes[0].configure(|script| script.announce_behavior = AnnounceBehavior::RespondAfter(Duration::from_millis(250)));
+    nodes[0]
+        .configure(|script| script.announce_behavior = FakeAnnounceBehavior::RespondAfter(Duration::from_millis(250)));
     let announce_timeout = Duration::from_millis(100);
     let cluster = Cluster::new(ClientSettings { announce_timeout, ..relaxed_settings(&nodes) }).unwrap();
     for number in 0..3 {
@@ -200,7 +201,7 @@ async fn slow_node_is_awaited_when_it_is_the_only_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_and_unreachable_nodes_are_skipped() {
     let nodes: [FakeNode; 2] = start_nodes();
-    nodes[0].configure(|script| script.announce_behavior = AnnounceBehavior::InvalidJson);
+    nodes[0].configure(|script| script.announce_behavior = FakeAnnounceBehavior::InvalidJson);
     let mut settings = relaxed_settings(&nodes);
     settings.nodes.push(unreachable_address());
     let output = Cluster::new(settings).unwrap().run(job(1)).await.unwrap();
@@ -211,8 +212,8 @@ async fn malformed_and_unreachable_nodes_are_skipped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_is_retried_with_same_id_after_retry_delay() {
     let nodes: [FakeNode; 1] = start_nodes();
-    let busy = Problem { retry_after_ms: Some(60), ..Problem::new(ProblemCode::Busy, "32 jobs wait") };
-    let busy = UploadBehavior::Reject(Box::new(busy));
+    let busy = ProblemDetails { retry_after_ms: Some(60), ..ProblemDetails::new(ProblemCode::Busy, "32 jobs wait") };
+    let busy = FakeUploadBehavior::Reject(Box::new(busy));
     nodes[0].configure(|script| script.uploads = [busy.clone(), busy].into());
     let start = now();
     let output = connect(&nodes).run(job(77)).await.unwrap();
@@ -227,7 +228,7 @@ async fn busy_is_retried_with_same_id_after_retry_delay() {
 async fn hung_upload_fails_over_to_another_node() {
     let nodes: [FakeNode; 2] = start_nodes();
     set_coordinator(&nodes, 1, 2);
-    nodes[1].configure(|script| script.uploads = [UploadBehavior::Hang].into());
+    nodes[1].configure(|script| script.uploads = [FakeUploadBehavior::Hang].into());
     let attempt_timeout = Duration::from_secs(2);
     let cluster = Cluster::new(ClientSettings { attempt_timeout, ..relaxed_settings(&nodes) }).unwrap();
     let output = cluster.run(job(5)).await.unwrap();
@@ -235,7 +236,7 @@ async fn hung_upload_fails_over_to_another_node() {
     let path: Vec<_> = output.attempts.iter().map(|attempt| (attempt.node, attempt.placed_by)).collect();
     assert_eq!(
         path,
-        [(Some(NodeId(2)), PlacedBy::Coordinator), (Some(NodeId(1)), PlacedBy::Client)],
+        [(Some(NodeId(2)), JobPlacementSource::Coordinator), (Some(NodeId(1)), JobPlacementSource::Client)],
         "the client must avoid node 2 even though the coordinator still selects it"
     );
     assert!(output.attempts[0].took >= attempt_timeout);
@@ -244,7 +245,7 @@ async fn hung_upload_fails_over_to_another_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn attempt_timeout_adapts_to_slow_jobs() {
     let nodes: [FakeNode; 1] = start_nodes();
-    let slow = UploadBehavior::OkAfter(Duration::from_millis(700));
+    let slow = FakeUploadBehavior::OkAfter(Duration::from_millis(700));
     nodes[0].configure(|script| script.uploads = std::iter::repeat_n(slow, 20).collect());
     let cluster =
         Cluster::new(ClientSettings { attempt_timeout: Duration::from_millis(200), ..relaxed_settings(&nodes) })
@@ -260,11 +261,11 @@ async fn attempt_timeout_adapts_to_slow_jobs() {
 async fn non_retryable_error_fails_immediately() {
     let nodes: [FakeNode; 2] = start_nodes();
     for node in &nodes {
-        let problem = Problem::new(ProblemCode::BadImage, "not an image that can be read");
-        node.configure(|script| script.uploads = [UploadBehavior::Reject(Box::new(problem))].into());
+        let problem = ProblemDetails::new(ProblemCode::BadImage, "not an image that can be read");
+        node.configure(|script| script.uploads = [FakeUploadBehavior::Reject(Box::new(problem))].into());
     }
     let error = connect(&nodes).run(job(1)).await.unwrap_err();
-    assert!(matches!(&error.last, AttemptError::Refused(problem) if problem.code == ProblemCode::BadImage));
+    assert!(matches!(&error.last, NodeRequestError::Refused(problem) if problem.code == ProblemCode::BadImage));
     assert_eq!(error.attempts.len(), 1);
     assert_eq!(error.attempts[0].failure.as_deref(), Some("bad_image"));
     assert_eq!(nodes.iter().map(|node| node.received().uploads.len()).sum::<usize>(), 1);
@@ -273,7 +274,8 @@ async fn non_retryable_error_fails_immediately() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bare_http_error_is_retried_only_for_5xx() {
     let nodes: [FakeNode; 1] = start_nodes();
-    nodes[0].configure(|script| script.uploads = [UploadBehavior::Status(502), UploadBehavior::Status(418)].into());
+    nodes[0]
+        .configure(|script| script.uploads = [FakeUploadBehavior::Status(502), FakeUploadBehavior::Status(418)].into());
     let error = connect(&nodes).run(job(1)).await.unwrap_err();
     let codes: Vec<_> = error.attempts.iter().map(|attempt| attempt.failure.as_deref().unwrap()).collect();
     assert_eq!(codes, ["http_502", "http_418"]);
@@ -282,10 +284,10 @@ async fn bare_http_error_is_retried_only_for_5xx() {
 #[tokio::test(flavor = "multi_thread")]
 async fn endless_response_is_aborted_at_size_limit() {
     let nodes: [FakeNode; 1] = start_nodes();
-    nodes[0].configure(|script| script.uploads = [UploadBehavior::EndlessBody].into());
+    nodes[0].configure(|script| script.uploads = [FakeUploadBehavior::EndlessBody].into());
     let cluster = Cluster::new(ClientSettings { answer_limit: 100_000, ..relaxed_settings(&nodes) }).unwrap();
     let error = cluster.run(job(1)).await.unwrap_err();
-    assert!(matches!(error.last, AttemptError::AnswerTooLarge { limit: 100_000, .. }), "{error}");
+    assert!(matches!(error.last, NodeRequestError::AnswerTooLarge { limit: 100_000, .. }), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -301,7 +303,7 @@ async fn deadline_bounds_all_attempts() {
     assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
     assert!(error.attempts.len() >= 2, "{error:?}");
     assert!(error.attempts.iter().all(|attempt| attempt.node.is_none()));
-    assert!(matches!(error.last, AttemptError::NoNode), "{error}");
+    assert!(matches!(error.last, NodeRequestError::NoNode), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -329,7 +331,9 @@ async fn announcements_are_batched_and_reach_every_node() {
     const REQUESTS: usize = 400;
     let nodes: [FakeNode; 3] = start_nodes();
     for node in &nodes {
-        node.configure(|script| script.announce_behavior = AnnounceBehavior::RespondAfter(Duration::from_millis(5)));
+        node.configure(|script| {
+            script.announce_behavior = FakeAnnounceBehavior::RespondAfter(Duration::from_millis(5))
+        });
     }
     let cluster = connect(&nodes);
     let results = join_all((0..REQUESTS as u128).map(|number| cluster.run(job(number)))).await;
@@ -360,7 +364,7 @@ async fn concurrent_requests_without_coordinator_are_spread_across_nodes() {
 async fn status_lists_every_node_and_commands_reach_their_target() {
     let nodes: [FakeNode; 3] = start_nodes();
     set_coordinator(&nodes, 2, 1);
-    nodes[2].configure(|script| script.announce_behavior = AnnounceBehavior::Hang);
+    nodes[2].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Hang);
     let mut settings = relaxed_settings(&nodes);
     settings.query_timeout = Duration::from_secs(2);
     settings.nodes.push(unreachable_address());
@@ -372,10 +376,10 @@ async fn status_lists_every_node_and_commands_reach_their_target() {
     assert!(reports[2].result.as_ref().unwrap_err().contains("2000 ms"));
     assert!(reports[3].result.as_ref().unwrap_err().contains("refused"), "{:?}", reports[3]);
 
-    assert_eq!(cluster.fail(FailTarget::Coordinator, Duration::from_secs(5)).await.unwrap(), NodeId(2));
+    assert_eq!(cluster.fail(SimulatedFailureTarget::Coordinator, Duration::from_secs(5)).await.unwrap(), NodeId(2));
     assert_eq!(nodes[1].received().fail_durations_ms, [5000]);
-    assert_eq!(cluster.fail(FailTarget::Node(NodeId(1)), Duration::from_secs(1)).await.unwrap(), NodeId(1));
-    let error = cluster.fail(FailTarget::Node(NodeId(9)), Duration::from_secs(1)).await.unwrap_err();
+    assert_eq!(cluster.fail(SimulatedFailureTarget::Node(NodeId(1)), Duration::from_secs(1)).await.unwrap(), NodeId(1));
+    let error = cluster.fail(SimulatedFailureTarget::Node(NodeId(9)), Duration::from_secs(1)).await.unwrap_err();
     assert!(matches!(error, ClientError::UnknownNode { .. }), "{error}");
 
     let events = cluster.events(NodeId(1), 2).await.unwrap();
@@ -394,7 +398,7 @@ async fn empty_or_invalid_node_list_is_rejected() {
 async fn redirect_to_different_scheme_is_not_followed() {
     let nodes = vec![start_canned_node(Some(redirect_response("https://127.0.0.1:1"))).await.0];
     let cluster = Cluster::new(ClientSettings::new(nodes, SEED)).unwrap();
-    let error = cluster.get_key("color", Consistency::Linearizable).await.unwrap_err().to_string();
+    let error = cluster.get_key("color", ReadConsistency::Linearizable).await.unwrap_err().to_string();
     assert!(error.contains("https://127.0.0.1:1, which is not http: that is not followed"), "{error}");
 }
 
@@ -404,7 +408,7 @@ async fn redirect_to_different_scheme_is_not_followed() {
 async fn possibly_applied_write_is_not_reported_as_rejected() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    let problem = Problem::new(ProblemCode::NoQuorum, "no quorum");
+    let problem = ProblemDetails::new(ProblemCode::NoQuorum, "no quorum");
     let response = http_response("503 Service Unavailable", &serde_json::to_string(&problem).unwrap());
     // Starts a node that drops the given number of connections after reading the request, and rejects all later
     // requests.
@@ -423,7 +427,7 @@ async fn possibly_applied_write_is_not_reported_as_rejected() {
         });
         url.parse::<NodeAddress>().unwrap()
     };
-    let batch = Batch { operations: vec![BatchOperation::Add { key: "views".into(), by: 1, floor: None }] };
+    let batch = KvAtomicBatch { operations: vec![KvBatchOperation::Add { key: "views".into(), by: 1, floor: None }] };
     for (connections_to_drop, expected) in [(0, ProblemCode::NoQuorum), (1, ProblemCode::OutcomeUnknown)] {
         let id = RequestId([7; 16]);
         let error = wait_for("the write is rejected", async || {
@@ -471,7 +475,10 @@ fn http_response(status: &str, body: &str) -> String {
 
 /// Returns a follower's redirect to the leader at this URL.
 fn redirect_response(leader: &str) -> String {
-    let problem = Problem { leader: Some(leader.to_owned()), ..Problem::new(ProblemCode::NotLeader, "node 2 leads") };
+    let problem = ProblemDetails {
+        leader: Some(leader.to_owned()),
+        ..ProblemDetails::new(ProblemCode::NotLeader, "node 2 leads")
+    };
     http_response("307 Temporary Redirect", &serde_json::to_string(&problem).unwrap())
 }
 
@@ -485,7 +492,7 @@ async fn unresponsive_leader_is_retried_last() {
     let (other, other_request_count) = start_canned_node(Some(written)).await;
     let nodes = vec![start_canned_node(Some(follower)).await.0, unresponsive, other];
     let cluster = Cluster::new(ClientSettings::new(nodes, SEED)).unwrap();
-    cluster.write(RequestId([7; 16]), &Batch { operations: Vec::new() }).await.unwrap();
+    cluster.write(RequestId([7; 16]), &KvAtomicBatch { operations: Vec::new() }).await.unwrap();
     // If the other node is also slow, the client retries both.
     assert!(request_count.load(Ordering::Relaxed) == 1 || other_request_count.load(Ordering::Relaxed) > 1);
 }
@@ -494,9 +501,10 @@ async fn unresponsive_leader_is_retried_last() {
 #[tokio::test(flavor = "multi_thread")]
 async fn retries_always_back_off() {
     let (unresponsive, _) = start_canned_node(None).await;
-    let error_response =
-        |code| http_response("503 Service Unavailable", &serde_json::to_string(&Problem::new(code, "?")).unwrap());
-    let starting_up = Problem::new(ProblemCode::NoQuorum, "no quorum: waits for node 3").retry_after(50);
+    let error_response = |code| {
+        http_response("503 Service Unavailable", &serde_json::to_string(&ProblemDetails::new(code, "?")).unwrap())
+    };
+    let starting_up = ProblemDetails::new(ProblemCode::NoQuorum, "no quorum: waits for node 3").retry_after(50);
     let responses = [
         error_response(ProblemCode::NoClusterId),
         error_response(ProblemCode::NoLeader),
@@ -525,7 +533,7 @@ async fn timed_out_write_reports_unknown_outcome() {
     let nodes = vec![start_canned_node(None).await.0];
     let settings = ClientSettings { request_deadline: Duration::from_millis(300), ..ClientSettings::new(nodes, SEED) };
     let id = RequestId([7; 16]);
-    let error = Cluster::new(settings).unwrap().write(id, &Batch { operations: Vec::new() }).await.unwrap_err();
+    let error = Cluster::new(settings).unwrap().write(id, &KvAtomicBatch { operations: Vec::new() }).await.unwrap_err();
     assert_eq!(error.problem_code(), Some(ProblemCode::OutcomeUnknown), "{error}");
     assert!(error.to_string().contains(&format!("repeat it with --request-id {id}")), "{error}");
 }
@@ -549,7 +557,7 @@ fn serve_events_once(text: String) -> (NodeAddress, std::thread::JoinHandle<Stri
 }
 
 fn change_event(revision: u64, key: &str) -> String {
-    let change = WatchEvent { revision, key: key.to_owned(), item: None };
+    let change = KvWatchEvent { revision, key: key.to_owned(), item: None };
     format!("data: {}\n\n", serde_json::to_string(&change).unwrap())
 }
 
@@ -590,7 +598,7 @@ async fn oversized_and_malformed_watch_events_are_errors() {
             .expect("timed out waiting for the error")
             .unwrap_err();
         let ClientError::Exchange { source, .. } = &error else { panic!("{error}") };
-        assert!(matches!(source, AttemptError::AnswerTooLarge { .. } | AttemptError::BadAnswer(_)), "{error}");
+        assert!(matches!(source, NodeRequestError::AnswerTooLarge { .. } | NodeRequestError::BadAnswer(_)), "{error}");
         thread.join().unwrap();
     }
 }

@@ -9,26 +9,26 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use image_cloud_base::config::secrets::{CertificateAuthority, Credentials, Validity};
-use image_cloud_base::id::{Load, LogPosition, MemberId, NodeId, Term};
+use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity, NodeTlsCredentials};
+use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionCause, ElectionMessage, ElectionResult, Heartbeat};
-use image_cloud_base::protocol::frame::RaftLane;
+use image_cloud_base::protocol::frame::RaftConnectionKind;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::unix_millis;
 use image_cloud_core::election::RaftView;
 use image_cloud_core::membership::Membership;
 use image_cloud_node::admin::data_dir::DataDir;
-use image_cloud_node::daemon::log_position::RaftLogSource;
+use image_cloud_node::daemon::log_position::WeakRaftHandle;
 use image_cloud_node::raft::state::MAX_ELECTION_HISTORY;
 use image_cloud_node::raft::{
-    CampaignError, Command, LeadershipTransferError, RaftConfig, RaftNode, RaftTransport, TransportError,
+    ElectionCampaignError, LeadershipTransferError, RaftCommand, RaftConfig, RaftNode, RaftTransport, TransportError,
 };
-use image_cloud_node::transport::listener::{self, ListenerConfig, PeerMessageHandler};
-use image_cloud_node::transport::{NetworkFaults, NetworkGate, NodeTls, PeerPool, RpcError, TransportConfig};
+use image_cloud_node::transport::listener::{self, PeerListenerConfig, PeerMessageHandler};
+use image_cloud_node::transport::{FailureGate, NetworkFaults, NodeTlsConfig, PeerPool, RpcError, TransportConfig};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -58,22 +58,22 @@ impl RaftTransport for FaultyTransport {
     fn call(
         &self,
         to: MemberId,
-        lane: RaftLane,
+        lane: RaftConnectionKind,
         request: Vec<u8>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
         let peer_pool = self.peer_pool.clone();
-        if lane == RaftLane::Snapshot {
+        if lane == RaftConnectionKind::Snapshot {
             self.snapshot_chunks.fetch_add(1, Ordering::Relaxed);
         }
         let decrement = |remaining: u64| remaining.checked_sub(1);
-        if lane == RaftLane::Vote
+        if lane == RaftConnectionKind::Vote
             && self.vote_budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).is_err()
         {
             self.dropped_votes.fetch_add(1, Ordering::Relaxed);
             return Box::pin(async { Err(TransportError::Unreachable("vote dropped by test".into())) });
         }
-        if lane == RaftLane::Append && self.drop_appends.load(Ordering::Relaxed) {
+        if lane == RaftConnectionKind::Append && self.drop_appends.load(Ordering::Relaxed) {
             return Box::pin(async { Err(TransportError::Unreachable("append dropped by test".into())) });
         }
         Box::pin(async move {
@@ -87,18 +87,18 @@ impl RaftTransport for FaultyTransport {
 
 /// Messages received by a node.
 #[derive(Default)]
-pub struct ReceivedMessages {
+pub struct ReceivedPeerMessages {
     pub heartbeats: Vec<Heartbeat>,
     pub closed: Vec<MemberId>,
     pub elections: Vec<(MemberId, ElectionMessage)>,
 }
 
-struct InboundHandler {
+struct TestPeerMessageHandler {
     raft: Arc<RaftNode>,
-    received: Arc<Mutex<ReceivedMessages>>,
+    received: Arc<Mutex<ReceivedPeerMessages>>,
 }
 
-impl PeerMessageHandler for InboundHandler {
+impl PeerMessageHandler for TestPeerMessageHandler {
     fn heartbeat(&self, heartbeat: Heartbeat) {
         self.received.lock().unwrap().heartbeats.push(heartbeat);
     }
@@ -134,17 +134,17 @@ impl PeerMessageHandler for InboundHandler {
     }
 }
 
-pub struct RunningNode {
+pub struct RunningRaftNode {
     pub raft: Arc<RaftNode>,
     pub peer_pool: PeerPool,
-    pub gate: NetworkGate,
-    pub received: Arc<Mutex<ReceivedMessages>>,
+    pub gate: FailureGate,
+    pub received: Arc<Mutex<ReceivedPeerMessages>>,
     pub member: MemberId,
     runtime: Option<Runtime>,
     _data: DataDir,
 }
 
-impl RunningNode {
+impl RunningRaftNode {
     pub fn view(&self) -> RaftView {
         self.raft.views().borrow().clone()
     }
@@ -160,14 +160,18 @@ impl RunningNode {
 
     /// Starts a campaign, retrying if Raft times out. A call that timed out has not started an election.
     #[track_caller]
-    pub fn campaign(&self, campaign: CampaignKind, vacancy: Option<Leadership>) -> Result<(), CampaignError> {
+    pub fn campaign(
+        &self,
+        campaign: CampaignKind,
+        vacancy: Option<ElectedCoordinator>,
+    ) -> Result<(), ElectionCampaignError> {
         eventually("Raft responds to the campaign request", || {
             let result = self.block_on(self.raft.group().campaign(campaign, vacancy));
-            (!matches!(result, Err(CampaignError::Hung(_)))).then_some(result)
+            (!matches!(result, Err(ElectionCampaignError::Hung(_)))).then_some(result)
         })
     }
 
-    /// Transfers leadership, retrying like [`RunningNode::campaign`].
+    /// Transfers leadership, retrying like [`RunningRaftNode::campaign`].
     #[track_caller]
     pub fn transfer_leadership(&self, to: MemberId) -> Result<(), LeadershipTransferError> {
         eventually("Raft responds to the transfer request", || {
@@ -176,13 +180,13 @@ impl RunningNode {
         })
     }
 
-    /// Returns the applied markers, as passed to [`RunningNode::propose`].
+    /// Returns the applied markers, as passed to [`RunningRaftNode::propose`].
     pub fn applied_markers(&self) -> Vec<u64> {
         self.raft.elections().iter().map(|result| result.took_micros).collect()
     }
 }
 
-impl Drop for RunningNode {
+impl Drop for RunningRaftNode {
     fn drop(&mut self) {
         // Like `kill -9`: all tasks are dropped immediately, without notifying peers.
         if let Some(runtime) = self.runtime.take() {
@@ -192,9 +196,9 @@ impl Drop for RunningNode {
 }
 
 /// Builds a command that tests can identify by its marker.
-pub fn marker_command(marker: u64) -> Command {
-    Command::RecordElection(ElectionResult {
-        coordinator: Leadership { term: Term(0), node: NodeId(1) },
+pub fn marker_command(marker: u64) -> RaftCommand {
+    RaftCommand::RecordElection(ElectionResult {
+        coordinator: ElectedCoordinator { term: Term(0), node: NodeId(1) },
         vacancy: None,
         caller: None,
         cause: ElectionCause::NoCoordinator,
@@ -212,8 +216,8 @@ pub fn heartbeat(member: MemberId, sequence: u64) -> Heartbeat {
         member,
         sequence,
         state: NodeState::Active,
-        load: Load::from_hundredths(50),
-        pressure: Load::default(),
+        load: NodeLoad::from_hundredths(50),
+        pressure: NodeLoad::default(),
         workers: 1,
         jobs_accepted: 0,
         unix_ms: 0,
@@ -224,12 +228,12 @@ pub fn heartbeat(member: MemberId, sequence: u64) -> Heartbeat {
 }
 
 /// A cluster whose data directories and addresses persist across node restarts.
-pub struct RaftCluster {
+pub struct RaftTestCluster {
     root: tempfile::TempDir,
     addresses: BTreeMap<NodeId, SocketAddr>,
     /// Listeners held until each node first starts, so that other tests cannot take the ports.
     reserved_ports: BTreeMap<NodeId, std::net::TcpListener>,
-    pub nodes: BTreeMap<NodeId, RunningNode>,
+    pub nodes: BTreeMap<NodeId, RunningRaftNode>,
     ca: CertificateAuthority,
     pub snapshot_after: u64,
     pub keep_after_snapshot: u64,
@@ -243,14 +247,14 @@ pub struct RaftCluster {
     pub dropped_votes: Arc<AtomicU64>,
 }
 
-impl RaftCluster {
-    pub fn new(count: u16) -> RaftCluster {
-        let mut cluster = RaftCluster {
+impl RaftTestCluster {
+    pub fn new(count: u16) -> RaftTestCluster {
+        let mut cluster = RaftTestCluster {
             root: tempfile::tempdir().unwrap(),
             addresses: BTreeMap::new(),
             reserved_ports: BTreeMap::new(),
             nodes: BTreeMap::new(),
-            ca: CertificateAuthority::generate(Validity::for_ca(unix_millis() / 1000)).unwrap(),
+            ca: CertificateAuthority::generate(CertificateValidity::for_ca(unix_millis() / 1000)).unwrap(),
             snapshot_after: 7_000,
             keep_after_snapshot: 1_000,
             snapshot_chunks: Arc::default(),
@@ -267,8 +271,8 @@ impl RaftCluster {
     }
 
     /// Starts all nodes and bootstraps the cluster with node 1 as leader.
-    pub fn bootstrapped(count: u16) -> RaftCluster {
-        let mut cluster = RaftCluster::new(count);
+    pub fn bootstrapped(count: u16) -> RaftTestCluster {
+        let mut cluster = RaftTestCluster::new(count);
         cluster.start_all();
         cluster.bootstrap();
         cluster
@@ -283,7 +287,7 @@ impl RaftCluster {
     pub fn bootstrap(&self) {
         let result = self.node(1).block_on(self.node(1).raft.group().initialize(self.initial_members()));
         // On a slow disk the call may time out, but initialization continues in the background.
-        assert!(matches!(result, Ok(()) | Err(CampaignError::Hung(_))), "{result:?}");
+        assert!(matches!(result, Ok(()) | Err(ElectionCampaignError::Hung(_))), "{result:?}");
         self.wait_for_leader(1);
     }
 
@@ -315,9 +319,9 @@ impl RaftCluster {
         settings.keep_after_snapshot = self.keep_after_snapshot;
         (settings.election_min, settings.election_max) = (LEADER_LEASE * 3 / 2, LEADER_LEASE * 2);
         settings.waiting_writes = MAX_PENDING_WRITES;
-        let gate = NetworkGate::default();
+        let gate = FailureGate::default();
         let faults = NetworkFaults::new(self.addresses.keys().copied().filter(|id| *id != node), 1);
-        let received = Arc::new(Mutex::new(ReceivedMessages::default()));
+        let received = Arc::new(Mutex::new(ReceivedPeerMessages::default()));
         let peers = self
             .addresses
             .iter()
@@ -332,7 +336,7 @@ impl RaftCluster {
         let (snapshot_chunks, drop_appends) = (self.snapshot_chunks.clone(), self.drop_appends.clone());
         let (vote_budget, dropped_votes) = (self.vote_budget.clone(), self.dropped_votes.clone());
         let (raft, peer_pool) = runtime.block_on(async {
-            let logs = Arc::new(RaftLogSource::new(ClusterVersion::OLDEST));
+            let logs = Arc::new(WeakRaftHandle::new(ClusterVersion::OLDEST));
             let peer_pool = PeerPool::open(
                 &TransportConfig {
                     me: member,
@@ -360,11 +364,11 @@ impl RaftCluster {
                 }
                 None => TcpListener::bind(address).await.unwrap(),
             };
-            let inbound = Arc::new(InboundHandler { raft: raft.clone(), received: received.clone() });
+            let inbound = Arc::new(TestPeerMessageHandler { raft: raft.clone(), received: received.clone() });
             let handshake_timeout = CONNECT_TIMEOUT;
             let membership = raft.memberships();
             let own_status = peer_pool.membership_status();
-            let settings = ListenerConfig {
+            let settings = PeerListenerConfig {
                 me: member,
                 place: addresses,
                 nodes,
@@ -379,16 +383,19 @@ impl RaftCluster {
             tokio::spawn(listener::serve(socket, settings, gate.clone(), faults, inbound));
             (raft, peer_pool)
         });
-        self.nodes
-            .insert(node, RunningNode { raft, peer_pool, gate, received, member, runtime: Some(runtime), _data: data });
+        self.nodes.insert(
+            node,
+            RunningRaftNode { raft, peer_pool, gate, received, member, runtime: Some(runtime), _data: data },
+        );
     }
 
-    fn tls(&self, node: NodeId) -> NodeTls {
+    fn tls(&self, node: NodeId) -> NodeTlsConfig {
         let now_s = unix_millis() / 1000;
-        let issued = self.ca.issue(node, &[], Validity::for_node(now_s)).unwrap();
+        let issued = self.ca.issue(node, &[], CertificateValidity::for_node(now_s)).unwrap();
         let ca_pem = self.ca.certificate_pem();
-        let credentials = Credentials::new(node, ca_pem, &issued.certificate_pem, &issued.key_pem, now_s).unwrap();
-        NodeTls::new(&credentials).unwrap()
+        let credentials =
+            NodeTlsCredentials::new(node, ca_pem, &issued.certificate_pem, &issued.key_pem, now_s).unwrap();
+        NodeTlsConfig::new(&credentials).unwrap()
     }
 
     /// Kills a node without notifying its peers.
@@ -401,7 +408,7 @@ impl RaftCluster {
         std::fs::remove_dir_all(self.data_path(node)).unwrap();
     }
 
-    pub fn node(&self, node: u16) -> &RunningNode {
+    pub fn node(&self, node: u16) -> &RunningRaftNode {
         &self.nodes[&NodeId(node)]
     }
 

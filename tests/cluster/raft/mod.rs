@@ -11,23 +11,23 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use futures::poll;
 use image_cloud_base::id::{NodeId, RequestId, Term};
-use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, RoundId};
-use image_cloud_base::protocol::ledger::{KvOperation, KvResult, WriteCommand as LedgerWrite};
+use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ElectionRoundId};
+use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, LedgerWriteCommand as LedgerWrite};
 use image_cloud_base::protocol::state_sync::StateSync;
-use image_cloud_base::protocol::status::Leadership;
-use image_cloud_core::failure_detector::ProbeOutcome;
-use image_cloud_node::raft::{CampaignError, LeadershipTransferError, ProposeError, RaftNode};
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_core::failure_detector::PortProbeOutcome;
+use image_cloud_node::raft::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftNode};
 use image_cloud_node::transport::{RpcError, probe};
 
-use self::harness::{LEADER_LEASE, MAX_PENDING_WRITES, RaftCluster, WAIT_TIMEOUT, eventually, heartbeat, wait_for};
+use self::harness::{LEADER_LEASE, MAX_PENDING_WRITES, RaftTestCluster, WAIT_TIMEOUT, eventually, heartbeat, wait_for};
 
 /// Campaigns like the election core, retrying after each rejection until the node is leader. Once the term has
 /// advanced, the election is given time to finish, because a retry would cost another term.
 fn campaign_until_elected(
-    cluster: &RaftCluster,
+    cluster: &RaftTestCluster,
     node: u16,
     campaign: CampaignKind,
-    vacancy: Option<Leadership>,
+    vacancy: Option<ElectedCoordinator>,
 ) -> Term {
     let candidate = cluster.node(node);
     let initial_term = candidate.view().term;
@@ -49,13 +49,13 @@ fn campaign_until_elected(
     })
 }
 
-fn leadership(term: Term, node: u16) -> Option<Leadership> {
-    Some(Leadership { term, node: NodeId(node) })
+fn leadership(term: Term, node: u16) -> Option<ElectedCoordinator> {
+    Some(ElectedCoordinator { term, node: NodeId(node) })
 }
 
 #[test]
 fn bootstrap_elects_leader_and_assigns_cluster_id() {
-    let cluster = RaftCluster::bootstrapped(3);
+    let cluster = RaftTestCluster::bootstrapped(3);
     cluster.commit(1, 7);
     cluster.wait_for_applied(&[7]);
 
@@ -71,13 +71,13 @@ fn bootstrap_elects_leader_and_assigns_cluster_id() {
 
     eventually("a second bootstrap is rejected as already initialized", || {
         let result = cluster.node(2).block_on(cluster.node(2).raft.group().initialize(cluster.initial_members()));
-        matches!(result, Err(CampaignError::AlreadyInitialised { .. })).then_some(())
+        matches!(result, Err(ElectionCampaignError::AlreadyInitialised { .. })).then_some(())
     });
 }
 
 #[test]
 fn concurrent_bootstrap_elects_one_leader() {
-    let mut cluster = RaftCluster::new(3);
+    let mut cluster = RaftTestCluster::new(3);
     cluster.start_all();
     let members = cluster.initial_members();
     for node in [1, 2] {
@@ -94,7 +94,7 @@ fn concurrent_bootstrap_elects_one_leader() {
 
 #[test]
 fn confirmed_failure_elects_immediately_without_data_loss() {
-    let mut cluster = RaftCluster::bootstrapped(3);
+    let mut cluster = RaftTestCluster::bootstrapped(3);
     let term = cluster.wait_for_leader(1);
     cluster.commit(1, 1);
     cluster.wait_for_applied(&[1]);
@@ -118,7 +118,7 @@ fn confirmed_failure_elects_immediately_without_data_loss() {
 /// switch.
 #[test]
 fn leader_without_appends_is_replaced_immediately() {
-    let mut cluster = RaftCluster::bootstrapped(3);
+    let mut cluster = RaftTestCluster::bootstrapped(3);
     let first_term = cluster.wait_for_leader(1);
     cluster.commit(1, 1);
     cluster.wait_for_applied(&[1]);
@@ -143,20 +143,20 @@ fn leader_without_appends_is_replaced_immediately() {
 
 #[test]
 fn campaign_for_mismatched_vacancy_is_rejected() {
-    let cluster = RaftCluster::bootstrapped(3);
+    let cluster = RaftTestCluster::bootstrapped(3);
     let term = cluster.wait_for_leader(1);
     let node = cluster.node(2);
     for vacancy in [leadership(Term(term.0 - 1), 1), leadership(term, 3), leadership(Term(term.0 + 1), 1)] {
         let result = node.campaign(CampaignKind::AgreedDeath, vacancy);
-        assert!(matches!(result, Err(CampaignError::Moved { .. })), "{vacancy:?}: {result:?}");
+        assert!(matches!(result, Err(ElectionCampaignError::Moved { .. })), "{vacancy:?}: {result:?}");
     }
-    assert_eq!(node.campaign(CampaignKind::AgreedDeath, None), Err(CampaignError::NoVacancy));
+    assert_eq!(node.campaign(CampaignKind::AgreedDeath, None), Err(ElectionCampaignError::NoVacancy));
     assert_eq!(cluster.wait_for_leader(1), term);
 }
 
 #[test]
 fn confirmed_failure_does_not_bypass_log_check() {
-    let mut cluster = RaftCluster::bootstrapped(3);
+    let mut cluster = RaftTestCluster::bootstrapped(3);
     let term = cluster.wait_for_leader(1);
     cluster.commit(1, 1);
     cluster.wait_for_applied(&[1]);
@@ -184,7 +184,7 @@ fn confirmed_failure_does_not_bypass_log_check() {
 
 #[test]
 fn pre_vote_does_not_depose_healthy_leader() {
-    let cluster = RaftCluster::bootstrapped(3);
+    let cluster = RaftTestCluster::bootstrapped(3);
     let term = cluster.wait_for_leader(1);
     // Run for longer than an unrenewed lease would last.
     let deadline = Instant::now() + LEADER_LEASE * 3 / 2;
@@ -201,7 +201,7 @@ fn pre_vote_does_not_depose_healthy_leader() {
 
 #[test]
 fn pre_vote_succeeds_after_lease_expires() {
-    let mut cluster = RaftCluster::bootstrapped(3);
+    let mut cluster = RaftTestCluster::bootstrapped(3);
     let term = cluster.wait_for_leader(1);
     cluster.kill(1);
     let killed_at = Instant::now();
@@ -212,7 +212,7 @@ fn pre_vote_succeeds_after_lease_expires() {
 
 #[test]
 fn leadership_transfer_requires_ready_target() {
-    let mut cluster = RaftCluster::bootstrapped(3);
+    let mut cluster = RaftTestCluster::bootstrapped(3);
     let term = cluster.wait_for_leader(1);
     cluster.commit(1, 1);
     cluster.wait_for_applied(&[1]);
@@ -242,7 +242,7 @@ fn leadership_transfer_requires_ready_target() {
 /// the lease expires, another node's pre-vote replaces it.
 #[test]
 fn pre_vote_recovers_from_lost_transfer() {
-    let cluster = RaftCluster::bootstrapped(3);
+    let cluster = RaftTestCluster::bootstrapped(3);
     let term = cluster.wait_for_leader(1);
     cluster.commit(1, 1);
     cluster.wait_for_applied(&[1]);
@@ -270,7 +270,7 @@ fn pre_vote_recovers_from_lost_transfer() {
 /// since.
 #[test]
 fn leadership_transfers_to_restarted_node() {
-    let mut cluster = RaftCluster::bootstrapped(3);
+    let mut cluster = RaftTestCluster::bootstrapped(3);
     let term = cluster.wait_for_leader(1);
     cluster.commit(1, 1);
     cluster.wait_for_applied(&[1]);
@@ -286,7 +286,7 @@ fn leadership_transfers_to_restarted_node() {
 /// Under load, entries are always in flight. The transfer target waits for them, so no acknowledged write is lost.
 #[test]
 fn leadership_transfers_under_load() {
-    let cluster = RaftCluster::bootstrapped(3);
+    let cluster = RaftTestCluster::bootstrapped(3);
     for round in 0..6 {
         let from = eventually("a leader is elected", || cluster.node(1).view().leader);
         let to = NodeId(from.0 % 3 + 1);
@@ -315,7 +315,7 @@ async fn increment(raft: &RaftNode, writer: u64, sequence: u64) -> Result<i64, P
     let operation = KvOperation::Add { key: writer.to_string().into(), by: 1, floor: None };
     let result = raft.write(LedgerWrite::kv(RequestId(id), vec![operation])).await?;
     match result.kv().unwrap() {
-        [KvResult::Sum(sum)] => Ok(*sum),
+        [KvOperationResult::Sum(sum)] => Ok(*sum),
         other => panic!("expected a sum, got {other:?}"),
     }
 }
@@ -331,7 +331,7 @@ async fn increment_with_retry(raft: &RaftNode, writer: u64, sequence: u64) -> i6
 fn concurrent_writes_apply_once_and_fail_without_quorum() {
     const WRITERS: u64 = 100;
     const WRITES_PER_WRITER: u64 = 5;
-    let cluster = RaftCluster::bootstrapped(3);
+    let cluster = RaftTestCluster::bootstrapped(3);
     let leader = cluster.node(1);
     leader.block_on(async {
         let initial_index = leader.raft.ledger().0;
@@ -387,7 +387,7 @@ fn concurrent_writes_apply_once_and_fail_without_quorum() {
 /// busy under overload.
 #[test]
 fn in_flight_entry_does_not_hold_queue_slots() {
-    let cluster = RaftCluster::bootstrapped(3);
+    let cluster = RaftTestCluster::bootstrapped(3);
     let leader = cluster.node(1);
     // If the test stalls for 500 ms, queued writes are rejected and the check fails spuriously, so try several times.
     let slots_freed_before_commit = (0..5).any(|attempt| {
@@ -413,7 +413,7 @@ fn in_flight_entry_does_not_hold_queue_slots() {
 
 #[test]
 fn native_elections_elect_leader_when_enabled() {
-    let mut cluster = RaftCluster::bootstrapped(3);
+    let mut cluster = RaftTestCluster::bootstrapped(3);
     cluster.kill(1);
     for node in cluster.nodes.values() {
         node.raft.group().set_native_elections(true);
@@ -424,7 +424,7 @@ fn native_elections_elect_leader_when_enabled() {
 
 #[test]
 fn state_survives_single_node_and_full_restart() {
-    let mut cluster = RaftCluster::bootstrapped(3);
+    let mut cluster = RaftTestCluster::bootstrapped(3);
     cluster.commit(1, 1);
     let cluster_id = cluster.node(1).raft.cluster_id();
     cluster.kill(3);
@@ -451,7 +451,7 @@ fn state_survives_single_node_and_full_restart() {
 
 #[test]
 fn lagging_node_receives_snapshot() {
-    let mut cluster = RaftCluster::new(3);
+    let mut cluster = RaftTestCluster::new(3);
     cluster.snapshot_after = 20;
     cluster.keep_after_snapshot = 0;
     cluster.start_all();
@@ -483,7 +483,7 @@ fn lagging_node_receives_snapshot() {
 
 #[test]
 fn wiped_node_neither_votes_nor_appends() {
-    let mut cluster = RaftCluster::bootstrapped(3);
+    let mut cluster = RaftTestCluster::bootstrapped(3);
     let term = cluster.wait_for_leader(1);
     cluster.commit(1, 1);
     cluster.wait_for_applied(&[1]);
@@ -515,7 +515,7 @@ fn wiped_node_neither_votes_nor_appends() {
 
 #[test]
 fn transport_delivers_messages_and_reports_disconnects() {
-    let mut cluster = RaftCluster::new(2);
+    let mut cluster = RaftTestCluster::new(2);
     cluster.start_all();
     let (member_1, member_2) = (cluster.node(1).member, cluster.node(2).member);
     let mut sequence = 0;
@@ -532,7 +532,7 @@ fn transport_delivers_messages_and_reports_disconnects() {
             .filter(|received| received.member == member_1)
             .map(drop)
     });
-    let message = ElectionMessage::Ok { round: RoundId { caller: NodeId(1), number: 9 } };
+    let message = ElectionMessage::Ok { round: ElectionRoundId { caller: NodeId(1), number: 9 } };
     cluster.node(1).block_on(async { cluster.node(1).peer_pool.election(NodeId(2), message.clone()) }).unwrap();
     eventually("an election message arrives", || {
         (cluster.node(2).received.lock().unwrap().elections == [(member_1, message.clone())]).then_some(())
@@ -566,16 +566,16 @@ fn transport_delivers_messages_and_reports_disconnects() {
 
 #[test]
 fn failed_node_is_unresponsive_but_keeps_connections_open() {
-    let mut cluster = RaftCluster::new(2);
+    let mut cluster = RaftTestCluster::new(2);
     cluster.start_all();
     let member_2 = cluster.node(2).member;
     let request = || StateSync { node: NodeId(1), applied: 0 };
     // The sequence number identifies when a heartbeat was sent: 1 before the failure, 2 during it, 3 after it. Counting
     // heartbeats would be racy, because an earlier one may arrive after the gate closes.
-    let has_received = |cluster: &RaftCluster, sequence: u64| {
+    let has_received = |cluster: &RaftTestCluster, sequence: u64| {
         cluster.node(1).received.lock().unwrap().heartbeats.iter().any(|received| received.sequence == sequence)
     };
-    let sync = |cluster: &RaftCluster, from: u16, to: u16, timeout_ms: u64| {
+    let sync = |cluster: &RaftTestCluster, from: u16, to: u16, timeout_ms: u64| {
         let node = cluster.node(from);
         node.block_on(node.peer_pool.state_sync(NodeId(to), request(), Duration::from_millis(timeout_ms)))
     };
@@ -600,7 +600,7 @@ fn failed_node_is_unresponsive_but_keeps_connections_open() {
 
     // The node accepts new connections but never responds on them.
     let outcome = cluster.node(1).block_on(probe(&cluster.address(2).into(), Duration::from_secs(1)));
-    assert_eq!(outcome, ProbeOutcome::Connected);
+    assert_eq!(outcome, PortProbeOutcome::Connected);
     let mut stream = std::net::TcpStream::connect(cluster.address(2)).unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
     stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();

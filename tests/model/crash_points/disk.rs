@@ -8,14 +8,14 @@ use std::path::Path;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
-use super::recording::FsEvent;
+use super::recording::FileSystemEvent;
 
 /// File contents, keyed by path relative to the recording root.
-pub type Files = BTreeMap<String, Vec<u8>>;
+pub type FileContentsByPath = BTreeMap<String, Vec<u8>>;
 
 /// The effect of a power loss on unsynced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CrashMode {
+pub enum UnsyncedDataFate {
     /// All unsynced data is lost.
     Lost,
     /// All unsynced data survives.
@@ -29,7 +29,7 @@ pub enum CrashMode {
 }
 
 #[derive(Clone, Debug)]
-enum DataOp {
+enum FileWriteOp {
     Write { offset: usize, bytes: Vec<u8> },
     Truncate(usize),
 }
@@ -39,14 +39,14 @@ pub fn is_all_zeros(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
-impl DataOp {
+impl FileWriteOp {
     fn apply(&self, content: &mut Vec<u8>) {
         match self {
-            DataOp::Write { offset, bytes } => {
+            FileWriteOp::Write { offset, bytes } => {
                 content.resize(content.len().max(offset + bytes.len()), 0);
                 content[*offset..offset + bytes.len()].copy_from_slice(bytes);
             }
-            DataOp::Truncate(length) => content.resize(*length, 0),
+            FileWriteOp::Truncate(length) => content.resize(*length, 0),
         }
     }
 
@@ -54,16 +54,18 @@ impl DataOp {
     /// unused space.
     fn data_len(&self) -> usize {
         match self {
-            DataOp::Write { bytes, .. } if !is_all_zeros(bytes) => bytes.len(),
-            DataOp::Write { .. } | DataOp::Truncate(_) => 0,
+            FileWriteOp::Write { bytes, .. } if !is_all_zeros(bytes) => bytes.len(),
+            FileWriteOp::Write { .. } | FileWriteOp::Truncate(_) => 0,
         }
     }
 
     /// Returns this operation limited to its first `length` bytes.
-    fn prefix(&self, length: usize) -> DataOp {
+    fn prefix(&self, length: usize) -> FileWriteOp {
         match self {
-            DataOp::Write { offset, bytes } => DataOp::Write { offset: *offset, bytes: bytes[..length].to_vec() },
-            DataOp::Truncate(_) => self.clone(),
+            FileWriteOp::Write { offset, bytes } => {
+                FileWriteOp::Write { offset: *offset, bytes: bytes[..length].to_vec() }
+            }
+            FileWriteOp::Truncate(_) => self.clone(),
         }
     }
 }
@@ -71,7 +73,7 @@ impl DataOp {
 #[derive(Clone, Debug, Default)]
 struct SimFile {
     synced: Vec<u8>,
-    pending: Vec<DataOp>,
+    pending: Vec<FileWriteOp>,
 }
 
 impl SimFile {
@@ -81,11 +83,11 @@ impl SimFile {
         content
     }
 
-    fn after_crash(&self, mode: CrashMode, rng: &mut SmallRng) -> Vec<u8> {
-        let unsynced_len: usize = self.pending.iter().map(DataOp::data_len).sum();
+    fn after_crash(&self, mode: UnsyncedDataFate, rng: &mut SmallRng) -> Vec<u8> {
+        let unsynced_len: usize = self.pending.iter().map(FileWriteOp::data_len).sum();
         match mode {
-            CrashMode::Lost => self.synced.clone(),
-            CrashMode::Persisted => self.visible_content(),
+            UnsyncedDataFate::Lost => self.synced.clone(),
+            UnsyncedDataFate::Persisted => self.visible_content(),
             // A length change is atomic.
             _ if unsynced_len == 0 => {
                 if rng.random_bool(0.5) {
@@ -94,14 +96,14 @@ impl SimFile {
                     self.synced.clone()
                 }
             }
-            CrashMode::Truncated => self.apply_prefix(rng.random_range(0..unsynced_len)),
-            CrashMode::ZeroFilled => {
+            UnsyncedDataFate::Truncated => self.apply_prefix(rng.random_range(0..unsynced_len)),
+            UnsyncedDataFate::ZeroFilled => {
                 let mut content = self.apply_prefix(rng.random_range(0..unsynced_len));
                 content.resize(self.visible_content().len(), 0);
                 content
             }
-            CrashMode::Hole => {
-                let Some(DataOp::Write { offset, bytes }) =
+            UnsyncedDataFate::Hole => {
+                let Some(FileWriteOp::Write { offset, bytes }) =
                     self.pending.iter().rev().find(|write| write.data_len() > 0)
                 else {
                     return self.visible_content();
@@ -132,30 +134,31 @@ impl SimFile {
     }
 }
 
-type NameTable = BTreeMap<String, usize>;
+type InodesByPath = BTreeMap<String, usize>;
 
 #[derive(Clone, Debug)]
-enum NamespaceOp {
+enum DirectoryEntryOp {
     Create(String, usize),
     Rename(String, String),
     Remove(String),
 }
 
-impl NamespaceOp {
-    fn apply(&self, names: &mut NameTable) {
+impl DirectoryEntryOp {
+    fn apply(&self, names: &mut InodesByPath) {
         match self {
-            NamespaceOp::Create(name, file) => drop(names.insert(name.clone(), *file)),
-            NamespaceOp::Rename(from, to) => {
+            DirectoryEntryOp::Create(name, file) => drop(names.insert(name.clone(), *file)),
+            DirectoryEntryOp::Rename(from, to) => {
                 if let Some(file) = names.remove(from) {
                     names.insert(to.clone(), file);
                 }
             }
-            NamespaceOp::Remove(name) => drop(names.remove(name)),
+            DirectoryEntryOp::Remove(name) => drop(names.remove(name)),
         }
     }
 
     fn directory(&self) -> &str {
-        let (NamespaceOp::Create(name, _) | NamespaceOp::Rename(name, _) | NamespaceOp::Remove(name)) = self;
+        let (DirectoryEntryOp::Create(name, _) | DirectoryEntryOp::Rename(name, _) | DirectoryEntryOp::Remove(name)) =
+            self;
         parent_dir(name)
     }
 }
@@ -165,20 +168,20 @@ fn parent_dir(name: &str) -> &str {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct SimDisk {
+pub struct SimFileSystem {
     files: Vec<SimFile>,
-    names: NameTable,
-    synced_names: NameTable,
+    names: InodesByPath,
+    synced_names: InodesByPath,
     /// Creates, renames and removals, in order, whose directory has not been synced.
-    pending_namespace_ops: Vec<NamespaceOp>,
+    pending_namespace_ops: Vec<DirectoryEntryOp>,
     /// Directories whose own entry is not yet durable. Losing the entry loses the directory's contents.
     unsynced_directories: BTreeSet<String>,
 }
 
-impl SimDisk {
+impl SimFileSystem {
     /// Creates a disk on which `files` are durable.
-    pub fn from_files(files: &Files) -> SimDisk {
-        let mut disk = SimDisk::default();
+    pub fn from_files(files: &FileContentsByPath) -> SimFileSystem {
+        let mut disk = SimFileSystem::default();
         for (name, content) in files {
             disk.names.insert(name.clone(), disk.files.len());
             disk.files.push(SimFile { synced: content.clone(), pending: Vec::new() });
@@ -188,20 +191,22 @@ impl SimDisk {
     }
 
     /// Replays one recorded event.
-    pub fn apply(&mut self, event: &FsEvent) {
+    pub fn apply(&mut self, event: &FileSystemEvent) {
         match event {
-            FsEvent::Create(name) => {
-                self.push_namespace_op(NamespaceOp::Create(name.clone(), self.files.len()));
+            FileSystemEvent::Create(name) => {
+                self.push_namespace_op(DirectoryEntryOp::Create(name.clone(), self.files.len()));
                 self.files.push(SimFile::default());
             }
-            FsEvent::CreateDirectory(name) => drop(self.unsynced_directories.insert(name.clone())),
-            FsEvent::Write { name, offset, bytes } => {
-                self.change(name, DataOp::Write { offset: *offset, bytes: bytes.clone() });
+            FileSystemEvent::CreateDirectory(name) => drop(self.unsynced_directories.insert(name.clone())),
+            FileSystemEvent::Write { name, offset, bytes } => {
+                self.change(name, FileWriteOp::Write { offset: *offset, bytes: bytes.clone() });
             }
-            FsEvent::Truncate { name, length } => self.change(name, DataOp::Truncate(*length)),
-            FsEvent::Rename(from, to) => self.push_namespace_op(NamespaceOp::Rename(from.clone(), to.clone())),
-            FsEvent::Remove(name) => self.push_namespace_op(NamespaceOp::Remove(name.clone())),
-            FsEvent::Sync(name) => match self.names.get(name) {
+            FileSystemEvent::Truncate { name, length } => self.change(name, FileWriteOp::Truncate(*length)),
+            FileSystemEvent::Rename(from, to) => {
+                self.push_namespace_op(DirectoryEntryOp::Rename(from.clone(), to.clone()))
+            }
+            FileSystemEvent::Remove(name) => self.push_namespace_op(DirectoryEntryOp::Remove(name.clone())),
+            FileSystemEvent::Sync(name) => match self.names.get(name) {
                 Some(&file) => {
                     let file = &mut self.files[file];
                     file.synced = file.visible_content();
@@ -213,26 +218,26 @@ impl SimDisk {
                         .into_iter()
                         .partition(|op| op.directory() == name);
                     self.pending_namespace_ops = pending;
-                    let durable: Vec<NamespaceOp> = durable;
+                    let durable: Vec<DirectoryEntryOp> = durable;
                     durable.iter().for_each(|op| op.apply(&mut self.synced_names));
                 }
             },
-            FsEvent::Mark(_) => {}
+            FileSystemEvent::Mark(_) => {}
         }
     }
 
-    fn push_namespace_op(&mut self, op: NamespaceOp) {
+    fn push_namespace_op(&mut self, op: DirectoryEntryOp) {
         op.apply(&mut self.names);
         self.pending_namespace_ops.push(op);
     }
 
-    fn change(&mut self, name: &str, change: DataOp) {
+    fn change(&mut self, name: &str, change: FileWriteOp) {
         let file = self.names[name];
         self.files[file].pending.push(change);
     }
 
     /// Returns the files as seen through the page cache, which survives a process crash.
-    pub fn visible_files(&self) -> Files {
+    pub fn visible_files(&self) -> FileContentsByPath {
         self.names.iter().map(|(name, file)| (name.clone(), self.files[*file].visible_content())).collect()
     }
 
@@ -245,15 +250,15 @@ impl SimDisk {
 
     /// Returns the files that survive a power loss. Namespace operations persist in order, as in a journaling file
     /// system. Each file's data is damaged independently.
-    pub fn after_power_loss(&self, mode: CrashMode, rng: &mut SmallRng) -> Files {
+    pub fn after_power_loss(&self, mode: UnsyncedDataFate, rng: &mut SmallRng) -> FileContentsByPath {
         let surviving_ops = match mode {
-            CrashMode::Lost => 0,
-            CrashMode::Persisted => self.pending_namespace_ops.len(),
+            UnsyncedDataFate::Lost => 0,
+            UnsyncedDataFate::Persisted => self.pending_namespace_ops.len(),
             _ => rng.random_range(0..=self.pending_namespace_ops.len()),
         };
         let mut names = self.synced_names.clone();
         self.pending_namespace_ops[..surviving_ops].iter().for_each(|op| op.apply(&mut names));
-        if mode != CrashMode::Persisted {
+        if mode != UnsyncedDataFate::Persisted {
             names.retain(|name, _| {
                 !self.unsynced_directories.iter().any(|directory| Path::new(name).starts_with(directory))
             });
@@ -263,7 +268,7 @@ impl SimDisk {
 }
 
 /// Writes `files` under `root`, creating their parent directories and `directories`.
-pub fn write_files(root: &Path, files: &Files, directories: &[&str]) {
+pub fn write_files(root: &Path, files: &FileContentsByPath, directories: &[&str]) {
     for directory in directories {
         fs::create_dir_all(root.join(directory)).unwrap();
     }

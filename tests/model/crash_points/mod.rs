@@ -25,9 +25,9 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use disk::{CrashMode, Files, SimDisk, is_all_zeros};
-use model::{AllowedStates, ProgressMark};
-use recording::FsEvent;
+use disk::{FileContentsByPath, SimFileSystem, UnsyncedDataFate, is_all_zeros};
+use model::{AllowedRecoveryStates, WorkloadProgressMarker};
+use recording::FileSystemEvent;
 
 const ROOT_VAR: &str = "CRASH_POINTS_ROOT";
 const SEED_VAR: &str = "CRASH_POINTS_SEED";
@@ -71,41 +71,42 @@ fn recorded_secrets_process() {
 
 /// The expected contents of a recorded process's directory.
 #[derive(Clone)]
-enum ExpectedState {
-    Log(AllowedStates),
+enum ExpectedDiskState {
+    Log(AllowedRecoveryStates),
     Node(Vec<String>),
     Secrets(Vec<String>),
 }
 
-impl ExpectedState {
+impl ExpectedDiskState {
     fn test_name(&self) -> &'static str {
         match self {
-            ExpectedState::Log(_) => "recorded_log_process",
-            ExpectedState::Node(_) => "recorded_node_process",
-            ExpectedState::Secrets(_) => "recorded_secrets_process",
+            ExpectedDiskState::Log(_) => "recorded_log_process",
+            ExpectedDiskState::Node(_) => "recorded_node_process",
+            ExpectedDiskState::Secrets(_) => "recorded_secrets_process",
         }
     }
 
     fn directories(&self) -> &'static [&'static str] {
         match self {
-            ExpectedState::Log(_) => &script::DIRECTORIES,
-            ExpectedState::Node(_) => &node::DIRECTORIES,
-            ExpectedState::Secrets(_) => &secrets::DIRECTORIES,
+            ExpectedDiskState::Log(_) => &script::DIRECTORIES,
+            ExpectedDiskState::Node(_) => &node::DIRECTORIES,
+            ExpectedDiskState::Secrets(_) => &secrets::DIRECTORIES,
         }
     }
 
     /// Returns the expected state after the process has also written `marks`.
-    fn with_marks(&self, marks: &[&String]) -> ExpectedState {
+    fn with_marks(&self, marks: &[&String]) -> ExpectedDiskState {
         match self {
-            ExpectedState::Log(previous) => {
-                let marks: Vec<ProgressMark> = marks.iter().map(|mark| serde_json::from_str(mark).unwrap()).collect();
-                ExpectedState::Log(AllowedStates::from_marks(previous, &marks))
+            ExpectedDiskState::Log(previous) => {
+                let marks: Vec<WorkloadProgressMarker> =
+                    marks.iter().map(|mark| serde_json::from_str(mark).unwrap()).collect();
+                ExpectedDiskState::Log(AllowedRecoveryStates::from_marks(previous, &marks))
             }
-            ExpectedState::Node(previous) => {
-                ExpectedState::Node(previous.iter().chain(marks.iter().copied()).cloned().collect())
+            ExpectedDiskState::Node(previous) => {
+                ExpectedDiskState::Node(previous.iter().chain(marks.iter().copied()).cloned().collect())
             }
-            ExpectedState::Secrets(previous) => {
-                ExpectedState::Secrets(previous.iter().chain(marks.iter().copied()).cloned().collect())
+            ExpectedDiskState::Secrets(previous) => {
+                ExpectedDiskState::Secrets(previous.iter().chain(marks.iter().copied()).cloned().collect())
             }
         }
     }
@@ -113,19 +114,19 @@ impl ExpectedState {
     /// Opens the directory and checks it against this expected state.
     async fn check(&self, root: &Path) -> Result<(), String> {
         match self {
-            ExpectedState::Log(possible) => {
+            ExpectedDiskState::Log(possible) => {
                 let (_store, _snapshots, log, snapshot) = script::open(root).await?;
                 possible.check(&log, snapshot)
             }
-            ExpectedState::Node(marks) => node::check(root, marks).await,
-            ExpectedState::Secrets(marks) => secrets::check(root, marks),
+            ExpectedDiskState::Node(marks) => node::check(root, marks).await,
+            ExpectedDiskState::Secrets(marks) => secrets::check(root, marks),
         }
     }
 
     /// Verifies that a new process can start from the directory and make progress.
     async fn verify_usable(&self, root: &Path) {
         match self {
-            ExpectedState::Log(_) => {
+            ExpectedDiskState::Log(_) => {
                 let (mut store, _, log, _) = script::open(root).await.unwrap();
                 let next = log.last().map_or(0, |id| id.1 + 1);
                 let term = log.vote.max(log.last().map(|id| id.0)).unwrap_or(0) + 1;
@@ -135,33 +136,33 @@ impl ExpectedState {
                 let (_, _, log, _) = script::open(root).await.unwrap();
                 assert_eq!((log.vote, log.last()), (Some(term), Some((term, next))));
             }
-            ExpectedState::Node(_) => node::start_leader(root).await.shutdown().await,
-            ExpectedState::Secrets(_) => secrets::init_secrets(root).unwrap(),
+            ExpectedDiskState::Node(_) => node::start_leader(root).await.shutdown().await,
+            ExpectedDiskState::Secrets(_) => secrets::init_secrets(root).unwrap(),
         }
     }
 }
 
 /// A recorded process and the disk state that it started from.
-struct RecordedRun {
-    initial_disk: SimDisk,
-    initial_state: ExpectedState,
-    events: Vec<FsEvent>,
+struct RecordedFsTrace {
+    initial_disk: SimFileSystem,
+    initial_state: ExpectedDiskState,
+    events: Vec<FileSystemEvent>,
 }
 
-impl RecordedRun {
-    fn record(initial_disk: SimDisk, initial_state: ExpectedState, seed: u64) -> RecordedRun {
+impl RecordedFsTrace {
+    fn record(initial_disk: SimFileSystem, initial_state: ExpectedDiskState, seed: u64) -> RecordedFsTrace {
         let temp_dir = tempfile::tempdir().unwrap();
         let root = temp_dir.path().canonicalize().unwrap().join("root");
         disk::write_files(&root, &initial_disk.visible_files(), initial_state.directories());
         let environment = [(ROOT_VAR, root.display().to_string()), (SEED_VAR, seed.to_string())];
         let events = recording::record(initial_state.test_name(), &root, &environment);
-        RecordedRun { initial_disk, initial_state, events }
+        RecordedFsTrace { initial_disk, initial_state, events }
     }
 
     /// Returns the expected state after the first `event_count` events.
-    fn expected_after(&self, event_count: usize) -> ExpectedState {
+    fn expected_after(&self, event_count: usize) -> ExpectedDiskState {
         let marks = self.events[..event_count].iter().filter_map(|event| match event {
-            FsEvent::Mark(mark) => Some(mark),
+            FileSystemEvent::Mark(mark) => Some(mark),
             _ => None,
         });
         let marks: Vec<&String> = marks.collect();
@@ -169,7 +170,7 @@ impl RecordedRun {
     }
 
     /// Returns the disk state after the first `event_count` events.
-    fn disk_after(&self, event_count: usize) -> SimDisk {
+    fn disk_after(&self, event_count: usize) -> SimFileSystem {
         let mut disk = self.initial_disk.clone();
         self.events[..event_count].iter().for_each(|event| disk.apply(event));
         disk
@@ -178,16 +179,16 @@ impl RecordedRun {
 
 /// Coverage statistics.
 #[derive(Default)]
-struct CrashStats {
+struct CrashCoverageStats {
     points: usize,
     runs: usize,
     syncs: usize,
-    modes: Vec<CrashMode>,
+    modes: Vec<UnsyncedDataFate>,
 }
 
-impl fmt::Display for CrashStats {
+impl fmt::Display for CrashCoverageStats {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = |mode: CrashMode| self.modes.iter().filter(|other| **other == mode).count();
+        let count = |mode: UnsyncedDataFate| self.modes.iter().filter(|other| **other == mode).count();
         write!(
             formatter,
             "{} crash points in {} recorded processes with {} fsyncs: {} fully synced or lost, {} persisted, {} \
@@ -195,16 +196,16 @@ impl fmt::Display for CrashStats {
             self.points,
             self.runs,
             self.syncs,
-            count(CrashMode::Lost),
-            count(CrashMode::Persisted),
-            count(CrashMode::Truncated),
-            count(CrashMode::ZeroFilled),
-            count(CrashMode::Hole)
+            count(UnsyncedDataFate::Lost),
+            count(UnsyncedDataFate::Persisted),
+            count(UnsyncedDataFate::Truncated),
+            count(UnsyncedDataFate::ZeroFilled),
+            count(UnsyncedDataFate::Hole)
         )
     }
 }
 
-fn write_temp_dir(files: &Files, expected: &ExpectedState) -> (tempfile::TempDir, PathBuf) {
+fn write_temp_dir(files: &FileContentsByPath, expected: &ExpectedDiskState) -> (tempfile::TempDir, PathBuf) {
     let temp_dir = tempfile::tempdir().unwrap();
     let root = temp_dir.path().join("root");
     disk::write_files(&root, files, expected.directories());
@@ -213,24 +214,24 @@ fn write_temp_dir(files: &Files, expected: &ExpectedState) -> (tempfile::TempDir
 
 /// Checks evenly spaced crash points of one run, and returns an error for the first that fails.
 fn check_crash_points(
-    run: &RecordedRun,
+    run: &RecordedFsTrace,
     points: usize,
     rng: &mut SmallRng,
-    stats: &mut CrashStats,
+    stats: &mut CrashCoverageStats,
 ) -> Result<(), String> {
-    const MODES: [CrashMode; 8] = [
-        CrashMode::Lost,
-        CrashMode::Truncated,
-        CrashMode::ZeroFilled,
-        CrashMode::Lost,
-        CrashMode::Truncated,
-        CrashMode::ZeroFilled,
-        CrashMode::Hole,
-        CrashMode::Persisted,
+    const MODES: [UnsyncedDataFate; 8] = [
+        UnsyncedDataFate::Lost,
+        UnsyncedDataFate::Truncated,
+        UnsyncedDataFate::ZeroFilled,
+        UnsyncedDataFate::Lost,
+        UnsyncedDataFate::Truncated,
+        UnsyncedDataFate::ZeroFilled,
+        UnsyncedDataFate::Hole,
+        UnsyncedDataFate::Persisted,
     ];
     let runtime = runtime();
     stats.runs += 1;
-    stats.syncs += run.events.iter().filter(|event| matches!(event, FsEvent::Sync(_))).count();
+    stats.syncs += run.events.iter().filter(|event| matches!(event, FileSystemEvent::Sync(_))).count();
     let mut last_synced = None;
     let mut disk = run.initial_disk.clone();
     let mut applied = 0;
@@ -239,7 +240,7 @@ fn check_crash_points(
         run.events[applied..event_count].iter().for_each(|event| disk.apply(event));
         applied = event_count;
         let expected = run.expected_after(event_count);
-        let mode = if disk.is_synced() { CrashMode::Lost } else { MODES[point % MODES.len()] };
+        let mode = if disk.is_synced() { UnsyncedDataFate::Lost } else { MODES[point % MODES.len()] };
         if disk.is_synced() && last_synced.replace(event_count) == Some(event_count) {
             continue;
         }
@@ -267,18 +268,21 @@ fn acknowledged_writes_survive_every_crash_point() {
     let seed = env_u64("SEED", 1);
     let start = Instant::now();
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut stats = CrashStats::default();
+    let mut stats = CrashCoverageStats::default();
     for round in 0.. {
-        let mut expected =
-            if round % 2 == 0 { ExpectedState::Log(AllowedStates::initial()) } else { ExpectedState::Node(Vec::new()) };
-        let mut initial_disk = SimDisk::default();
+        let mut expected = if round % 2 == 0 {
+            ExpectedDiskState::Log(AllowedRecoveryStates::initial())
+        } else {
+            ExpectedDiskState::Node(Vec::new())
+        };
+        let mut initial_disk = SimFileSystem::default();
         for run_index in 0..RUNS_PER_ROUND {
             if stats.points >= target_points {
                 println!("SEED={seed}: {stats}; {:.1?}", start.elapsed());
                 return;
             }
             let run_seed = seed * 1_000_000 + round * 1000 + run_index as u64;
-            let run = RecordedRun::record(initial_disk, expected, run_seed);
+            let run = RecordedFsTrace::record(initial_disk, expected, run_seed);
             let points = POINTS_PER_RUN.min(target_points - stats.points);
             if let Err(error) = check_crash_points(&run, points, &mut rng, &mut stats) {
                 panic!("SEED={seed}, round {round}: {error}");
@@ -286,7 +290,8 @@ fn acknowledged_writes_survive_every_crash_point() {
             let end = rng.random_range(run.events.len() / 3..=run.events.len());
             (initial_disk, expected) = (run.disk_after(end), run.expected_after(end));
             if rng.random_bool(0.5) {
-                initial_disk = SimDisk::from_files(&initial_disk.after_power_loss(CrashMode::Truncated, &mut rng));
+                initial_disk =
+                    SimFileSystem::from_files(&initial_disk.after_power_loss(UnsyncedDataFate::Truncated, &mut rng));
             }
         }
     }
@@ -296,34 +301,39 @@ fn acknowledged_writes_survive_every_crash_point() {
 #[test]
 fn keys_are_durable_before_use() {
     let seed = env_u64("SEED", 1);
-    let mut stats = CrashStats::default();
-    let run = RecordedRun::record(SimDisk::default(), ExpectedState::Secrets(Vec::new()), seed);
+    let mut stats = CrashCoverageStats::default();
+    let run = RecordedFsTrace::record(SimFileSystem::default(), ExpectedDiskState::Secrets(Vec::new()), seed);
     let points = 4 * run.events.len();
     let result = check_crash_points(&run, points, &mut SmallRng::seed_from_u64(seed), &mut stats);
     result.unwrap_or_else(|error| panic!("SEED={seed}: {error}"));
     println!("SEED={seed}: {stats}");
 
     for parent in ["home", "home/data", "home/share"] {
-        let should_keep = |event: &&FsEvent| !matches!(event, FsEvent::Sync(name) if name == parent);
+        let should_keep = |event: &&FileSystemEvent| !matches!(event, FileSystemEvent::Sync(name) if name == parent);
         let events = run.events.iter().filter(should_keep).cloned().collect();
-        let faulty = RecordedRun { initial_disk: SimDisk::default(), initial_state: run.initial_state.clone(), events };
+        let faulty = RecordedFsTrace {
+            initial_disk: SimFileSystem::default(),
+            initial_state: run.initial_state.clone(),
+            events,
+        };
         let result =
-            check_crash_points(&faulty, points, &mut SmallRng::seed_from_u64(seed), &mut CrashStats::default());
+            check_crash_points(&faulty, points, &mut SmallRng::seed_from_u64(seed), &mut CrashCoverageStats::default());
         let error = result.expect_err(&format!("omitting the fsyncs of {parent} should be detected"));
         println!("without the fsyncs of {parent}: {}", error.lines().next().unwrap());
     }
 }
 
 /// A described predicate over fsyncs (by index and file name) or over events.
-type SyncFilter<'a> = (&'static str, &'a dyn Fn(usize, &str) -> bool);
-type EventFilter<'a> = (&'static str, &'a dyn Fn(&FsEvent) -> bool);
+type FsyncFilter<'a> = (&'static str, &'a dyn Fn(usize, &str) -> bool);
+type FsEventFilter<'a> = (&'static str, &'a dyn Fn(&FileSystemEvent) -> bool);
 
 /// Self-test of the checker: removing fsyncs from a recording makes some crash point fail.
 #[test]
 fn omitted_fsync_is_detected() {
-    let run = RecordedRun::record(SimDisk::default(), ExpectedState::Log(AllowedStates::initial()), 7);
+    let run =
+        RecordedFsTrace::record(SimFileSystem::default(), ExpectedDiskState::Log(AllowedRecoveryStates::initial()), 7);
     let is_log = |name: &str| name.ends_with(".wal");
-    let cases: [SyncFilter<'_>; 5] = [
+    let cases: [FsyncFilter<'_>; 5] = [
         ("log fsyncs", &|_, name| is_log(name)),
         ("every fifth log fsync", &|sync_index, name| is_log(name) && sync_index % 5 == 0),
         ("snapshot file fsyncs", &|_, name| name == "snapshot/snapshot.new"),
@@ -332,15 +342,20 @@ fn omitted_fsync_is_detected() {
     ];
     for (description, is_omitted) in cases {
         let mut sync_index = 0;
-        let keep = |event: &&FsEvent| {
-            let FsEvent::Sync(name) = event else { return true };
+        let keep = |event: &&FileSystemEvent| {
+            let FileSystemEvent::Sync(name) = event else { return true };
             sync_index += 1;
             !is_omitted(sync_index, name)
         };
         let events = run.events.iter().filter(keep).cloned().collect::<Vec<_>>();
         assert!(events.len() < run.events.len(), "no events matched: {description}");
-        let faulty = RecordedRun { initial_disk: SimDisk::default(), initial_state: run.initial_state.clone(), events };
-        let result = check_crash_points(&faulty, 800, &mut SmallRng::seed_from_u64(1), &mut CrashStats::default());
+        let faulty = RecordedFsTrace {
+            initial_disk: SimFileSystem::default(),
+            initial_state: run.initial_state.clone(),
+            events,
+        };
+        let result =
+            check_crash_points(&faulty, 800, &mut SmallRng::seed_from_u64(1), &mut CrashCoverageStats::default());
         let error = result.expect_err(&format!("omitting {description} should be detected"));
         println!("without {description}: {}", error.lines().next().unwrap());
     }
@@ -351,32 +366,33 @@ fn omitted_fsync_is_detected() {
 /// observed.
 #[test]
 fn recovery_syncs_inherited_writes_before_use() {
-    let first = RecordedRun::record(SimDisk::default(), ExpectedState::Log(AllowedStates::initial()), 13);
+    let first =
+        RecordedFsTrace::record(SimFileSystem::default(), ExpectedDiskState::Log(AllowedRecoveryStates::initial()), 13);
     // Matches frames that contain an entry. Excludes commit positions (safe to lose), the file header at offset 0, and
     // zero padding.
-    let is_entry_write = |event: &FsEvent| match event {
-        FsEvent::Write { name, offset, bytes } => {
+    let is_entry_write = |event: &FileSystemEvent| match event {
+        FileSystemEvent::Write { name, offset, bytes } => {
             name.ends_with(".wal") && *offset > 0 && bytes.len() > 300 && !is_all_zeros(bytes)
         }
         _ => false,
     };
-    let is_snapshot_rename = |event: &FsEvent| matches!(event, FsEvent::Rename(..));
-    let cases: [EventFilter<'_>; 2] = [("the log", &is_entry_write), ("the snapshot", &is_snapshot_rename)];
+    let is_snapshot_rename = |event: &FileSystemEvent| matches!(event, FileSystemEvent::Rename(..));
+    let cases: [FsEventFilter<'_>; 2] = [("the log", &is_entry_write), ("the snapshot", &is_snapshot_rename)];
     for (description, is_unsynced) in cases {
         let killed_after = first.events.iter().rposition(is_unsynced).unwrap() + 1;
-        let second = RecordedRun::record(first.disk_after(killed_after), first.expected_after(killed_after), 14);
+        let second = RecordedFsTrace::record(first.disk_after(killed_after), first.expected_after(killed_after), 14);
         let mut rng = SmallRng::seed_from_u64(1);
-        check_crash_points(&second, 400, &mut rng, &mut CrashStats::default()).unwrap();
+        check_crash_points(&second, 400, &mut rng, &mut CrashCoverageStats::default()).unwrap();
 
         let mut has_started = false;
-        let should_keep = |event: &&FsEvent| {
-            has_started |= matches!(event, FsEvent::Mark(_));
-            has_started || !matches!(event, FsEvent::Sync(_))
+        let should_keep = |event: &&FileSystemEvent| {
+            has_started |= matches!(event, FileSystemEvent::Mark(_));
+            has_started || !matches!(event, FileSystemEvent::Sync(_))
         };
         // A later fsync of the same file masks the omitted one, so only the first few events can expose the bug.
         let events = second.events.iter().filter(should_keep).take(16).cloned().collect();
-        let faulty = RecordedRun { events, ..second };
-        let result = check_crash_points(&faulty, 400, &mut rng, &mut CrashStats::default());
+        let faulty = RecordedFsTrace { events, ..second };
+        let result = check_crash_points(&faulty, 400, &mut rng, &mut CrashCoverageStats::default());
         let error = result.expect_err(&format!("omitting the fsync of {description} should be detected"));
         println!("without the fsync of {description}: {}", error.lines().next().unwrap());
     }
@@ -386,13 +402,14 @@ fn recovery_syncs_inherited_writes_before_use() {
 /// the file unmodified.
 #[test]
 fn mid_log_corruption_is_rejected_without_modifying_file() {
-    let run = RecordedRun::record(SimDisk::default(), ExpectedState::Log(AllowedStates::initial()), 11);
+    let run =
+        RecordedFsTrace::record(SimFileSystem::default(), ExpectedDiskState::Log(AllowedRecoveryStates::initial()), 11);
     let expected = run.expected_after(run.events.len());
     let files = run.disk_after(run.events.len()).visible_files();
     // The last nonzero write to each file is its final frame, which is left intact.
     let mut last_frame_offsets: std::collections::BTreeMap<&String, usize> = Default::default();
     for event in &run.events {
-        if let FsEvent::Write { name, offset, bytes } = event
+        if let FileSystemEvent::Write { name, offset, bytes } = event
             && files.contains_key(name)
             && name.ends_with(".wal")
             && !is_all_zeros(bytes)

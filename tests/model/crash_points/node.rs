@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::ledger::{KvOperation, WriteCommand};
+use image_cloud_base::protocol::ledger::{KvOperation, LedgerWriteCommand};
 use image_cloud_node::raft::log_store::LogStore;
 use image_cloud_node::raft::snapshot::FileSnapshotStore;
 use image_cloud_node::raft::state_machine::StateMachine;
@@ -16,7 +16,7 @@ use openraft::EntryPayload;
 use openraft::storage::RaftLogReader;
 use testkit::single_raft;
 
-use super::script::{MarkWriter, SEGMENT_BYTES, member};
+use super::script::{ProgressMarkerWriter, SEGMENT_BYTES, member};
 
 /// Directories that must exist before the workload starts.
 pub const DIRECTORIES: [&str; 2] = ["raft/log", "raft/snapshot"];
@@ -39,7 +39,7 @@ fn value_for(key: &str) -> Bytes {
 /// the keys of different runs distinct.
 pub async fn run(root: &Path, seed: u64, operations: usize) {
     let raft = start_leader(root).await;
-    let marks = MarkWriter::new(root);
+    let marks = ProgressMarkerWriter::new(root);
     marks.write_line(&format!("term {}", raft.views().borrow().term));
     let run_writer = async |writer: usize| {
         for index in 0..operations / 4 {
@@ -48,7 +48,7 @@ pub async fn run(root: &Path, seed: u64, operations: usize) {
             let operations =
                 vec![KvOperation::Put { key: key.clone().into(), value: value_for(&key), expires_in_ms: None }];
             let id = RequestId((u128::from(seed) << 64 | (writer * 1_000_000 + index) as u128).to_be_bytes());
-            single_raft::write(&raft, WriteCommand::kv(id, operations)).await;
+            single_raft::write(&raft, LedgerWriteCommand::kv(id, operations)).await;
             marks.write_line(&format!("acknowledged {key}"));
         }
     };

@@ -11,7 +11,7 @@ pub const MARKS_FILE: &str = "marks";
 
 /// A recorded operation. Paths are relative to the recording root.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FsEvent {
+pub enum FileSystemEvent {
     Create(String),
     CreateDirectory(String),
     Write {
@@ -31,7 +31,7 @@ pub enum FsEvent {
 }
 
 /// Runs `test_name` from this test binary in a subprocess and records its file operations under `root`.
-pub fn record(test_name: &str, root: &Path, environment: &[(&str, String)]) -> Vec<FsEvent> {
+pub fn record(test_name: &str, root: &Path, environment: &[(&str, String)]) -> Vec<FileSystemEvent> {
     let recording_path = root.with_extension("recording");
     let output = Command::new(std::env::current_exe().unwrap())
         .args([&*full_test_name("model::crash_points", test_name), "--exact", "--nocapture", "--test-threads=1"])
@@ -49,7 +49,7 @@ pub fn record(test_name: &str, root: &Path, environment: &[(&str, String)]) -> V
     events
 }
 
-fn parse(mut recording: &[u8]) -> Vec<FsEvent> {
+fn parse(mut recording: &[u8]) -> Vec<FileSystemEvent> {
     let mut events = Vec::new();
     while !recording.is_empty() {
         let end = recording.iter().position(|byte| *byte == b'\n').unwrap();
@@ -62,9 +62,9 @@ fn parse(mut recording: &[u8]) -> Vec<FsEvent> {
             let (bytes, rest) = recording.split_at(numeric_field(3));
             recording = rest;
             events.push(if name == MARKS_FILE {
-                FsEvent::Mark(std::str::from_utf8(bytes).unwrap().trim_end().to_owned())
+                FileSystemEvent::Mark(std::str::from_utf8(bytes).unwrap().trim_end().to_owned())
             } else {
-                FsEvent::Write { name, offset: numeric_field(2), bytes: bytes.to_vec() }
+                FileSystemEvent::Write { name, offset: numeric_field(2), bytes: bytes.to_vec() }
             });
             continue;
         }
@@ -72,12 +72,12 @@ fn parse(mut recording: &[u8]) -> Vec<FsEvent> {
             continue;
         }
         events.push(match fields[0] {
-            "create" => FsEvent::Create(name),
-            "mkdir" => FsEvent::CreateDirectory(name),
-            "truncate" => FsEvent::Truncate { name, length: numeric_field(2) },
-            "sync" => FsEvent::Sync(name),
-            "rename" => FsEvent::Rename(name, fields[2].to_owned()),
-            "remove" => FsEvent::Remove(name),
+            "create" => FileSystemEvent::Create(name),
+            "mkdir" => FileSystemEvent::CreateDirectory(name),
+            "truncate" => FileSystemEvent::Truncate { name, length: numeric_field(2) },
+            "sync" => FileSystemEvent::Sync(name),
+            "rename" => FileSystemEvent::Rename(name, fields[2].to_owned()),
+            "remove" => FileSystemEvent::Remove(name),
             other => panic!("unknown event type: {other}"),
         });
     }

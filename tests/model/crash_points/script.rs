@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_node::raft::Command;
+use image_cloud_node::raft::RaftCommand;
 use image_cloud_node::raft::log_store::LogStore;
 use image_cloud_node::raft::snapshot::{FileSnapshotStore, SnapshotStore};
 use image_cloud_node::raft::types::{Entry, LogId, Payload, Vote};
@@ -18,7 +18,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::model::{EntryId, LogState, ProgressMark, StorageOp};
+use super::model::{LogEntryId, ModelRaftLog, RaftStorageOp, WorkloadProgressMarker};
 use super::recording::MARKS_FILE;
 
 /// Small, so that a short run fills many segments.
@@ -27,12 +27,12 @@ pub const SEGMENT_BYTES: usize = 16 << 10;
 /// Directories that must exist before the workload starts.
 pub const DIRECTORIES: [&str; 2] = ["log", "snapshot"];
 
-fn log_id((term, index): EntryId) -> LogId {
+fn log_id((term, index): LogEntryId) -> LogId {
     LogId::new_term_index(term, index)
 }
 
 /// Returns a deterministic payload for an entry. Sizes range from empty to larger than a log segment.
-fn payload((term, index): EntryId) -> Payload {
+fn payload((term, index): LogEntryId) -> Payload {
     if index % 11 == 0 {
         return EntryPayload::Blank;
     }
@@ -40,14 +40,14 @@ fn payload((term, index): EntryId) -> Payload {
     let value = Bytes::from(vec![(term * 31 + index) as u8; size as usize]);
     let put = KvOperation::Put { key: Bytes::from(format!("{term}/{index}")), value, expires_in_ms: None };
     let id = RequestId((u128::from(term) << 64 | u128::from(index)).to_be_bytes());
-    EntryPayload::Normal(Command::Ledger {
+    EntryPayload::Normal(RaftCommand::Ledger {
         stamp: LedgerTime(term),
         date: UnixMillis(term),
-        writes: [WriteCommand::kv(id, vec![put])].into(),
+        writes: [LedgerWriteCommand::kv(id, vec![put])].into(),
     })
 }
 
-pub fn entry(id: EntryId) -> Entry {
+pub fn entry(id: LogEntryId) -> Entry {
     Entry { log_id: log_id(id), payload: payload(id) }
 }
 
@@ -56,7 +56,7 @@ fn snapshot_data(index: u64) -> Vec<u8> {
 }
 
 /// Opens the log and snapshot stores under `root`, and returns them with their recovered contents.
-pub async fn open(root: &Path) -> Result<(LogStore, FileSnapshotStore, LogState, Option<u64>), String> {
+pub async fn open(root: &Path) -> Result<(LogStore, FileSnapshotStore, ModelRaftLog, Option<u64>), String> {
     let mut store =
         LogStore::open(&root.join("log"), &root.join("begun"), SEGMENT_BYTES).map_err(|error| error.to_string())?;
     let snapshots = FileSnapshotStore::open(&root.join("snapshot")).map_err(|error| error.to_string())?;
@@ -75,7 +75,7 @@ pub async fn open(root: &Path) -> Result<(LogStore, FileSnapshotStore, LogState,
     Ok((store, snapshots, log, snapshot))
 }
 
-async fn read_log_state(store: &mut LogStore) -> Result<LogState, String> {
+async fn read_log_state(store: &mut LogStore) -> Result<ModelRaftLog, String> {
     let vote = store.read_vote().await.map_err(|error| error.to_string())?;
     let id = |id: LogId| (id.committed_leader_id().term, id.index());
     let committed = store.read_committed().await.map_err(|error| error.to_string())?;
@@ -84,7 +84,7 @@ async fn read_log_state(store: &mut LogStore) -> Result<LogState, String> {
     if let Some(mismatch) = entries.iter().find(|entry| entry.payload != payload(id(entry.log_id))) {
         return Err(format!("entry {} has an unexpected payload", mismatch.log_id));
     }
-    let log = LogState {
+    let log = ModelRaftLog {
         vote: vote.map(|vote| vote.leader_id().term),
         entries: entries.into_iter().map(|entry| id(entry.log_id)).collect(),
         purged: log_state.last_purged_log_id.map(id),
@@ -98,29 +98,29 @@ async fn read_log_state(store: &mut LogStore) -> Result<LogState, String> {
 
 /// Writes progress marks, which the recording orders with the other events.
 #[derive(Clone)]
-pub struct MarkWriter(Arc<Mutex<std::fs::File>>);
+pub struct ProgressMarkerWriter(Arc<Mutex<std::fs::File>>);
 
-impl MarkWriter {
-    pub fn new(root: &Path) -> MarkWriter {
+impl ProgressMarkerWriter {
+    pub fn new(root: &Path) -> ProgressMarkerWriter {
         let file = std::fs::File::options().create(true).append(true).open(root.join(MARKS_FILE)).unwrap();
-        MarkWriter(Arc::new(Mutex::new(file)))
+        ProgressMarkerWriter(Arc::new(Mutex::new(file)))
     }
 
     pub fn write_line(&self, line: &str) {
         self.0.lock().unwrap().write_all(format!("{line}\n").as_bytes()).unwrap();
     }
 
-    fn mark(&self, mark: &ProgressMark) {
+    fn mark(&self, mark: &WorkloadProgressMarker) {
         self.write_line(&serde_json::to_string(mark).unwrap());
     }
 }
 
-struct LogWorkload {
+struct RaftLogWorkload {
     rng: SmallRng,
-    marks: MarkWriter,
+    marks: ProgressMarkerWriter,
     store: LogStore,
     snapshots: FileSnapshotStore,
-    log: LogState,
+    log: ModelRaftLog,
     snapshot: Option<u64>,
     term: u64,
     next_sequence: usize,
@@ -129,25 +129,25 @@ struct LogWorkload {
 /// Recovers the state on disk and performs `operations` random operations.
 pub async fn run(root: &Path, seed: u64, operations: usize) {
     let (store, snapshots, log, snapshot) = open(root).await.unwrap();
-    let marks = MarkWriter::new(root);
-    marks.mark(&ProgressMark::Found { log: log.clone(), snapshot });
+    let marks = ProgressMarkerWriter::new(root);
+    marks.mark(&WorkloadProgressMarker::Found { log: log.clone(), snapshot });
     let term = log.vote.max(log.last().map(|id| id.0)).unwrap_or(0) + 1;
     let rng = SmallRng::seed_from_u64(seed);
-    let mut workload = LogWorkload { rng, marks, store, snapshots, log, snapshot, term, next_sequence: 0 };
+    let mut workload = RaftLogWorkload { rng, marks, store, snapshots, log, snapshot, term, next_sequence: 0 };
     while workload.next_sequence < operations {
         workload.step().await;
     }
 }
 
-impl LogWorkload {
-    fn mark_start(&mut self, operation: StorageOp) -> usize {
-        self.marks.mark(&ProgressMark::Begin { number: self.next_sequence, operation });
+impl RaftLogWorkload {
+    fn mark_start(&mut self, operation: RaftStorageOp) -> usize {
+        self.marks.mark(&WorkloadProgressMarker::Begin { number: self.next_sequence, operation });
         self.next_sequence += 1;
         self.next_sequence - 1
     }
 
     fn mark_done(&self, sequence: usize) {
-        self.marks.mark(&ProgressMark::Done { number: sequence });
+        self.marks.mark(&WorkloadProgressMarker::Done { number: sequence });
     }
 
     async fn step(&mut self) {
@@ -155,7 +155,7 @@ impl LogWorkload {
         match self.rng.random_range(0..100) {
             0..10 => {
                 self.term += 1;
-                let sequence = self.mark_start(StorageOp::Vote(self.term));
+                let sequence = self.mark_start(RaftStorageOp::Vote(self.term));
                 // A vote for another member takes a different write path.
                 let leader = if self.rng.random() { member() } else { other_member() };
                 self.store.save_vote(&Vote::new(self.term, leader)).await.unwrap();
@@ -168,7 +168,7 @@ impl LogWorkload {
                 let first_uncommitted = self.log.entries.iter().position(|id| Some(*id) > committed);
                 if let Some(first_uncommitted) = first_uncommitted {
                     let id = self.log.entries[self.rng.random_range(first_uncommitted..self.log.entries.len())];
-                    self.mark_start(StorageOp::Commit(id));
+                    self.mark_start(RaftStorageOp::Commit(id));
                     self.store.save_committed(Some(log_id(id))).await.unwrap();
                     self.log.committed = Some(id);
                 }
@@ -179,7 +179,7 @@ impl LogWorkload {
                     let retained = self.log.entries.len() - self.rng.random_range(1..=uncommitted);
                     let last_retained =
                         retained.checked_sub(1).map(|position| self.log.entries[position]).or(self.log.purged);
-                    let sequence = self.mark_start(StorageOp::TruncateBehind(last_retained));
+                    let sequence = self.mark_start(RaftStorageOp::TruncateBehind(last_retained));
                     self.store.truncate_after(last_retained.map(log_id)).await.unwrap();
                     self.log.entries.truncate(retained);
                     self.term += 1;
@@ -215,14 +215,17 @@ impl LogWorkload {
         let mut appends = Vec::new();
         for _ in 0..self.rng.random_range(1..=3) {
             let next = self.log.last().map_or(0, |id| id.1 + 1);
-            let ids: Vec<EntryId> =
+            let ids: Vec<LogEntryId> =
                 (next..next + self.rng.random_range(1..=5)).map(|index| (self.term, index)).collect();
             self.log.entries.extend(&ids);
             appends.push((self.next_sequence, ids));
             self.next_sequence += 1;
         }
-        let append = async |sequence: usize, ids: Vec<EntryId>| {
-            self.marks.mark(&ProgressMark::Begin { number: sequence, operation: StorageOp::Append(ids.clone()) });
+        let append = async |sequence: usize, ids: Vec<LogEntryId>| {
+            self.marks.mark(&WorkloadProgressMarker::Begin {
+                number: sequence,
+                operation: RaftStorageOp::Append(ids.clone()),
+            });
             self.store.clone().blocking_append(ids.into_iter().map(entry)).await.unwrap();
             self.mark_done(sequence);
         };
@@ -230,14 +233,14 @@ impl LogWorkload {
     }
 
     fn save_snapshot(&mut self, index: u64) {
-        let sequence = self.mark_start(StorageOp::Snapshot(index));
+        let sequence = self.mark_start(RaftStorageOp::Snapshot(index));
         self.snapshots.save(&index.to_be_bytes(), &snapshot_data(index)).unwrap();
         self.snapshot = Some(index);
         self.mark_done(sequence);
     }
 
-    async fn purge(&mut self, up_to: EntryId) {
-        self.mark_start(StorageOp::Purge(up_to));
+    async fn purge(&mut self, up_to: LogEntryId) {
+        self.mark_start(RaftStorageOp::Purge(up_to));
         self.store.purge(log_id(up_to)).await.unwrap();
         self.log.entries.retain(|id| id.1 > up_to.1);
         self.log.purged = Some(up_to);

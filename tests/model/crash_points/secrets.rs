@@ -10,9 +10,9 @@ use image_cloud_base::config::secrets::{
     self, CLUSTER_KEY_FILE, Passphrase, SecretsError, key_ring, read_cluster_keys,
 };
 use image_cloud_base::id::{ClusterId, NodeId};
-use image_cloud_client::keystore::{Identity, KeyStore};
+use image_cloud_client::keystore::{KeyStore, UserIdentity};
 
-use super::script::MarkWriter;
+use super::script::ProgressMarkerWriter;
 
 /// Directories that exist before the workload starts. The data directory and the user's key directory do not.
 pub const DIRECTORIES: [&str; 1] = ["home"];
@@ -33,7 +33,7 @@ pub fn init_secrets(root: &Path) -> Result<(), SecretsError> {
 
 /// Marks each key as soon as it could be used. From then on, losing the key would lose any data sealed with it.
 pub fn run(root: &Path) {
-    let marks = MarkWriter::new(root);
+    let marks = ProgressMarkerWriter::new(root);
     init_secrets(root).unwrap();
     let initial_key_id = read_cluster_keys(&root.join(SECRETS_DIR).join(CLUSTER_KEY_FILE)).unwrap().current.id();
     marks.write_line(&format!("cluster {initial_key_id}"));
@@ -67,7 +67,7 @@ pub fn check(root: &Path, marks: &[String]) -> Result<(), String> {
     if let Some(last_key_id) = marks_with_prefix("user ").last() {
         let store = KeyStore::open(&root.join(KEYS_DIR)).map_err(stringify)?;
         let is_registered = store.names(CLUSTER).map_err(stringify)? == [ALICE];
-        let alice: Result<Identity, SecretsError> = match is_registered {
+        let alice: Result<UserIdentity, SecretsError> = match is_registered {
             true => store.load(CLUSTER, ALICE, &unexpected_passphrase_prompt),
             false => store.prepare(CLUSTER, ALICE, None, &unexpected_passphrase_prompt),
         };

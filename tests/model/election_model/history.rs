@@ -4,15 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::Term;
-use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ElectionMessage, ProbeVerdict, RoundId};
-use image_cloud_base::protocol::status::Leadership;
-use image_cloud_core::election::{Effect, Election, Input};
+use image_cloud_base::protocol::election::{
+    CampaignKind, CandidateStatus, ElectionMessage, ElectionRoundId, ProbeVerdict,
+};
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_core::election::{Election, ElectionEffect, ElectionInput};
 
 use super::raft::{AbstractRaft, leader_for_term};
 use super::world::{BACKOFF_STEPS, NODES, ROUND_STEPS, index_of, node_id};
 
 #[derive(Clone, Copy, Debug)]
-pub enum SafetyInvariant {
+pub enum ElectionInvariant {
     AnnouncementIsConfirmedAndCurrent,
     StaleInputIsIgnored,
     LaggingNodeNotRenominated,
@@ -24,30 +26,30 @@ pub enum SafetyInvariant {
     TransferTargetIsCaughtUp,
 }
 
-impl SafetyInvariant {
+impl ElectionInvariant {
     pub fn description(self) -> &'static str {
         match self {
-            SafetyInvariant::AnnouncementIsConfirmedAndCurrent => {
+            ElectionInvariant::AnnouncementIsConfirmedAndCurrent => {
                 "Coordinator{term} is announced only for a (term, self) that Raft confirmed and that is still current"
             }
-            SafetyInvariant::StaleInputIsIgnored => "a confirmation or rejection from an older term has no effect",
-            SafetyInvariant::LaggingNodeNotRenominated => "a lagging node is never nominated twice in a row",
-            SafetyInvariant::TransferRequiresConfirmedFailure => {
+            ElectionInvariant::StaleInputIsIgnored => "a confirmation or rejection from an older term has no effect",
+            ElectionInvariant::LaggingNodeNotRenominated => "a lagging node is never nominated twice in a row",
+            ElectionInvariant::TransferRequiresConfirmedFailure => {
                 "a campaign uses the transfer path only if a majority of voters, including the nominee, each found \
                  this (term, coordinator) gone in this round, by its own probe or by the coordinator's own report"
             }
-            SafetyInvariant::StaleAgreementIsIgnored => "an agreement about an older (term, coordinator) is ignored",
-            SafetyInvariant::NominationRequiresQuorum => {
+            ElectionInvariant::StaleAgreementIsIgnored => "an agreement about an older (term, coordinator) is ignored",
+            ElectionInvariant::NominationRequiresQuorum => {
                 "a single node's suspicion never causes a nomination against a responsive coordinator"
             }
-            SafetyInvariant::NomineeHasLowestFrozenLoad => {
+            ElectionInvariant::NomineeHasLowestFrozenLoad => {
                 "a round's nominee ranks first by the loads frozen for its vacancy, which are the same for all \
                  concurrent callers"
             }
-            SafetyInvariant::CampaignsRespectBackoff => {
+            ElectionInvariant::CampaignsRespectBackoff => {
                 "a node's campaigns for one vacancy are at least one backoff apart"
             }
-            SafetyInvariant::TransferTargetIsCaughtUp => {
+            ElectionInvariant::TransferTargetIsCaughtUp => {
                 "leadership is transferred only to a node that has all committed entries"
             }
         }
@@ -55,7 +57,7 @@ impl SafetyInvariant {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CoverageGoal {
+pub enum ModelCoverageGoal {
     Confirmed,
     RejectedThenConfirmed,
     LeastLoadedElected,
@@ -63,31 +65,31 @@ pub enum CoverageGoal {
     HeartbeatsResumed,
 }
 
-impl CoverageGoal {
+impl ModelCoverageGoal {
     pub fn description(self) -> &'static str {
         match self {
-            CoverageGoal::Confirmed => "confirmed",
-            CoverageGoal::RejectedThenConfirmed => "rejected, then confirmed",
-            CoverageGoal::LeastLoadedElected => "the least loaded node was elected",
-            CoverageGoal::LeadershipTransferred => "a live coordinator transferred leadership",
-            CoverageGoal::HeartbeatsResumed => "a coordinator resumed heartbeats after suspending them",
+            ModelCoverageGoal::Confirmed => "confirmed",
+            ModelCoverageGoal::RejectedThenConfirmed => "rejected, then confirmed",
+            ModelCoverageGoal::LeastLoadedElected => "the least loaded node was elected",
+            ModelCoverageGoal::LeadershipTransferred => "a live coordinator transferred leadership",
+            ModelCoverageGoal::HeartbeatsResumed => "a coordinator resumed heartbeats after suspending them",
         }
     }
 }
 
-type ByNode<T> = BTreeMap<usize, T>;
+type PerNodeMap<T> = BTreeMap<usize, T>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ElectionHistory {
     violations: u16,
     reached_goals: u8,
-    rounds: BTreeMap<RoundId, RoundRecord>,
+    rounds: BTreeMap<ElectionRoundId, ElectionRoundRecord>,
     /// The highest term that each node has observed.
     highest_terms: [u64; NODES],
     /// The term in which each node last requested a campaign.
     campaign_terms: [Option<Term>; NODES],
     /// The vacancy and time of each node's last campaign.
-    last_campaigns: [Option<(Option<Leadership>, u8)>; NODES],
+    last_campaigns: [Option<(Option<ElectedCoordinator>, u8)>; NODES],
     /// The nominee of each caller's last round, if that nominee's log was behind.
     lagging_nominees: [Option<usize>; NODES],
     was_rejected: [bool; NODES],
@@ -95,38 +97,38 @@ pub struct ElectionHistory {
 
 /// The ground truth of one election round.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct RoundRecord {
-    vacancy: Option<Leadership>,
-    frozen_loads: ByNode<FrozenLoad>,
+struct ElectionRoundRecord {
+    vacancy: Option<ElectedCoordinator>,
+    frozen_loads: PerNodeMap<FrozenNodeLoad>,
     failure_witnesses: BTreeSet<usize>,
     nominees: Vec<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct FrozenLoad {
+struct FrozenNodeLoad {
     load: u32,
     /// When the node's load was first queried, or `None` if the node has crashed since.
     frozen_at: Option<u8>,
 }
 
 impl ElectionHistory {
-    pub fn is_violated(&self, invariant: SafetyInvariant) -> bool {
+    pub fn is_violated(&self, invariant: ElectionInvariant) -> bool {
         self.violations & 1 << invariant as u16 != 0
     }
 
-    pub fn record_violation(&mut self, invariant: SafetyInvariant) {
+    pub fn record_violation(&mut self, invariant: ElectionInvariant) {
         self.violations |= 1 << invariant as u16;
     }
 
-    pub fn has_reached(&self, goal: CoverageGoal) -> bool {
+    pub fn has_reached(&self, goal: ModelCoverageGoal) -> bool {
         self.reached_goals & 1 << goal as u8 != 0
     }
 
-    pub fn record_goal(&mut self, goal: CoverageGoal) {
+    pub fn record_goal(&mut self, goal: ModelCoverageGoal) {
         self.reached_goals |= 1 << goal as u8;
     }
 
-    fn require(&mut self, invariant: SafetyInvariant, holds: bool) {
+    fn require(&mut self, invariant: ElectionInvariant, holds: bool) {
         if !holds {
             self.record_violation(invariant);
         }
@@ -147,12 +149,18 @@ impl ElectionHistory {
 
     /// Returns the load that a node must report for `vacancy`. It stays the same for all callers for the duration of a
     /// round.
-    fn frozen_load(&self, node_index: usize, vacancy: Option<Leadership>, clock: u8, load: u32) -> FrozenLoad {
+    fn frozen_load(
+        &self,
+        node_index: usize,
+        vacancy: Option<ElectedCoordinator>,
+        clock: u8,
+        load: u32,
+    ) -> FrozenNodeLoad {
         let vacancy_rounds = self.rounds.values().filter(|round| round.vacancy == vacancy);
         let mut earlier_loads = vacancy_rounds.filter_map(|round| round.frozen_loads.get(&node_index));
         let existing =
             earlier_loads.find(|frozen| frozen.frozen_at.is_some_and(|frozen_at| clock - frozen_at < ROUND_STEPS));
-        existing.copied().unwrap_or(FrozenLoad { load, frozen_at: Some(clock) })
+        existing.copied().unwrap_or(FrozenNodeLoad { load, frozen_at: Some(clock) })
     }
 
     /// Records an input before the core processes it: a load query freezes the load, and a probe verdict counts toward
@@ -160,13 +168,13 @@ impl ElectionHistory {
     pub fn record_input(
         &mut self,
         node_index: usize,
-        input: &Input,
+        input: &ElectionInput,
         raft: &AbstractRaft,
         clock: u8,
         loads: &[u32; NODES],
     ) {
         match input {
-            Input::Received { message: ElectionMessage::LoadQuery { round, vacancy, .. }, .. } => {
+            ElectionInput::Received { message: ElectionMessage::LoadQuery { round, vacancy, .. }, .. } => {
                 let frozen = self.frozen_load(node_index, *vacancy, clock, loads[node_index]);
                 if let Some(record) = self.rounds.get_mut(round) {
                     record.frozen_loads.entry(node_index).or_insert(frozen);
@@ -176,7 +184,7 @@ impl ElectionHistory {
                     }
                 }
             }
-            Input::Found { round, finding: ProbeVerdict::Gone, .. } => {
+            ElectionInput::Found { round, finding: ProbeVerdict::Gone, .. } => {
                 if let Some(record) = self.rounds.get_mut(round) {
                     record.failure_witnesses.insert(node_index);
                 }
@@ -186,10 +194,10 @@ impl ElectionHistory {
     }
 
     /// Returns whether the input is from a term older than the node's highest observed term or its last campaign.
-    pub fn is_stale(&self, node_index: usize, input: &Input) -> bool {
+    pub fn is_stale(&self, node_index: usize, input: &ElectionInput) -> bool {
         match input {
-            Input::Raft(view) => view.term.0 < self.highest_terms[node_index],
-            Input::CampaignRefused { term, .. } => {
+            ElectionInput::Raft(view) => view.term.0 < self.highest_terms[node_index],
+            ElectionInput::CampaignRefused { term, .. } => {
                 self.campaign_terms[node_index].is_some_and(|campaign_term| *term < campaign_term)
             }
             _ => false,
@@ -197,10 +205,10 @@ impl ElectionHistory {
     }
 
     /// Records the highest term that a node has observed, from its own Raft or from that term's leader.
-    pub fn record_term(&mut self, node_index: usize, input: &Input) {
+    pub fn record_term(&mut self, node_index: usize, input: &ElectionInput) {
         let term = match input {
-            Input::Raft(view) => view.term,
-            Input::Received { message: ElectionMessage::Coordinator { leadership, .. }, .. } => leadership.term,
+            ElectionInput::Raft(view) => view.term,
+            ElectionInput::Received { message: ElectionMessage::Coordinator { leadership, .. }, .. } => leadership.term,
             _ => return,
         };
         self.highest_terms[node_index] = self.highest_terms[node_index].max(term.0);
@@ -215,19 +223,19 @@ impl ElectionHistory {
         let nominee = index_of(nomination.nominee);
         let failure_reports =
             nomination.standings.iter().filter(|standing| standing.finding != ProbeVerdict::Alive).count();
-        self.require(SafetyInvariant::NominationRequiresQuorum, failure_reports > NODES / 2);
+        self.require(ElectionInvariant::NominationRequiresQuorum, failure_reports > NODES / 2);
 
         let Some(round) = self.rounds.get_mut(&nomination.round) else { return };
         let candidates = ranked_candidates(nomination.standings, round);
         let is_next = candidates.get(round.nominees.len()) == Some(&nominee);
         round.nominees.push(nominee);
         let is_first = round.nominees.len() == 1;
-        self.require(SafetyInvariant::NomineeHasLowestFrozenLoad, is_next);
+        self.require(ElectionInvariant::NomineeHasLowestFrozenLoad, is_next);
 
         if is_first {
             let is_lagging = !raft.is_electable(nominee);
             self.require(
-                SafetyInvariant::LaggingNodeNotRenominated,
+                ElectionInvariant::LaggingNodeNotRenominated,
                 !is_lagging || self.lagging_nominees[node_index] != Some(nominee),
             );
             self.lagging_nominees[node_index] = is_lagging.then_some(nominee);
@@ -238,17 +246,17 @@ impl ElectionHistory {
         &mut self,
         node_index: usize,
         core: &Election,
-        effect: &Effect,
+        effect: &ElectionEffect,
         raft: &AbstractRaft,
         clock: u8,
         loads: &[u32; NODES],
     ) {
         match effect {
-            Effect::Send { message: ElectionMessage::LoadQuery { round, vacancy, .. }, .. } => {
+            ElectionEffect::Send { message: ElectionMessage::LoadQuery { round, vacancy, .. }, .. } => {
                 let own_load = self.frozen_load(node_index, *vacancy, clock, loads[node_index]);
-                self.rounds.entry(*round).or_insert_with(|| RoundRecord {
+                self.rounds.entry(*round).or_insert_with(|| ElectionRoundRecord {
                     vacancy: *vacancy,
-                    frozen_loads: ByNode::from([(node_index, own_load)]),
+                    frozen_loads: PerNodeMap::from([(node_index, own_load)]),
                     failure_witnesses: has_stepped_down(node_index, *vacancy, raft)
                         .then_some(node_index)
                         .into_iter()
@@ -256,28 +264,28 @@ impl ElectionHistory {
                     nominees: Vec::new(),
                 });
             }
-            Effect::Send { message: ElectionMessage::Coordinator { leadership, .. }, .. } => {
+            ElectionEffect::Send { message: ElectionMessage::Coordinator { leadership, .. }, .. } => {
                 let is_confirmed = leader_for_term(raft, leadership.term) == Some(leadership.node)
                     && leadership.node == node_id(node_index);
                 let is_latest = leadership.term.0 >= self.highest_terms[node_index];
-                self.require(SafetyInvariant::AnnouncementIsConfirmedAndCurrent, is_confirmed && is_latest);
-                self.record_goal(CoverageGoal::Confirmed);
+                self.require(ElectionInvariant::AnnouncementIsConfirmedAndCurrent, is_confirmed && is_latest);
+                self.record_goal(ModelCoverageGoal::Confirmed);
                 if self.was_rejected[node_index] {
-                    self.record_goal(CoverageGoal::RejectedThenConfirmed);
+                    self.record_goal(ModelCoverageGoal::RejectedThenConfirmed);
                 }
                 if loads.iter().all(|load| loads[node_index] <= *load) {
-                    self.record_goal(CoverageGoal::LeastLoadedElected);
+                    self.record_goal(ModelCoverageGoal::LeastLoadedElected);
                 }
             }
-            Effect::CampaignRefused { .. } => self.was_rejected[node_index] = true,
-            Effect::SpeakAgain => self.record_goal(CoverageGoal::HeartbeatsResumed),
-            Effect::HandOver { to, .. } => {
-                self.require(SafetyInvariant::TransferTargetIsCaughtUp, raft.has_all_committed(index_of(to.node)));
+            ElectionEffect::CampaignRefused { .. } => self.was_rejected[node_index] = true,
+            ElectionEffect::SpeakAgain => self.record_goal(ModelCoverageGoal::HeartbeatsResumed),
+            ElectionEffect::HandOver { to, .. } => {
+                self.require(ElectionInvariant::TransferTargetIsCaughtUp, raft.has_all_committed(index_of(to.node)));
             }
-            Effect::Campaign { campaign, term, vacancy, .. } => {
+            ElectionEffect::Campaign { campaign, term, vacancy, .. } => {
                 let last = self.last_campaigns[node_index].filter(|(last, _)| last == vacancy);
                 let respects_backoff = last.is_none_or(|(_, at)| clock - at >= BACKOFF_STEPS);
-                self.require(SafetyInvariant::CampaignsRespectBackoff, respects_backoff);
+                self.require(ElectionInvariant::CampaignsRespectBackoff, respects_backoff);
                 self.last_campaigns[node_index] = Some((*vacancy, clock));
                 self.campaign_terms[node_index] = Some(*term);
                 if *campaign == CampaignKind::AgreedDeath {
@@ -287,9 +295,9 @@ impl ElectionHistory {
                             && round.failure_witnesses.contains(&node_index)
                             && round.failure_witnesses.len() > NODES / 2
                     });
-                    self.require(SafetyInvariant::TransferRequiresConfirmedFailure, is_agreed);
+                    self.require(ElectionInvariant::TransferRequiresConfirmedFailure, is_agreed);
                     let is_latest = vacancy.is_some_and(|vacancy| vacancy.term.0 >= self.highest_terms[node_index]);
-                    self.require(SafetyInvariant::StaleAgreementIsIgnored, is_latest);
+                    self.require(ElectionInvariant::StaleAgreementIsIgnored, is_latest);
                 }
             }
             _ => {}
@@ -298,13 +306,13 @@ impl ElectionHistory {
 }
 
 /// Returns whether the vacancy refers to this node's own, already ended, leadership.
-fn has_stepped_down(node_index: usize, vacancy: Option<Leadership>, raft: &AbstractRaft) -> bool {
+fn has_stepped_down(node_index: usize, vacancy: Option<ElectedCoordinator>, raft: &AbstractRaft) -> bool {
     vacancy.is_some_and(|vacancy| vacancy.node == node_id(node_index)) && !raft.is_leader(node_index)
 }
 
 /// Returns the nodes that a round may nominate: those electable according to its standings, sorted by their actual
 /// frozen loads.
-fn ranked_candidates(standings: &[CandidateStatus], round: &RoundRecord) -> Vec<usize> {
+fn ranked_candidates(standings: &[CandidateStatus], round: &ElectionRoundRecord) -> Vec<usize> {
     let is_electable = |standing: &&CandidateStatus| {
         standings.iter().filter(|other| other.last_log <= standing.last_log).count() > NODES / 2
     };

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use image_cloud_core::election::ElectionRule;
 use stateright::{Checker, HasDiscoveries, Model};
 
-use history::{CoverageGoal, SafetyInvariant};
-use world::{CoordinatorState, Scenario, ViewDelivery};
+use history::{ElectionInvariant, ModelCoverageGoal};
+use world::{CoordinatorLiveness, ModelCheckScenario, RaftUpdateDelivery};
 
 /// Time limit per search. `is_done` is also true after a timeout, so the test checks the elapsed time instead.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -29,12 +29,12 @@ const SLOW_SCENARIOS: [&str; 3] = [
 
 /// A scenario in which the coordinator (node 1) is dead, nodes 2 and 3 have the given numbers of clock steps, and Raft
 /// may resolve two campaigns.
-fn coordinator_dead(name: &'static str, steps: [u8; 2]) -> Scenario {
-    Scenario {
+fn coordinator_dead(name: &'static str, steps: [u8; 2]) -> ModelCheckScenario {
+    ModelCheckScenario {
         name,
         loads: [10, 20, 30],
         logs: [5, 5, 5],
-        coordinator: CoordinatorState::Dead,
+        coordinator: CoordinatorLiveness::Dead,
         steps: [0, steps[0], steps[1]],
         crashes: 0,
         restarts: 0,
@@ -44,43 +44,43 @@ fn coordinator_dead(name: &'static str, steps: [u8; 2]) -> Scenario {
         campaigns: 2,
         appends: 1,
         transfers: 0,
-        view_delivery: ViewDelivery::Immediate,
+        view_delivery: RaftUpdateDelivery::Immediate,
         disabled_rule: None,
-        goals: &[CoverageGoal::Confirmed, CoverageGoal::LeastLoadedElected],
+        goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::LeastLoadedElected],
     }
 }
 
 /// A scenario in which the coordinator (node 1) is alive and much more loaded than the others.
-fn coordinator_overloaded(name: &'static str) -> Scenario {
-    Scenario {
+fn coordinator_overloaded(name: &'static str) -> ModelCheckScenario {
+    ModelCheckScenario {
         loads: [300, 10, 20],
-        coordinator: CoordinatorState::Alive,
+        coordinator: CoordinatorLiveness::Alive,
         steps: [2, 1, 1],
         transfers: 2,
-        goals: &[CoverageGoal::Confirmed, CoverageGoal::LeadershipTransferred],
+        goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::LeadershipTransferred],
         ..coordinator_dead(name, [1, 1])
     }
 }
 
-const ELECTION_GOALS: &[CoverageGoal] =
-    &[CoverageGoal::Confirmed, CoverageGoal::RejectedThenConfirmed, CoverageGoal::LeastLoadedElected];
+const ELECTION_GOALS: &[ModelCoverageGoal] =
+    &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::RejectedThenConfirmed, ModelCoverageGoal::LeastLoadedElected];
 
 /// Reduced scenarios for every test run, which take seconds even in debug builds. Each node gets one clock step and
 /// there is one campaign. Appends occur only where a transfer target has to catch up.
-fn short_scenarios() -> Vec<Scenario> {
+fn short_scenarios() -> Vec<ModelCheckScenario> {
     const TOO_LARGE: [&str; 4] = [
         "a load changes",
         "a message comes twice and a load changes",
         "two false suspicions",
         "anybody crashes while the coordinator hands over",
     ];
-    let reduce = |scenario: Scenario| Scenario {
+    let reduce = |scenario: ModelCheckScenario| ModelCheckScenario {
         steps: scenario.steps.map(|steps| steps.min(1)),
         campaigns: 1,
         appends: scenario.appends.min(scenario.transfers),
         // A rejected node retries only after its backoff, which needs more steps.
         goals: if scenario.goals == ELECTION_GOALS {
-            &[CoverageGoal::Confirmed, CoverageGoal::LeastLoadedElected]
+            &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::LeastLoadedElected]
         } else {
             scenario.goals
         },
@@ -90,61 +90,65 @@ fn short_scenarios() -> Vec<Scenario> {
 }
 
 /// The scenarios at full size.
-fn full_scenarios() -> Vec<Scenario> {
+fn full_scenarios() -> Vec<ModelCheckScenario> {
     vec![
-        Scenario { loads: [0, 0, 0], goals: ELECTION_GOALS, ..coordinator_dead("equal loads", [2, 1]) },
-        Scenario { load_changes: 1, goals: ELECTION_GOALS, ..coordinator_dead("a load changes", [2, 1]) },
-        Scenario {
+        ModelCheckScenario { loads: [0, 0, 0], goals: ELECTION_GOALS, ..coordinator_dead("equal loads", [2, 1]) },
+        ModelCheckScenario { load_changes: 1, goals: ELECTION_GOALS, ..coordinator_dead("a load changes", [2, 1]) },
+        ModelCheckScenario {
             duplicates: 1,
             load_changes: 1,
             ..coordinator_dead("a message comes twice and a load changes", [1, 1])
         },
-        Scenario {
+        ModelCheckScenario {
             logs: [6, 5, 6],
-            goals: &[CoverageGoal::Confirmed],
+            goals: &[ModelCoverageGoal::Confirmed],
             ..coordinator_dead("the least-loaded is behind", [2, 2])
         },
-        Scenario {
-            view_delivery: ViewDelivery::DelayedAndReordered,
+        ModelCheckScenario {
+            view_delivery: RaftUpdateDelivery::DelayedAndReordered,
             ..coordinator_dead("Raft's word comes late", [1, 1])
         },
-        Scenario {
-            coordinator: CoordinatorState::Alive,
+        ModelCheckScenario {
+            coordinator: CoordinatorLiveness::Alive,
             false_suspicions: 1,
             goals: &[],
             ..coordinator_dead("one false suspicion", [3, 3])
         },
-        Scenario {
-            coordinator: CoordinatorState::Alive,
+        ModelCheckScenario {
+            coordinator: CoordinatorLiveness::Alive,
             false_suspicions: 2,
             campaigns: 1,
-            goals: &[CoverageGoal::Confirmed],
+            goals: &[ModelCoverageGoal::Confirmed],
             ..coordinator_dead("two false suspicions", [0, 0])
         },
-        Scenario { coordinator: CoordinatorState::Alive, crashes: 1, ..coordinator_dead("anybody crashes", [1, 1]) },
-        Scenario {
-            coordinator: CoordinatorState::SendOnly,
+        ModelCheckScenario {
+            coordinator: CoordinatorLiveness::Alive,
+            crashes: 1,
+            ..coordinator_dead("anybody crashes", [1, 1])
+        },
+        ModelCheckScenario {
+            coordinator: CoordinatorLiveness::SendOnly,
             steps: [1, 1, 0],
             campaigns: 1,
             appends: 0,
-            goals: &[CoverageGoal::Confirmed, CoverageGoal::HeartbeatsResumed],
+            goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::HeartbeatsResumed],
             ..coordinator_dead("the coordinator is heard and hears nobody", [0, 0])
         },
-        Scenario { crashes: 1, restarts: 1, ..coordinator_dead("anybody crashes and restarts", [0, 0]) },
-        Scenario {
+        ModelCheckScenario { crashes: 1, restarts: 1, ..coordinator_dead("anybody crashes and restarts", [0, 0]) },
+        ModelCheckScenario {
             loads: [10, 10, 20],
             logs: [6, 5, 5],
-            coordinator: CoordinatorState::Unacknowledged,
+            coordinator: CoordinatorLiveness::Unacknowledged,
             appends: 0,
-            goals: &[CoverageGoal::Confirmed, CoverageGoal::LeadershipTransferred],
+            goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::LeadershipTransferred],
             ..coordinator_overloaded("nobody confirms the coordinator's entries")
         },
-        Scenario {
+        ModelCheckScenario {
             logs: [6, 5, 6],
-            goals: &[CoverageGoal::Confirmed, CoverageGoal::LeadershipTransferred],
+            goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::LeadershipTransferred],
             ..coordinator_overloaded("a live coordinator hands over, the least-loaded is behind")
         },
-        Scenario {
+        ModelCheckScenario {
             crashes: 1,
             steps: [1, 0, 0],
             campaigns: 1,
@@ -154,17 +158,17 @@ fn full_scenarios() -> Vec<Scenario> {
 }
 
 /// Scenarios that take minutes to check.
-fn large_scenarios() -> Vec<Scenario> {
+fn large_scenarios() -> Vec<ModelCheckScenario> {
     vec![
-        Scenario { goals: ELECTION_GOALS, ..coordinator_dead("more time", [3, 3]) },
-        Scenario {
-            coordinator: CoordinatorState::SendOnly,
+        ModelCheckScenario { goals: ELECTION_GOALS, ..coordinator_dead("more time", [3, 3]) },
+        ModelCheckScenario {
+            coordinator: CoordinatorLiveness::SendOnly,
             steps: [1, 1, 1],
-            goals: &[CoverageGoal::Confirmed, CoverageGoal::HeartbeatsResumed],
+            goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::HeartbeatsResumed],
             ..coordinator_dead("the coordinator is heard and hears nobody, with time", [1, 1])
         },
-        Scenario {
-            coordinator: CoordinatorState::Alive,
+        ModelCheckScenario {
+            coordinator: CoordinatorLiveness::Alive,
             crashes: 1,
             restarts: 1,
             ..coordinator_dead("anybody crashes and restarts, with time", [1, 0])
@@ -173,7 +177,7 @@ fn large_scenarios() -> Vec<Scenario> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "times the search itself; the model uses no real clock")]
-fn check_scenario(scenario: Scenario) -> usize {
+fn check_scenario(scenario: ModelCheckScenario) -> usize {
     let name = scenario.name;
     let started = Instant::now();
     // Use DFS: BFS finds the same states but queues millions of them, using gigabytes of memory.
@@ -203,45 +207,49 @@ fn election_invariants_hold() {
 /// Mutation test: disabling a rule of the core violates the invariant that it protects.
 #[test]
 fn every_rule_mutation_is_detected() {
-    let dead_mutant = |rule| Scenario { disabled_rule: Some(rule), goals: &[], ..coordinator_dead("mutant", [2, 2]) };
+    let dead_mutant =
+        |rule| ModelCheckScenario { disabled_rule: Some(rule), goals: &[], ..coordinator_dead("mutant", [2, 2]) };
     let live_mutant =
-        |rule| Scenario { coordinator: CoordinatorState::Alive, false_suspicions: 1, ..dead_mutant(rule) };
+        |rule| ModelCheckScenario { coordinator: CoordinatorLiveness::Alive, false_suspicions: 1, ..dead_mutant(rule) };
     let mutants = [
         (
             ElectionRule::AnnounceConfirmed,
-            SafetyInvariant::AnnouncementIsConfirmedAndCurrent,
+            ElectionInvariant::AnnouncementIsConfirmedAndCurrent,
             dead_mutant(ElectionRule::AnnounceConfirmed),
         ),
         (
             ElectionRule::CompareTerms,
-            SafetyInvariant::StaleInputIsIgnored,
-            Scenario { view_delivery: ViewDelivery::DelayedAndReordered, ..dead_mutant(ElectionRule::CompareTerms) },
+            ElectionInvariant::StaleInputIsIgnored,
+            ModelCheckScenario {
+                view_delivery: RaftUpdateDelivery::DelayedAndReordered,
+                ..dead_mutant(ElectionRule::CompareTerms)
+            },
         ),
         (
             ElectionRule::CheckLogs,
-            SafetyInvariant::LaggingNodeNotRenominated,
-            Scenario { logs: [6, 5, 6], steps: [0, 5, 0], ..dead_mutant(ElectionRule::CheckLogs) },
+            ElectionInvariant::LaggingNodeNotRenominated,
+            ModelCheckScenario { logs: [6, 5, 6], steps: [0, 5, 0], ..dead_mutant(ElectionRule::CheckLogs) },
         ),
         (
             ElectionRule::FreezeLoads,
-            SafetyInvariant::NomineeHasLowestFrozenLoad,
-            Scenario { load_changes: 1, ..dead_mutant(ElectionRule::FreezeLoads) },
+            ElectionInvariant::NomineeHasLowestFrozenLoad,
+            ModelCheckScenario { load_changes: 1, ..dead_mutant(ElectionRule::FreezeLoads) },
         ),
-        (ElectionRule::BackOff, SafetyInvariant::CampaignsRespectBackoff, dead_mutant(ElectionRule::BackOff)),
+        (ElectionRule::BackOff, ElectionInvariant::CampaignsRespectBackoff, dead_mutant(ElectionRule::BackOff)),
         (
             ElectionRule::AgreeOnDeath,
-            SafetyInvariant::NominationRequiresQuorum,
+            ElectionInvariant::NominationRequiresQuorum,
             live_mutant(ElectionRule::AgreeOnDeath),
         ),
         (
             ElectionRule::ThisLeadership,
-            SafetyInvariant::StaleAgreementIsIgnored,
+            ElectionInvariant::StaleAgreementIsIgnored,
             dead_mutant(ElectionRule::ThisLeadership),
         ),
         (
             ElectionRule::HandOverToCaughtUp,
-            SafetyInvariant::TransferTargetIsCaughtUp,
-            Scenario {
+            ElectionInvariant::TransferTargetIsCaughtUp,
+            ModelCheckScenario {
                 disabled_rule: Some(ElectionRule::HandOverToCaughtUp),
                 logs: [6, 5, 6],
                 goals: &[],

@@ -4,15 +4,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::{Incarnation, Load, LogPosition, MemberId, NodeId, Term};
+use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::election::{CampaignKind, ElectionCause, ElectionMessage, Heartbeat, ProbeVerdict};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
-use image_cloud_core::election::{Effect, Election, ElectionRule, Input, RaftView, Settings};
+use image_cloud_core::election::{Election, ElectionEffect, ElectionInput, ElectionRule, ElectionSettings, RaftView};
 use stateright::{Model, Property};
 
-use super::hashed::Hashed;
-use super::history::{CoverageGoal, ElectionHistory, SafetyInvariant};
+use super::hashed::PrehashedArc;
+use super::history::{ElectionHistory, ElectionInvariant, ModelCoverageGoal};
 use super::raft::{AbstractRaft, CampaignOutcome};
 
 pub const NODES: usize = 3;
@@ -28,12 +28,12 @@ pub const BACKOFF_STEPS: u8 = 2;
 
 /// The initial state of a search, and a budget for each kind of action.
 #[derive(Clone, Debug)]
-pub struct Scenario {
+pub struct ModelCheckScenario {
     pub name: &'static str,
     pub loads: [u32; NODES],
     pub logs: [u64; NODES],
     /// Initial state of the coordinator (node 1).
-    pub coordinator: CoordinatorState,
+    pub coordinator: CoordinatorLiveness,
     pub steps: [u8; NODES],
     pub crashes: u8,
     pub restarts: u8,
@@ -44,14 +44,14 @@ pub struct Scenario {
     pub appends: u8,
     /// Maximum number of leadership transfer attempts. 0 disables load-based transfers.
     pub transfers: u8,
-    pub view_delivery: ViewDelivery,
+    pub view_delivery: RaftUpdateDelivery,
     pub disabled_rule: Option<ElectionRule>,
     /// Goals that some state must reach, so that the invariants do not hold vacuously.
-    pub goals: &'static [CoverageGoal],
+    pub goals: &'static [ModelCoverageGoal],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CoordinatorState {
+pub enum CoordinatorLiveness {
     Alive,
     Dead,
     /// Running and able to send, but unable to receive.
@@ -62,26 +62,26 @@ pub enum CoordinatorState {
 
 /// How Raft state changes are delivered to the election core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ViewDelivery {
+pub enum RaftUpdateDelivery {
     Immediate,
     DelayedAndReordered,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Envelope {
+pub enum InFlightModelMessage {
     Message { from: usize, to: usize, message: ElectionMessage },
     View { to: usize, view: RaftView },
     CampaignRejected { to: usize, term: Term },
     TransferRejected { to: usize, term: Term },
 }
 
-impl Envelope {
+impl InFlightModelMessage {
     fn recipient(&self) -> usize {
         match self {
-            Envelope::Message { to, .. }
-            | Envelope::View { to, .. }
-            | Envelope::CampaignRejected { to, .. }
-            | Envelope::TransferRejected { to, .. } => *to,
+            InFlightModelMessage::Message { to, .. }
+            | InFlightModelMessage::View { to, .. }
+            | InFlightModelMessage::CampaignRejected { to, .. }
+            | InFlightModelMessage::TransferRejected { to, .. } => *to,
         }
     }
 }
@@ -95,7 +95,7 @@ pub struct PendingCampaign {
 
 /// Remaining budget for each kind of action.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Budget {
+pub struct TransitionBudget {
     steps: [u8; NODES],
     crashes: u8,
     restarts: u8,
@@ -108,32 +108,32 @@ pub struct Budget {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ModelState {
+pub struct ElectionModelState {
     /// `None` for a crashed node.
-    pub cores: [Option<Hashed<Election>>; NODES],
+    pub cores: [Option<PrehashedArc<Election>>; NODES],
     pub clocks: [u8; NODES],
     pub loads: [u32; NODES],
     pub raft: AbstractRaft,
     pending_campaigns: [Option<PendingCampaign>; NODES],
     /// The target and term of each node's requested but not yet attempted leadership transfer.
     pending_transfers: [Option<(usize, Term)>; NODES],
-    network: BTreeSet<Hashed<Envelope>>,
+    network: BTreeSet<PrehashedArc<InFlightModelMessage>>,
     /// `(observer, node)` pairs where the node is running but the observer receives no heartbeats from it.
     cut_links: BTreeSet<(usize, usize)>,
     /// Whether cut network links also drop election messages.
     drops_on_cut: bool,
     /// Whether each node has suspended the messages that assert its leadership.
     is_muted: [bool; NODES],
-    budget: Budget,
+    budget: TransitionBudget,
     pub history: ElectionHistory,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Action {
+pub enum ModelTransition {
     Step(usize),
-    Deliver(Hashed<Envelope>),
+    Deliver(PrehashedArc<InFlightModelMessage>),
     /// Delivers the message and keeps a duplicate in the network.
-    DeliverTwice(Hashed<Envelope>),
+    DeliverTwice(PrehashedArc<InFlightModelMessage>),
     Suspect {
         observer: usize,
         node: usize,
@@ -183,8 +183,8 @@ fn heartbeat(node_index: usize) -> Heartbeat {
         member: member(node_index),
         sequence: 0,
         state: NodeState::Active,
-        load: Load::default(),
-        pressure: Load::default(),
+        load: NodeLoad::default(),
+        pressure: NodeLoad::default(),
         workers: 1,
         jobs_accepted: 0,
         unix_ms: 0,
@@ -194,10 +194,10 @@ fn heartbeat(node_index: usize) -> Heartbeat {
     }
 }
 
-impl Scenario {
-    fn settings(&self, node_index: usize) -> Settings {
+impl ModelCheckScenario {
+    fn settings(&self, node_index: usize) -> ElectionSettings {
         let steps = |count: u64| Duration::from_millis(count * STEP_MS);
-        Settings {
+        ElectionSettings {
             suspicion: steps(1),
             round_timeout: steps(u64::from(ROUND_STEPS)),
             nominee_timeout: steps(1),
@@ -213,39 +213,39 @@ impl Scenario {
             hand_over_hold: Duration::ZERO,
             hand_over_cool_down: if self.transfers > 0 { Duration::ZERO } else { Duration::from_micros(u64::MAX) },
             broken: self.disabled_rule.into_iter().collect(),
-            ..Settings::new(member(node_index), members().map(|member| member.node).to_vec())
+            ..ElectionSettings::new(member(node_index), members().map(|member| member.node).to_vec())
         }
     }
 }
 
-impl ModelState {
+impl ElectionModelState {
     pub fn now(&self, node_index: usize) -> MonotonicTime {
         MonotonicTime::from_millis(u64::from(self.clocks[node_index]) * STEP_MS)
     }
 
-    fn start(&mut self, scenario: &Scenario, node_index: usize, seed: u64) {
+    fn start(&mut self, scenario: &ModelCheckScenario, node_index: usize, seed: u64) {
         let mut core = Election::new(scenario.settings(node_index), seed);
-        core.step(self.now(node_index), Input::Raft(self.view(scenario, node_index)));
-        self.cores[node_index] = Some(Hashed::new(core));
+        core.step(self.now(node_index), ElectionInput::Raft(self.view(scenario, node_index)));
+        self.cores[node_index] = Some(PrehashedArc::new(core));
         self.feed(node_index, self.local_load_input(node_index));
         for other in (0..NODES).filter(|other| *other != node_index) {
             // Loads and logs matter only for leadership transfers.
             let heartbeat = if scenario.transfers > 0 { self.detailed_heartbeat(other) } else { heartbeat(other) };
-            self.feed(node_index, Input::Heartbeat(heartbeat));
+            self.feed(node_index, ElectionInput::Heartbeat(heartbeat));
         }
     }
 
-    fn view(&self, scenario: &Scenario, node_index: usize) -> RaftView {
+    fn view(&self, scenario: &ModelCheckScenario, node_index: usize) -> RaftView {
         if scenario.transfers > 0 { self.raft.view_with_match_indexes(node_index) } else { self.raft.view(node_index) }
     }
 
     fn detailed_heartbeat(&self, node_index: usize) -> Heartbeat {
-        let load = Load::from_hundredths(self.loads[node_index]);
+        let load = NodeLoad::from_hundredths(self.loads[node_index]);
         Heartbeat { load, last_log: self.raft.nodes[node_index].log, ..heartbeat(node_index) }
     }
 
-    fn local_load_input(&self, node_index: usize) -> Input {
-        Input::Own { load: Load::from_hundredths(self.loads[node_index]), state: NodeState::Active }
+    fn local_load_input(&self, node_index: usize) -> ElectionInput {
+        ElectionInput::Own { load: NodeLoad::from_hundredths(self.loads[node_index]), state: NodeState::Active }
     }
 
     fn live_loads(&self) -> [u32; NODES] {
@@ -265,7 +265,7 @@ impl ModelState {
     }
 
     /// Feeds an input to one core and applies its effects, checking the invariants along the way.
-    fn feed(&mut self, node_index: usize, input: Input) {
+    fn feed(&mut self, node_index: usize, input: ElectionInput) {
         let Some(before) = self.cores[node_index].clone() else { return };
         let now = self.now(node_index);
         self.history.record_input(node_index, &input, &self.raft, self.clocks[node_index], &self.loads);
@@ -275,41 +275,44 @@ impl ModelState {
         let effects = core.step(now, input);
         if is_stale {
             let mut baseline = before.get().clone();
-            let baseline_effects = baseline.step(now, Input::Tick);
+            let baseline_effects = baseline.step(now, ElectionInput::Tick);
             let observable_state = |core: &Election| (core.coordinator(), core.phase(), core.nominated_in());
             if baseline_effects != effects
                 || observable_state(&baseline) != observable_state(&core)
                 || baseline.nomination() != core.nomination()
             {
-                self.history.record_violation(SafetyInvariant::StaleInputIsIgnored);
+                self.history.record_violation(ElectionInvariant::StaleInputIsIgnored);
             }
         }
-        let core = Hashed::new(core);
+        let core = PrehashedArc::new(core);
         self.cores[node_index] = Some(core.clone());
         self.history.check_nomination(node_index, before.get(), core.get(), &self.raft);
         for effect in effects {
             let loads = self.live_loads();
             self.history.check_effect(node_index, core.get(), &effect, &self.raft, self.clocks[node_index], &loads);
             match effect {
-                Effect::Send { to, message } if self.can_reach(node_index, index_of(to)) => {
-                    let envelope =
-                        Envelope::Message { from: node_index, to: index_of(to), message: strip_metrics(message) };
-                    self.network.insert(Hashed::new(envelope));
+                ElectionEffect::Send { to, message } if self.can_reach(node_index, index_of(to)) => {
+                    let envelope = InFlightModelMessage::Message {
+                        from: node_index,
+                        to: index_of(to),
+                        message: strip_metrics(message),
+                    };
+                    self.network.insert(PrehashedArc::new(envelope));
                 }
-                Effect::AskFinding { round, node } => {
+                ElectionEffect::AskFinding { round, node } => {
                     let finding = if self.receives_heartbeats(node_index, index_of(node)) {
                         ProbeVerdict::Alive
                     } else {
                         ProbeVerdict::Gone
                     };
-                    self.feed(node_index, Input::Found { round, node, finding });
+                    self.feed(node_index, ElectionInput::Found { round, node, finding });
                 }
-                Effect::Campaign { campaign, term, .. } => {
+                ElectionEffect::Campaign { campaign, term, .. } => {
                     self.pending_campaigns[node_index] = Some(PendingCampaign { kind: campaign, term })
                 }
-                Effect::FallSilent => self.is_muted[node_index] = true,
-                Effect::SpeakAgain => self.is_muted[node_index] = false,
-                Effect::HandOver { to, term, .. } => {
+                ElectionEffect::FallSilent => self.is_muted[node_index] = true,
+                ElectionEffect::SpeakAgain => self.is_muted[node_index] = false,
+                ElectionEffect::HandOver { to, term, .. } => {
                     self.pending_transfers[node_index] = Some((index_of(to.node), term))
                 }
                 _ => {}
@@ -318,51 +321,51 @@ impl ModelState {
     }
 
     /// Notifies a core that its Raft state has changed.
-    fn notify_raft_change(&mut self, scenario: &Scenario, node_index: usize) {
+    fn notify_raft_change(&mut self, scenario: &ModelCheckScenario, node_index: usize) {
         if !self.is_alive(node_index) {
             return;
         }
         let view = self.view(scenario, node_index);
         match scenario.view_delivery {
-            ViewDelivery::Immediate => self.feed(node_index, Input::Raft(view)),
-            ViewDelivery::DelayedAndReordered => {
-                self.network.insert(Hashed::new(Envelope::View { to: node_index, view }));
+            RaftUpdateDelivery::Immediate => self.feed(node_index, ElectionInput::Raft(view)),
+            RaftUpdateDelivery::DelayedAndReordered => {
+                self.network.insert(PrehashedArc::new(InFlightModelMessage::View { to: node_index, view }));
             }
         }
     }
 
-    fn deliver(&mut self, envelope: &Envelope) {
+    fn deliver(&mut self, envelope: &InFlightModelMessage) {
         match envelope.clone() {
-            Envelope::Message { from, to, message } => {
-                self.feed(to, Input::Received { from: member(from), message });
+            InFlightModelMessage::Message { from, to, message } => {
+                self.feed(to, ElectionInput::Received { from: member(from), message });
             }
-            Envelope::View { to, view } => self.feed(to, Input::Raft(view)),
-            Envelope::CampaignRejected { to, term } => {
-                self.feed(to, Input::CampaignRefused { term, why: String::new() });
+            InFlightModelMessage::View { to, view } => self.feed(to, ElectionInput::Raft(view)),
+            InFlightModelMessage::CampaignRejected { to, term } => {
+                self.feed(to, ElectionInput::CampaignRefused { term, why: String::new() });
             }
-            Envelope::TransferRejected { to, term } => {
-                self.feed(to, Input::HandOverRefused { term, why: String::new() });
+            InFlightModelMessage::TransferRejected { to, term } => {
+                self.feed(to, ElectionInput::HandOverRefused { term, why: String::new() });
             }
         }
     }
 
     /// Transfers leadership as the adapter and the Raft library do. The transfer is rejected if the target is dead or
     /// in another term. A target that is missing entries loses its campaign.
-    fn run_transfer(&mut self, scenario: &Scenario, leader: usize, reachable: &[usize]) {
+    fn run_transfer(&mut self, scenario: &ModelCheckScenario, leader: usize, reachable: &[usize]) {
         let Some((to, term)) = self.pending_transfers[leader].take() else { return };
         let is_ready = self.is_alive(to) && self.raft.nodes[to].term == self.raft.nodes[leader].term;
         if !is_ready || !self.raft.is_leader(leader) {
-            self.network.insert(Hashed::new(Envelope::TransferRejected { to: leader, term }));
+            self.network.insert(PrehashedArc::new(InFlightModelMessage::TransferRejected { to: leader, term }));
             return;
         }
         let before = self.raft.clone();
         if self.raft.campaign(to, CampaignKind::AgreedDeath, reachable, &[]) == CampaignOutcome::Won {
-            self.history.record_goal(CoverageGoal::LeadershipTransferred);
+            self.history.record_goal(ModelCoverageGoal::LeadershipTransferred);
         }
         self.notify_changed_nodes(scenario, &before);
     }
 
-    fn notify_changed_nodes(&mut self, scenario: &Scenario, before: &AbstractRaft) {
+    fn notify_changed_nodes(&mut self, scenario: &ModelCheckScenario, before: &AbstractRaft) {
         for node_index in 0..NODES {
             if self.raft.nodes[node_index] != before.nodes[node_index] {
                 self.notify_raft_change(scenario, node_index);
@@ -370,7 +373,7 @@ impl ModelState {
         }
     }
 
-    fn run_campaign(&mut self, scenario: &Scenario, candidate: usize, reachable: &[usize]) {
+    fn run_campaign(&mut self, scenario: &ModelCheckScenario, candidate: usize, reachable: &[usize]) {
         let Some(pending) = self.pending_campaigns[candidate].take() else { return };
         let has_leader_lease = |voter: &usize| {
             self.raft.nodes[*voter]
@@ -381,7 +384,10 @@ impl ModelState {
         let before = self.raft.clone();
         let outcome = self.raft.campaign(candidate, pending.kind, reachable, &leased_voters);
         if outcome == CampaignOutcome::Rejected {
-            self.network.insert(Hashed::new(Envelope::CampaignRejected { to: candidate, term: pending.term }));
+            self.network.insert(PrehashedArc::new(InFlightModelMessage::CampaignRejected {
+                to: candidate,
+                term: pending.term,
+            }));
         }
         self.notify_changed_nodes(scenario, &before);
     }
@@ -417,12 +423,12 @@ fn strip_metrics(message: ElectionMessage) -> ElectionMessage {
     }
 }
 
-impl Model for Scenario {
-    type State = ModelState;
-    type Action = Action;
+impl Model for ModelCheckScenario {
+    type State = ElectionModelState;
+    type Action = ModelTransition;
 
-    fn init_states(&self) -> Vec<ModelState> {
-        let mut state = ModelState {
+    fn init_states(&self) -> Vec<ElectionModelState> {
+        let mut state = ElectionModelState {
             cores: [None, None, None],
             clocks: [0; NODES],
             loads: self.loads,
@@ -431,9 +437,9 @@ impl Model for Scenario {
             pending_transfers: [None; NODES],
             network: BTreeSet::new(),
             cut_links: BTreeSet::new(),
-            drops_on_cut: self.coordinator == CoordinatorState::SendOnly,
+            drops_on_cut: self.coordinator == CoordinatorLiveness::SendOnly,
             is_muted: [false; NODES],
-            budget: Budget {
+            budget: TransitionBudget {
                 steps: self.steps,
                 crashes: self.crashes,
                 restarts: self.restarts,
@@ -451,104 +457,109 @@ impl Model for Scenario {
         }
         state.network.clear();
         match self.coordinator {
-            CoordinatorState::Alive => {}
-            CoordinatorState::Dead => state.crash(0),
-            CoordinatorState::Unacknowledged => state.feed(0, Input::Entries { unconfirmed: Duration::from_secs(10) }),
-            CoordinatorState::SendOnly => {
+            CoordinatorLiveness::Alive => {}
+            CoordinatorLiveness::Dead => state.crash(0),
+            CoordinatorLiveness::Unacknowledged => {
+                state.feed(0, ElectionInput::Entries { unconfirmed: Duration::from_secs(10) })
+            }
+            CoordinatorLiveness::SendOnly => {
                 for other in 1..NODES {
                     state.cut_links.insert((0, other));
-                    state.feed(0, Input::Suspected { node: node_id(other), cause: ElectionCause::Silence });
+                    state.feed(0, ElectionInput::Suspected { node: node_id(other), cause: ElectionCause::Silence });
                 }
             }
         }
         vec![state]
     }
 
-    fn actions(&self, state: &ModelState, actions: &mut Vec<Action>) {
-        actions.extend(state.network.iter().cloned().map(Action::Deliver));
+    fn actions(&self, state: &ElectionModelState, actions: &mut Vec<ModelTransition>) {
+        actions.extend(state.network.iter().cloned().map(ModelTransition::Deliver));
         if state.budget.duplicates > 0 {
-            actions.extend(state.network.iter().cloned().map(Action::DeliverTwice));
+            actions.extend(state.network.iter().cloned().map(ModelTransition::DeliverTwice));
         }
         for node_index in 0..NODES {
             let Some(core) = &state.cores[node_index] else {
                 if state.budget.restarts > 0 {
-                    actions.push(Action::Restart(node_index));
+                    actions.push(ModelTransition::Restart(node_index));
                 }
                 continue;
             };
             if state.budget.steps[node_index] > 0 {
-                actions.push(Action::Step(node_index));
+                actions.push(ModelTransition::Step(node_index));
             }
             if state.budget.crashes > 0 {
-                actions.push(Action::Crash(node_index));
+                actions.push(ModelTransition::Crash(node_index));
             }
             if state.budget.load_changes > 0 {
-                actions.push(Action::ChangeLoad(node_index));
+                actions.push(ModelTransition::ChangeLoad(node_index));
             }
             if let Some(coordinator) = core.get().coordinator().map(|leadership| index_of(leadership.node))
                 && coordinator != node_index
                 && (state.budget.false_suspicions > 0 || !state.receives_heartbeats(node_index, coordinator))
             {
-                actions.push(Action::Suspect { observer: node_index, node: coordinator });
+                actions.push(ModelTransition::Suspect { observer: node_index, node: coordinator });
             }
             for (_, other) in state.cut_links.range((node_index, 0)..(node_index + 1, 0)) {
-                actions.push(Action::Trust { observer: node_index, node: *other });
+                actions.push(ModelTransition::Trust { observer: node_index, node: *other });
             }
             if state.pending_campaigns[node_index].is_some() && state.budget.campaigns > 0 {
                 let others: Vec<usize> =
                     (0..NODES).filter(|other| *other != node_index && state.is_alive(*other)).collect();
                 let choices =
-                    subsets(&others).map(|reachable| Action::RunCampaign { candidate: node_index, reachable });
+                    subsets(&others).map(|reachable| ModelTransition::RunCampaign { candidate: node_index, reachable });
                 actions.extend(choices);
             }
             if let Some((to, _)) = state.pending_transfers[node_index]
                 && state.budget.transfers > 0
             {
                 let others: Vec<usize> = (0..NODES).filter(|other| *other != to && state.is_alive(*other)).collect();
-                let choices = subsets(&others).map(|reachable| Action::RunTransfer { leader: node_index, reachable });
+                let choices =
+                    subsets(&others).map(|reachable| ModelTransition::RunTransfer { leader: node_index, reachable });
                 actions.extend(choices);
-                actions.push(Action::DropTransfer(node_index));
+                actions.push(ModelTransition::DropTransfer(node_index));
             }
             if state.raft.is_leader(node_index) && state.budget.appends > 0 {
                 let others = (0..NODES).filter(|other| *other != node_index && state.is_alive(*other));
-                actions.extend(others.map(|to| Action::Append { leader: node_index, to }));
+                actions.extend(others.map(|to| ModelTransition::Append { leader: node_index, to }));
             }
         }
     }
 
-    fn next_state(&self, previous: &ModelState, action: Action) -> Option<ModelState> {
+    fn next_state(&self, previous: &ElectionModelState, action: ModelTransition) -> Option<ElectionModelState> {
         let mut state = previous.clone();
         match action {
-            Action::Step(node_index) => {
+            ModelTransition::Step(node_index) => {
                 state.budget.steps[node_index] -= 1;
                 state.clocks[node_index] += 1;
-                state.feed(node_index, Input::Tick);
+                state.feed(node_index, ElectionInput::Tick);
             }
-            Action::Deliver(envelope) => {
+            ModelTransition::Deliver(envelope) => {
                 state.network.remove(&envelope);
                 state.deliver(envelope.get());
             }
-            Action::DeliverTwice(envelope) => {
+            ModelTransition::DeliverTwice(envelope) => {
                 state.budget.duplicates -= 1;
                 state.deliver(envelope.get());
             }
-            Action::Suspect { observer, node: other } => {
+            ModelTransition::Suspect { observer, node: other } => {
                 if state.receives_heartbeats(observer, other) {
                     state.budget.false_suspicions -= 1;
                     state.cut_links.insert((observer, other));
                 }
-                state
-                    .feed(observer, Input::Suspected { node: node_id(other), cause: ElectionCause::ConnectionRefused });
+                state.feed(
+                    observer,
+                    ElectionInput::Suspected { node: node_id(other), cause: ElectionCause::ConnectionRefused },
+                );
             }
-            Action::Trust { observer, node: other } => {
+            ModelTransition::Trust { observer, node: other } => {
                 state.cut_links.remove(&(observer, other));
-                state.feed(observer, Input::Trusted { node: node_id(other) });
+                state.feed(observer, ElectionInput::Trusted { node: node_id(other) });
             }
-            Action::RunCampaign { candidate, reachable } => {
+            ModelTransition::RunCampaign { candidate, reachable } => {
                 state.budget.campaigns -= 1;
                 state.run_campaign(self, candidate, &reachable);
             }
-            Action::Append { leader, to } => {
+            ModelTransition::Append { leader, to } => {
                 state.budget.appends -= 1;
                 let changed = state.raft.append(leader, to)?;
                 state.notify_raft_change(self, changed);
@@ -556,26 +567,26 @@ impl Model for Scenario {
                     state.notify_raft_change(self, leader);
                 }
             }
-            Action::RunTransfer { leader, reachable } => {
+            ModelTransition::RunTransfer { leader, reachable } => {
                 state.budget.transfers -= 1;
                 state.run_transfer(self, leader, &reachable);
             }
-            Action::DropTransfer(leader) => {
+            ModelTransition::DropTransfer(leader) => {
                 state.budget.transfers -= 1;
                 state.pending_transfers[leader] = None;
             }
-            Action::Crash(node_index) => {
+            ModelTransition::Crash(node_index) => {
                 state.budget.crashes -= 1;
                 state.crash(node_index);
             }
-            Action::Restart(node_index) => {
+            ModelTransition::Restart(node_index) => {
                 state.budget.restarts -= 1;
                 state.start(self, node_index, 1);
                 for other in 0..NODES {
-                    state.feed(other, Input::Trusted { node: node_id(node_index) });
+                    state.feed(other, ElectionInput::Trusted { node: node_id(node_index) });
                 }
             }
-            Action::ChangeLoad(node_index) => {
+            ModelTransition::ChangeLoad(node_index) => {
                 state.budget.load_changes -= 1;
                 state.loads[node_index] = if state.loads[node_index] == 0 { 90 } else { 0 };
                 state.feed(node_index, state.local_load_input(node_index));
@@ -587,8 +598,8 @@ impl Model for Scenario {
     fn properties(&self) -> Vec<Property<Self>> {
         macro_rules! invariants {
             ($($invariant:ident),*) => {
-                vec![$(Property::always(SafetyInvariant::$invariant.description(), |_, world: &ModelState| {
-                    !world.history.is_violated(SafetyInvariant::$invariant)
+                vec![$(Property::always(ElectionInvariant::$invariant.description(), |_, world: &ElectionModelState| {
+                    !world.history.is_violated(ElectionInvariant::$invariant)
                 })),*]
             };
         }
@@ -604,19 +615,19 @@ impl Model for Scenario {
             TransferTargetIsCaughtUp
         ];
         properties.extend(self.goals.iter().map(|goal| {
-            let is_reached: fn(&Self, &ModelState) -> bool = match goal {
-                CoverageGoal::Confirmed => |_, state| state.history.has_reached(CoverageGoal::Confirmed),
-                CoverageGoal::RejectedThenConfirmed => {
-                    |_, state| state.history.has_reached(CoverageGoal::RejectedThenConfirmed)
+            let is_reached: fn(&Self, &ElectionModelState) -> bool = match goal {
+                ModelCoverageGoal::Confirmed => |_, state| state.history.has_reached(ModelCoverageGoal::Confirmed),
+                ModelCoverageGoal::RejectedThenConfirmed => {
+                    |_, state| state.history.has_reached(ModelCoverageGoal::RejectedThenConfirmed)
                 }
-                CoverageGoal::LeastLoadedElected => {
-                    |_, state| state.history.has_reached(CoverageGoal::LeastLoadedElected)
+                ModelCoverageGoal::LeastLoadedElected => {
+                    |_, state| state.history.has_reached(ModelCoverageGoal::LeastLoadedElected)
                 }
-                CoverageGoal::LeadershipTransferred => {
-                    |_, state| state.history.has_reached(CoverageGoal::LeadershipTransferred)
+                ModelCoverageGoal::LeadershipTransferred => {
+                    |_, state| state.history.has_reached(ModelCoverageGoal::LeadershipTransferred)
                 }
-                CoverageGoal::HeartbeatsResumed => {
-                    |_, state| state.history.has_reached(CoverageGoal::HeartbeatsResumed)
+                ModelCoverageGoal::HeartbeatsResumed => {
+                    |_, state| state.history.has_reached(ModelCoverageGoal::HeartbeatsResumed)
                 }
             };
             Property::sometimes(goal.description(), is_reached)

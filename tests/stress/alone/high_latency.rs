@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{Batch, BatchOperation};
+use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
-use testkit::namespaces::{NODES, NamespaceCluster};
+use testkit::namespaces::{NODES, NetworkNamespaceCluster};
 use testkit::{wait_for, write_with_retries};
 
 /// One-way delays between continents and within a country. The shorter one keeps tests with large values fast.
@@ -22,9 +22,9 @@ const MAX_FAILOVER_RATIO: f64 = 10.0;
 /// Retries a write until it succeeds, and returns the elapsed seconds.
 async fn timed_write(client: &Cluster, index: u128, value: String) -> f64 {
     let (key, value) = (format!("k{index}"), Some(value));
-    let operations = vec![BatchOperation::Put { key, value, value_base64: None, expires_in_ms: None }];
+    let operations = vec![KvBatchOperation::Put { key, value, value_base64: None, expires_in_ms: None }];
     let started_at = now();
-    write_with_retries(client, RequestId(index.to_be_bytes()), &Batch { operations }).await.unwrap();
+    write_with_retries(client, RequestId(index.to_be_bytes()), &KvAtomicBatch { operations }).await.unwrap();
     now().since(started_at).as_secs_f64()
 }
 
@@ -33,8 +33,8 @@ fn median(mut samples: Vec<f64>) -> f64 {
     samples[samples.len() / 2]
 }
 
-fn start_machines(delay: Duration) -> NamespaceCluster {
-    NamespaceCluster::start(delay, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "")
+fn start_machines(delay: Duration) -> NetworkNamespaceCluster {
+    NetworkNamespaceCluster::start(delay, Path::new(env!("CARGO_BIN_EXE_cloud-node")), "")
 }
 
 /// The cluster starts and accepts writes, reconnects a partitioned node, and replaces a killed leader within ten times

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::kv::route;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use testkit::TestCluster;
 
 /// With ten times more writes than the queue holds, the excess is rejected immediately with a dedicated error code, and
@@ -19,7 +19,7 @@ async fn excess_writes_are_rejected_immediately() {
         let response = http.put(&url).body(vec![7; 1 << 19]).send().await.unwrap();
         let is_accepted = response.status().as_u16() == 200;
         if !is_accepted {
-            let problem: Problem = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
+            let problem: ProblemDetails = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
             assert_eq!(problem.code, ProblemCode::Overloaded, "{problem:?}");
             assert!(problem.retry_after_ms.is_some(), "{problem:?}");
         }

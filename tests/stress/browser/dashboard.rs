@@ -6,24 +6,24 @@ use std::time::Duration;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
 use testkit::demo::DemoSandbox;
-use testkit::web::ServedPage;
+use testkit::web::PageServerProcess;
 use testkit::{RELAXED_TIMINGS, TestCluster};
 use thirtyfour::prelude::*;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use super::Browser;
+use super::WebDriverBrowser;
 
 /// The dashboard should update within two seconds. Allow three times that for a loaded machine, which also slows the
 /// browser.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(6);
 
-async fn serve_dashboard(cluster: &TestCluster, arguments: &str) -> ServedPage {
-    ServedPage::start(cluster.client_command(&format!("dashboard --port 0 {arguments}"))).await
+async fn serve_dashboard(cluster: &TestCluster, arguments: &str) -> PageServerProcess {
+    PageServerProcess::start(cluster.client_command(&format!("dashboard --port 0 {arguments}"))).await
 }
 
 /// Waits for `text` and asserts that it appeared within `UPDATE_TIMEOUT`.
-async fn assert_updates_promptly(browser: &Browser, selector: &str, text: &str) {
+async fn assert_updates_promptly(browser: &WebDriverBrowser, selector: &str, text: &str) {
     let start = now();
     browser.wait_for_text(selector, text).await;
     let elapsed = now().since(start);
@@ -33,7 +33,7 @@ async fn assert_updates_promptly(browser: &Browser, selector: &str, text: &str) 
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_tracks_failover_and_full_restart() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let browser = Browser::start().await;
+    let browser = WebDriverBrowser::start().await;
     // A slow start must not trip the dead-man switch: Raft's own timer would then race the Bully election that the page
     // should show.
     let mut cluster = TestCluster::start(3, &format!("{RELAXED_TIMINGS}dead_man_ms = 20000\n")).await;
@@ -72,7 +72,7 @@ async fn dashboard_tracks_failover_and_full_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_shows_both_sides_of_partition() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let browser = Browser::start().await;
+    let browser = WebDriverBrowser::start().await;
     let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let first = cluster.wait_until_stable().await;
     let page = serve_dashboard(&cluster, "--control").await;
@@ -102,7 +102,7 @@ async fn dashboard_shows_both_sides_of_partition() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lesson_waits_for_user_input() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let browser = Browser::start().await;
+    let browser = WebDriverBrowser::start().await;
     let sandbox = DemoSandbox::new();
     let mut lesson = Command::from(sandbox.base_command(&["lesson", "election", "--page"]));
     let mut lesson = lesson.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
@@ -172,7 +172,7 @@ async fn dashboard_replays_valid_run_and_rejects_corrupt_run() {
     assert!(code == 6 && stderr.contains(&format!("line {}", lines.len() + 1)), "{code}: {stderr}");
 
     write("events.jsonl", lines.join("\n"));
-    let browser = Browser::start().await;
+    let browser = WebDriverBrowser::start().await;
     let page = serve_dashboard(&cluster, run_dir.to_str().unwrap()).await;
     browser.goto(&page.address).await.unwrap();
     browser.wait_for_text("#age", "Recorded run a-run").await;

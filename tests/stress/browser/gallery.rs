@@ -5,17 +5,17 @@ use std::fs;
 
 use futures::join;
 use serde_json::Value;
-use testkit::web::ServedPage;
+use testkit::web::PageServerProcess;
 use testkit::{SharingFixture, test_png, wait_for};
 use thirtyfour::prelude::*;
 
-use super::Browser;
+use super::WebDriverBrowser;
 
 /// The cases share one cluster and one browser, because starting them takes longer than most cases.
 #[tokio::test(flavor = "multi_thread")]
 async fn gallery_never_spends_unconfirmed_views_or_loses_views() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let (browser, story) = join!(Browser::start(), SharingFixture::start(&["alice", "bob", "carol"]));
+    let (browser, story) = join!(WebDriverBrowser::start(), SharingFixture::start(&["alice", "bob", "carol"]));
 
     for directory in ["calls", "alice", "row", "bob", "hands", "unseen", "album"] {
         fs::create_dir(story.path(directory)).unwrap();
@@ -31,18 +31,18 @@ async fn gallery_never_spends_unconfirmed_views_or_loses_views() {
 }
 
 /// Serves a user's gallery for a subdirectory of the fixture.
-async fn serve_gallery(story: &SharingFixture, user: &str, directory: &str) -> ServedPage {
+async fn serve_gallery(story: &SharingFixture, user: &str, directory: &str) -> PageServerProcess {
     let arguments = story.expand_args(&format!("serve --user {user} --page-port 0 --pictures @{directory}"));
-    ServedPage::start(story.cluster.client_command(&arguments)).await
+    PageServerProcess::start(story.cluster.client_command(&arguments)).await
 }
 
 /// Runs JavaScript on the page and returns its result.
-async fn run_script(browser: &Browser, script: &str) -> Value {
+async fn run_script(browser: &WebDriverBrowser, script: &str) -> Value {
     browser.execute(script, Vec::new()).await.unwrap().json().clone()
 }
 
 /// Presses an image's Open button and waits for the confirmation dialog.
-async fn press_open(browser: &Browser, name: &str, prompt: &str) {
+async fn press_open(browser: &WebDriverBrowser, name: &str, prompt: &str) {
     browser.wait_for_text("#pictures", name).await;
     run_script(browser, &format!("document.querySelector('[aria-label=\"Open {name}\"]').focus()")).await;
     browser.press(Key::Enter).await;
@@ -50,7 +50,7 @@ async fn press_open(browser: &Browser, name: &str, prompt: &str) {
 }
 
 /// Confirms the dialog with Enter, after its accidental-input guard has expired.
-async fn confirm(browser: &Browser) {
+async fn confirm(browser: &WebDriverBrowser) {
     browser.advance_clock().await;
     browser.press(Key::Enter).await;
 }
@@ -68,7 +68,7 @@ async fn view_is_reusable_until_image_is_displayed(story: &SharingFixture) {
     let details = story.run_ok("inspect @calls/beach.png -o json").await;
     let image_id = serde_json::from_str::<Value>(&details).unwrap()["image"].as_str().unwrap().to_owned();
     let gallery = serve_gallery(story, "bob", "calls").await;
-    let open = async |gallery: &ServedPage| {
+    let open = async |gallery: &PageServerProcess| {
         let response = gallery.post(&format!("open?image={image_id}"), Vec::new()).await;
         let remaining_views = response.headers()["x-left"].to_str().unwrap().to_owned();
         assert_eq!(response.headers()["content-security-policy"], "sandbox; default-src 'none'");
@@ -88,7 +88,7 @@ async fn view_is_reusable_until_image_is_displayed(story: &SharingFixture) {
     );
 }
 
-async fn owner_approves_request_and_seals_images(browser: &Browser, story: &SharingFixture) {
+async fn owner_approves_request_and_seals_images(browser: &WebDriverBrowser, story: &SharingFixture) {
     story.run_ok("encrypt --input @photo.png --owner alice --to bob=3 -o @asked.png").await;
     story.run_ok("view --input @asked.png --user bob -o @a.png").await;
     story.run_ok("request @asked.png --views 5 --user carol").await;
@@ -126,13 +126,13 @@ async fn owner_approves_request_and_seals_images(browser: &Browser, story: &Shar
 }
 
 /// Selects fixture files to seal. Uses the driver, because a headless browser has no keyboard-accessible file picker.
-async fn select_files(browser: &Browser, story: &SharingFixture, names: &[&str]) {
+async fn select_files(browser: &WebDriverBrowser, story: &SharingFixture, names: &[&str]) {
     let paths: Vec<String> = names.iter().map(|name| story.path(name).display().to_string()).collect();
     browser.find(By::Id("files")).await.unwrap().send_keys(paths.join("\n")).await.unwrap();
 }
 
 /// Navigating to the next image asks for confirmation before spending a view. Navigating back spends none.
-async fn offers_are_fetched_in_bulk_and_viewed_in_sequence(browser: &Browser, story: &SharingFixture) {
+async fn offers_are_fetched_in_bulk_and_viewed_in_sequence(browser: &WebDriverBrowser, story: &SharingFixture) {
     const HEBREW_NAME: &str = "תמונה";
     for (name, seed) in [(HEBREW_NAME, 10), ("hill.png", 11), ("lake.png", 12)] {
         fs::write(story.path(name), test_png(seed)).unwrap();
@@ -174,7 +174,7 @@ async fn offers_are_fetched_in_bulk_and_viewed_in_sequence(browser: &Browser, st
 }
 
 /// A notification about many images does not cover the gallery, and its hint matches the error.
-async fn notifications_are_concise_and_actionable(browser: &Browser, story: &SharingFixture) {
+async fn notifications_are_concise_and_actionable(browser: &WebDriverBrowser, story: &SharingFixture) {
     let mut names = Vec::new();
     for index in 0..6 {
         names.extend([format!("trip-{index}.png"), format!("notes-of-the-trip-{index}.txt")]);
@@ -203,7 +203,7 @@ async fn notifications_are_concise_and_actionable(browser: &Browser, story: &Sha
 
 /// Double-clicking "Open" or holding Enter only opens the dialog, even if the confirm button appears under the pointer
 /// or takes focus.
-async fn spending_view_requires_separate_confirmation(browser: &Browser, story: &SharingFixture) {
+async fn spending_view_requires_separate_confirmation(browser: &WebDriverBrowser, story: &SharingFixture) {
     // The gallery detects sealed images by content, not by file name.
     let output = story.run_ok("encrypt --input @photo.png --owner alice --to bob=3 -o @hands/beach.jpg").await;
     assert!(output.contains("it is a PNG, though its name ends in .jpg"), "{output}");
@@ -246,7 +246,7 @@ async fn spending_view_requires_separate_confirmation(browser: &Browser, story: 
 }
 
 /// Bob sees the previews that Alice enabled, both before fetching and before opening, without spending a view.
-async fn previews_do_not_spend_views(browser: &Browser, story: &SharingFixture) {
+async fn previews_do_not_spend_views(browser: &WebDriverBrowser, story: &SharingFixture) {
     for (name, seed) in [("harbour.png", 41), ("tower.png", 42), ("cake.png", 43)] {
         fs::write(story.path(name), test_png(seed)).unwrap();
     }
@@ -279,7 +279,7 @@ async fn previews_do_not_spend_views(browser: &Browser, story: &SharingFixture) 
 }
 
 /// From the image's card, Alice creates a share link, adds a view to it and revokes it.
-async fn share_link_is_managed_from_gallery(browser: &Browser, story: &SharingFixture) {
+async fn share_link_is_managed_from_gallery(browser: &WebDriverBrowser, story: &SharingFixture) {
     let gallery = serve_gallery(story, "alice", "alice").await;
     browser.goto(&gallery.address).await.unwrap();
     browser.wait_for_text("#own", "cake.png").await;
@@ -306,7 +306,7 @@ async fn share_link_is_managed_from_gallery(browser: &Browser, story: &SharingFi
 
 /// An opened image is never displayed because the browser cannot render it, the page is reloaded, or the browser is
 /// killed.
-async fn undisplayed_image_reopens_for_free(browser: Browser, story: &SharingFixture) {
+async fn undisplayed_image_reopens_for_free(browser: WebDriverBrowser, story: &SharingFixture) {
     const UNSEEN_NOTICE: &str = "opened, and not seen: it opens again at no cost";
     fs::write(story.path("phone.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();
     story.run_ok("encrypt --input @phone.heic --owner alice --to bob=1 -o @unseen/phone.png").await;
@@ -327,7 +327,7 @@ async fn undisplayed_image_reopens_for_free(browser: Browser, story: &SharingFix
     open_and_drop_response(&browser, "Opening it again costs nothing.").await;
     browser.kill().await;
 
-    let browser = Browser::start().await;
+    let browser = WebDriverBrowser::start().await;
     browser.goto(&gallery.address).await.unwrap();
     browser.wait_for_text("#pictures", UNSEEN_NOTICE).await;
     press_open(&browser, "beach.png", "Opening it again costs nothing.").await;
@@ -338,7 +338,7 @@ async fn undisplayed_image_reopens_for_free(browser: Browser, story: &SharingFix
 }
 
 /// Opens the image, but drops the server's response before the page can process it.
-async fn open_and_drop_response(browser: &Browser, prompt: &str) {
+async fn open_and_drop_response(browser: &WebDriverBrowser, prompt: &str) {
     let drop_response_script = "const ask = window.fetch;
         window.fetch = async (address, options) => {
           const answer = await ask(address, options);

@@ -2,14 +2,14 @@
 
 use thirtyfour::prelude::*;
 
-use super::Browser;
+use super::WebDriverBrowser;
 
-async fn open(browser: &Browser, query: &str) {
+async fn open(browser: &WebDriverBrowser, query: &str) {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/crates/demo/src/lesson/inside.html");
     browser.goto(format!("file://{file}?{query}")).await.unwrap();
 }
 
-async fn click(browser: &Browser, selector: &str, text: &str) {
+async fn click(browser: &WebDriverBrowser, selector: &str, text: &str) {
     browser.wait_for_text(selector, text).await.click().await.unwrap();
 }
 
@@ -17,7 +17,7 @@ async fn click(browser: &Browser, selector: &str, text: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_vote_run_is_compared_with_baseline() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let browser = Browser::start().await;
+    let browser = WebDriverBrowser::start().await;
     open(&browser, "").await;
     browser.wait_for_text("h1", "Node 1 leads in term 1.").await;
     browser.press(Key::Right).await;
@@ -48,7 +48,7 @@ async fn dropped_vote_run_is_compared_with_baseline() {
 #[tokio::test(flavor = "multi_thread")]
 async fn disabling_votes_causes_split_brain() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let browser = Browser::start().await;
+    let browser = WebDriverBrowser::start().await;
     open(&browser, "lesson=votes&step=99").await;
     browser.wait_for_text("h1", "Nodes 2 and 3 both lead in term 2.").await;
     click(&browser, "#changes button", "Give the votes back").await;

@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::time::now;
-use image_cloud_client::web::{PageAssets, PageServer};
+use image_cloud_client::web::{PageAssets, WebPageServer};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -25,7 +25,7 @@ use tokio::process::{Child, ChildStdout, Command};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A browser and its driver process, both terminated on drop. Dereferences to [`WebDriver`].
-pub struct Browser {
+pub struct WebDriverBrowser {
     // Drop order matters: the browser is closed through the driver process.
     driver: WebDriver,
     _process: Child,
@@ -33,7 +33,7 @@ pub struct Browser {
     _directory: TempDir,
 }
 
-impl Deref for Browser {
+impl Deref for WebDriverBrowser {
     type Target = WebDriver;
 
     fn deref(&self) -> &WebDriver {
@@ -41,9 +41,9 @@ impl Deref for Browser {
     }
 }
 
-impl Browser {
+impl WebDriverBrowser {
     /// Starts a browser. Chromium and chromedriver must be installed.
-    pub async fn start() -> Browser {
+    pub async fn start() -> WebDriverBrowser {
         let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new("chromedriver");
         command.arg("--port=0").env("TMPDIR", directory.path()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -75,7 +75,7 @@ impl Browser {
         capabilities.add_experimental_option("mobileEmulation", phone).unwrap();
         capabilities.set("goog:loggingPrefs", json!({"browser": "ALL", "performance": "ALL"})).unwrap();
         let driver = WebDriver::new(format!("http://127.0.0.1:{port}"), capabilities).await.unwrap();
-        Browser { driver, _process: process, _output: output, _directory: directory }
+        WebDriverBrowser { driver, _process: process, _output: output, _directory: directory }
     }
 
     /// Types text or special keys such as `Key::Tab`, in order.
@@ -194,13 +194,13 @@ const TEST_PAGE: PageAssets = PageAssets {
 #[tokio::test(flavor = "multi_thread")]
 async fn page_is_keyboard_accessible_and_makes_no_external_requests() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let browser = Browser::start().await;
+    let browser = WebDriverBrowser::start().await;
     let configure_routes = |config: &mut actix_web::web::ServiceConfig| {
         config.route("/width", actix_web::web::get().to(|| async { "an answer" }));
     };
     let (page, other_page) = (
-        PageServer::open(0, TEST_PAGE, configure_routes).unwrap(),
-        PageServer::open(0, TEST_PAGE, configure_routes).unwrap(),
+        WebPageServer::open(0, TEST_PAGE, configure_routes).unwrap(),
+        WebPageServer::open(0, TEST_PAGE, configure_routes).unwrap(),
     );
     browser.goto(&page.address).await.unwrap();
     browser.press(Key::Tab + Key::Enter).await;

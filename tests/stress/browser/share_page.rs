@@ -7,12 +7,12 @@ use testkit::SharingFixture;
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use thirtyfour::prelude::*;
 
-use super::Browser;
+use super::WebDriverBrowser;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn share_link_displays_image_and_spends_one_view() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let browser = Browser::start().await;
+    let browser = WebDriverBrowser::start().await;
     let story = SharingFixture::start(&["alice"]).await;
     fs::copy(story.path("photo.png"), story.path("holiday.png")).unwrap();
     let url = story.cluster.run_client(&story.expand_args("share @holiday.png --link Grandma=2 --user alice")).await.1;
@@ -46,7 +46,7 @@ async fn share_link_displays_image_and_spends_one_view() {
 #[tokio::test(flavor = "multi_thread")]
 async fn share_page_sanitizes_file_names_like_client() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let browser = Browser::start().await;
+    let browser = WebDriverBrowser::start().await;
     let story = SharingFixture::start(&["alice"]).await;
     fs::write(story.path(".bash_aliases"), "GIF89a not an image").unwrap();
     let create_args = "album Trip @.bash_aliases @photo.png --link Grandma --user alice";

@@ -10,7 +10,7 @@ use log::LevelFilter;
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
 use super::validate::MAX_MS;
 use crate::id::NodeId;
-use crate::protocol::address::Address;
+use crate::protocol::address::HostAndPort;
 use crate::units::parse::integer_parser;
 
 /// This node's ID. If unset, all other variables are ignored.
@@ -174,16 +174,16 @@ fn parse_peers_json(text: &str) -> Result<Vec<ConfiguredNode>, String> {
 }
 
 /// Parses a URL such as `http://localhost:8002` or `https://10.0.0.2:8001`.
-fn parse_node_url(url: &str) -> Result<Address, String> {
+fn parse_node_url(url: &str) -> Result<HostAndPort, String> {
     let (scheme, address) = url.split_once("://").unwrap_or_default();
     let is_tls = match scheme {
         "http" => false,
         "https" => true,
         _ => return Err(format!("\"{url}\" is not a valid node URL; hint: use the form http://localhost:8002")),
     };
-    let address: Address = address.trim_end_matches('/').parse().map_err(|error| format!("{error}"))?;
+    let address: HostAndPort = address.trim_end_matches('/').parse().map_err(|error| format!("{error}"))?;
     // Normalize `localhost` to 127.0.0.1, so that both spellings compare equal.
-    let address = address.to_socket_addr().map_or(address, Address::from);
+    let address = address.to_socket_addr().map_or(address, HostAndPort::from);
     match address.is_loopback() {
         true if is_tls => Err(format!("nodes on the same machine use plain HTTP; hint: use http://{address}")),
         false if !is_tls => Err(format!(

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::http::HttpConfig;
-use super::origins::{DEFAULT_ORIGIN, Origins};
+use super::origins::{DEFAULT_ORIGIN, SettingOrigins};
 use super::secrets::{self, NodeSecrets, SecretsError};
 use super::sections::{
     ElectionConfig, FailureConfig, JobsConfig, LimitsConfig, LogConfig, RecoveryConfig, ShareLinkConfig,
@@ -17,7 +17,7 @@ use super::sections::{
 use super::tilde::expand_tilde;
 use super::{legacy_defaults, text_encoding, toml_errors};
 use crate::id::NodeId;
-use crate::protocol::address::Address;
+use crate::protocol::address::HostAndPort;
 use crate::protocol::membership::{self, MemberAddresses};
 
 /// The default configuration path.
@@ -74,7 +74,7 @@ pub struct ClusterConfig {
     pub log_level: Option<LogLevel>,
     /// The file, flag or environment variable that set each setting.
     #[serde(skip)]
-    pub origins: Origins,
+    pub origins: SettingOrigins,
 }
 
 impl Default for ClusterConfig {
@@ -93,7 +93,7 @@ impl Default for ClusterConfig {
             limits: LimitsConfig::default(),
             links: ShareLinkConfig::default(),
             log_level: None,
-            origins: Origins::default(),
+            origins: SettingOrigins::default(),
         }
     }
 }
@@ -126,10 +126,10 @@ pub struct ConfiguredNode {
     /// The node's ID, e.g. 1 in `cloud-node 1`.
     pub id: NodeId,
     /// Listen address for clients.
-    pub http: Address,
+    pub http: HostAndPort,
     /// Listen address for peers. Defaults to the HTTP port + 1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub peer: Option<Address>,
+    pub peer: Option<HostAndPort>,
 }
 
 impl ConfiguredNode {
@@ -146,7 +146,7 @@ impl ConfiguredNode {
 
     /// Returns the listen address for peers. If the default port would exceed 65535, returns the HTTP address, which
     /// [`ClusterConfig::validate`] rejects.
-    pub fn peer_address(&self) -> Address {
+    pub fn peer_address(&self) -> HostAndPort {
         let default_peer =
             || MemberAddresses::from_http(&self.http).map_or_else(|| self.http.clone(), |addresses| addresses.peer);
         self.peer.clone().unwrap_or_else(default_peer)
@@ -174,7 +174,7 @@ impl ClusterConfig {
         // Deserialize the text before the table of overrides, because only errors from the text have line numbers.
         toml::from_str::<ClusterConfig>(&text).map_err(value_error_message)?;
         let overrides = legacy_defaults::migrate_legacy_timings(file);
-        let origins = Origins::from_file(path, &overrides);
+        let origins = SettingOrigins::from_file(path, &overrides);
         let mut config: ClusterConfig = overrides.try_into().map_err(value_error_message)?;
         config.origins = origins;
         config.data = expand_tilde(config.data);

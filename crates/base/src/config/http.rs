@@ -2,15 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::address::Address;
+use crate::protocol::address::HostAndPort;
 
 /// The `[http]` section.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpConfig {
     /// TLS mode of the HTTP listener.
-    pub tls: HttpTls,
-    /// Additional allowed `HostInfo` header values, such as a proxy's hostname. The node's own hostname, IP addresses and
+    pub tls: HttpTlsMode,
+    /// Additional allowed `HostMachineSpecs` header values, such as a proxy's hostname. The node's own hostname, IP addresses and
     /// `localhost` are always allowed.
     pub hosts: Vec<String>,
     /// Maximum number of concurrent client connections. Additional connections wait for a free slot.
@@ -28,7 +28,7 @@ pub struct HttpConfig {
 impl Default for HttpConfig {
     fn default() -> Self {
         HttpConfig {
-            tls: HttpTls::Auto,
+            tls: HttpTlsMode::Auto,
             hosts: Vec::new(),
             connections: 12_288,
             upload_s: 60.0,
@@ -41,7 +41,7 @@ impl Default for HttpConfig {
 /// TLS mode of the HTTP listener. TLS uses the node's certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum HttpTls {
+pub enum HttpTlsMode {
     /// Use TLS on all non-loopback addresses.
     #[default]
     Auto,
@@ -53,22 +53,22 @@ pub enum HttpTls {
 
 impl HttpConfig {
     /// Returns whether `address` is served over TLS.
-    pub fn is_tls(&self, address: &Address) -> bool {
+    pub fn is_tls(&self, address: &HostAndPort) -> bool {
         match self.tls {
-            HttpTls::Auto => !address.is_loopback(),
-            HttpTls::Always => true,
-            HttpTls::Never => false,
+            HttpTlsMode::Auto => !address.is_loopback(),
+            HttpTlsMode::Always => true,
+            HttpTlsMode::Never => false,
         }
     }
 
     /// Returns `http://HOST:PORT`, or `https://HOST:PORT` if `address` is served over TLS.
-    pub fn url(&self, address: &Address) -> String {
+    pub fn url(&self, address: &HostAndPort) -> String {
         let scheme = if self.is_tls(address) { "https" } else { "http" };
         format!("{scheme}://{address}")
     }
 
     /// Returns whether all requests to `address` require the admin token. Admin requests require it regardless.
-    pub fn needs_token(&self, address: &Address) -> bool {
-        self.tls != HttpTls::Auto || !address.is_loopback()
+    pub fn needs_token(&self, address: &HostAndPort) -> bool {
+        self.tls != HttpTlsMode::Auto || !address.is_loopback()
     }
 }

@@ -10,7 +10,7 @@ use super::file::{ClusterConfig, ConfigError};
 
 /// A setting's value and its origin.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Setting {
+pub struct SettingWithOrigin {
     /// `None` if an optional setting is unset.
     pub value: Option<Value>,
     /// `default`, a file path, a flag or an environment variable.
@@ -18,14 +18,14 @@ pub struct Setting {
 }
 
 /// Settings by key, such as `jobs.workers`. Each node is a single setting, such as `nodes.2`.
-pub type Settings = BTreeMap<String, Setting>;
+pub type SettingsByKey = BTreeMap<String, SettingWithOrigin>;
 
 impl ClusterConfig {
     /// Lists all settings, including those left at their defaults.
     ///
     /// # Errors
     /// Fails if a path is not valid UTF-8.
-    pub fn settings(&self) -> Result<Settings, ConfigError> {
+    pub fn settings(&self) -> Result<SettingsByKey, ConfigError> {
         let table = Table::try_from(self).map_err(|error| ConfigError::Contradiction(error.to_string()))?;
         let mut values =
             BTreeMap::from(["secrets", "kept", "jobs.cover", "links.address"].map(|key| (key.to_owned(), None)));
@@ -43,16 +43,16 @@ impl ClusterConfig {
         }
         let to_setting = |(key, value): (String, Option<Value>)| {
             let origin = self.origins.get(&key).to_owned();
-            (key, Setting { value, origin })
+            (key, SettingWithOrigin { value, origin })
         };
         Ok(values.into_iter().map(to_setting).collect())
     }
 }
 
 /// Formats the settings as a valid `cluster.toml`, with each setting's origin in a trailing comment.
-pub fn format_settings(settings: &Settings) -> String {
+pub fn format_settings(settings: &SettingsByKey) -> String {
     let (mut text, mut in_nodes_array) = (String::new(), false);
-    for (key, Setting { value, origin }) in settings {
+    for (key, SettingWithOrigin { value, origin }) in settings {
         let is_node = key.starts_with("nodes.");
         if is_node != in_nodes_array {
             text += if is_node { "nodes = [\n" } else { "]\n" };

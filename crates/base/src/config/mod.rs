@@ -19,10 +19,10 @@ mod version;
 
 pub use cluster_version::max_supported_version;
 pub use file::{ClusterConfig, ConfigError, ConfiguredNode, DEFAULT_CONFIG};
-pub use http::{HttpConfig, HttpTls};
-pub use listing::{Setting, Settings, format_settings};
-pub use origins::Origins;
-pub use sections::{ElectionConfig, FailureConfig, JobsConfig, LimitsConfig, RecoveryConfig, StrategyName};
+pub use http::{HttpConfig, HttpTlsMode};
+pub use listing::{SettingWithOrigin, SettingsByKey, format_settings};
+pub use origins::SettingOrigins;
+pub use sections::{ElectionConfig, ElectionStrategyName, FailureConfig, JobsConfig, LimitsConfig, RecoveryConfig};
 pub use tilde::{expand_tilde, parse_arguments, parse_with_command, with_tilde_expansion};
 pub use version::with_build_id;
 

@@ -11,22 +11,22 @@ pub const DEFAULT_ORIGIN: &str = "default";
 /// The origins of all explicitly set settings. Keys match the configuration file, such as `jobs.workers`. `nodes` is
 /// the node list, and `nodes.2` is the entry for node 2.
 #[derive(Clone, Debug, Default)]
-pub struct Origins {
+pub struct SettingOrigins {
     by_key: BTreeMap<String, String>,
     file: Option<PathBuf>,
 }
 
 /// Ignores the path of the loaded file, so a file that sets nothing is equivalent to the defaults.
-impl PartialEq for Origins {
-    fn eq(&self, other: &Origins) -> bool {
+impl PartialEq for SettingOrigins {
+    fn eq(&self, other: &SettingOrigins) -> bool {
         self.by_key == other.by_key
     }
 }
 
-impl Origins {
+impl SettingOrigins {
     /// Records `path` as the origin of every setting in the file.
-    pub(super) fn from_file(path: &Path, table: &Table) -> Origins {
-        let mut origins = Origins { file: Some(path.to_owned()), ..Origins::default() };
+    pub(super) fn from_file(path: &Path, table: &Table) -> SettingOrigins {
+        let mut origins = SettingOrigins { file: Some(path.to_owned()), ..SettingOrigins::default() };
         for (name, value) in table {
             match value {
                 Value::Table(section) => {

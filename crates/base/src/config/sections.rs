@@ -12,7 +12,7 @@ use crate::protocol::kv::{DEFAULT_MAX_KEY_BYTES, DEFAULT_MAX_VALUE_BYTES};
 #[serde(default, deny_unknown_fields)]
 pub struct ElectionConfig {
     /// `bully` or `raft`.
-    pub strategy: StrategyName,
+    pub strategy: ElectionStrategyName,
     /// Interval between heartbeats to each peer, in milliseconds.
     pub heartbeat_ms: u64,
     /// Failure detector timeout: a node is suspected after this long without a message, in milliseconds.
@@ -56,7 +56,7 @@ pub struct ElectionConfig {
 impl Default for ElectionConfig {
     fn default() -> Self {
         ElectionConfig {
-            strategy: StrategyName::Bully,
+            strategy: ElectionStrategyName::Bully,
             heartbeat_ms: 20,
             suspicion_ms: 150,
             tick_ms: 5,
@@ -80,7 +80,7 @@ impl Default for ElectionConfig {
 /// An election strategy, as named in the configuration file and on the command line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
-pub enum StrategyName {
+pub enum ElectionStrategyName {
     /// Load-based Bully nominates a candidate, and Raft confirms it.
     #[default]
     Bully,

@@ -2,7 +2,7 @@ use std::path::Path;
 
 use super::*;
 use crate::id::NodeId;
-use crate::protocol::address::Address;
+use crate::protocol::address::HostAndPort;
 
 pub fn parse(text: &str) -> Result<ClusterConfig, ConfigError> {
     let directory = tempfile::tempdir().unwrap();
@@ -78,20 +78,20 @@ fn node_count_above_member_limit_is_rejected() {
 
 #[test]
 fn non_loopback_http_requires_tls_and_token() {
-    let loopback: Address = "127.0.0.1:8001".parse().unwrap();
+    let loopback: HostAndPort = "127.0.0.1:8001".parse().unwrap();
     let (wildcard, remote) = ("0.0.0.0:8001".parse().unwrap(), "10.0.0.1:8001".parse().unwrap());
     let (localhost, hostname) = ("localhost:8001".parse().unwrap(), "node-1.example:8001".parse().unwrap());
     let config_with_tls = |tls| HttpConfig { tls, ..HttpConfig::default() };
     for (tls, address, is_tls, needs_token) in [
-        (HttpTls::Auto, &loopback, false, false),
-        (HttpTls::Auto, &localhost, false, false),
-        (HttpTls::Auto, &remote, true, true),
-        (HttpTls::Auto, &hostname, true, true),
-        (HttpTls::Auto, &wildcard, true, true),
-        (HttpTls::Always, &loopback, true, true),
+        (HttpTlsMode::Auto, &loopback, false, false),
+        (HttpTlsMode::Auto, &localhost, false, false),
+        (HttpTlsMode::Auto, &remote, true, true),
+        (HttpTlsMode::Auto, &hostname, true, true),
+        (HttpTlsMode::Auto, &wildcard, true, true),
+        (HttpTlsMode::Always, &loopback, true, true),
         // Behind a proxy, every request appears to come from loopback.
-        (HttpTls::Never, &loopback, false, true),
-        (HttpTls::Never, &remote, false, true),
+        (HttpTlsMode::Never, &loopback, false, true),
+        (HttpTlsMode::Never, &remote, false, true),
     ] {
         let http = config_with_tls(tls);
         assert_eq!((http.is_tls(address), http.needs_token(address)), (is_tls, needs_token), "{tls:?} {address}");

@@ -6,7 +6,7 @@ use thiserror::Error;
 /// The file is neither UTF-8 nor UTF-16 with a byte-order mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("line {line} is not UTF-8; hint: save the file as UTF-8")]
-pub struct EncodingError {
+pub struct TextEncodingError {
     line: usize,
 }
 
@@ -14,12 +14,12 @@ pub struct EncodingError {
 /// newlines.
 ///
 /// # Errors
-/// Returns [`EncodingError`] for any other encoding.
-pub fn decode(bytes: &[u8]) -> Result<String, EncodingError> {
+/// Returns [`TextEncodingError`] for any other encoding.
+pub fn decode(bytes: &[u8]) -> Result<String, TextEncodingError> {
     let (text, _, has_errors) = UTF_8.decode(bytes);
     if has_errors {
         let valid_prefix = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
-        return Err(EncodingError { line: valid_prefix.matches('\n').count() + 1 });
+        return Err(TextEncodingError { line: valid_prefix.matches('\n').count() + 1 });
     }
     // Classic Mac OS uses a bare carriage return as the line ending.
     let text = if text.contains('\n') { text } else { text.replace('\r', "\n").into() };
@@ -50,10 +50,10 @@ mod tests {
 
     #[test]
     fn invalid_encoding_error_includes_line() {
-        assert_eq!(decode(b"one\ntwo\nCaf\xe9\nfour"), Err(EncodingError { line: 3 }));
+        assert_eq!(decode(b"one\ntwo\nCaf\xe9\nfour"), Err(TextEncodingError { line: 3 }));
         assert_eq!(
             decode(b"\xff\xfea\0b"),
-            Err(EncodingError { line: 1 }),
+            Err(TextEncodingError { line: 1 }),
             "truncated final character should be rejected"
         );
     }

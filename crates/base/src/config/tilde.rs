@@ -56,12 +56,12 @@ mod tests {
     #[test]
     fn tilde_is_expanded_in_path_arguments() {
         #[derive(Parser)]
-        struct Arguments {
+        struct TildeTestArguments {
             #[command(subcommand)]
-            command: Reset,
+            command: TildeTestSubcommand,
         }
         #[derive(clap::Subcommand)]
-        enum Reset {
+        enum TildeTestSubcommand {
             Reset {
                 #[arg(long)]
                 data: Option<PathBuf>,
@@ -70,8 +70,8 @@ mod tests {
             },
         }
         let argv = ["program", "reset", "--data=~/no/such", "--name=~"];
-        let matches = with_tilde_expansion(Arguments::command()).get_matches_from(argv);
-        let Reset::Reset { data, name } = Arguments::from_arg_matches(&matches).unwrap().command;
+        let matches = with_tilde_expansion(TildeTestArguments::command()).get_matches_from(argv);
+        let TildeTestSubcommand::Reset { data, name } = TildeTestArguments::from_arg_matches(&matches).unwrap().command;
         assert_eq!((data, name.as_str()), (Some(std::env::home_dir().unwrap().join("no/such")), "~"));
     }
 

@@ -5,11 +5,11 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
-use super::sections::{ElectionConfig, FailureConfig, StrategyName};
+use super::sections::{ElectionConfig, ElectionStrategyName, FailureConfig};
 use crate::id::NodeId;
 use crate::protocol::kv::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::protocol::membership::{MAX_MEMBERS, MemberAddresses};
-use crate::protocol::state_sync::FailCommand;
+use crate::protocol::state_sync::SimulateFailureRequest;
 
 /// Upper bound for settings in mebibytes (1 TiB).
 const MAX_MIB: u64 = 1 << 20;
@@ -169,7 +169,7 @@ fn check_preferred(election: &ElectionConfig, nodes: &[ConfiguredNode]) -> Resul
             return invalid(format!("election.prefer lists node {node} twice; hint: list each node once"));
         }
     }
-    if !election.prefer.is_empty() && election.strategy == StrategyName::Raft {
+    if !election.prefer.is_empty() && election.strategy == ElectionStrategyName::Raft {
         return invalid("election.prefer requires strategy \"bully\", because \"raft\" elects a random leader");
     }
     Ok(())
@@ -193,7 +193,7 @@ fn check_failures(failures: &FailureConfig) -> Result<(), ConfigError> {
     let is_probability = (0.0..=1.0).contains(&failures.probability);
     // Comparisons with NaN are false, so NaN is rejected too.
     let has_valid_durations = failures.every_s > 0.0 && failures.min_s > 0.0 && failures.max_s >= failures.min_s;
-    let max_duration = FailCommand::MAX_DURATION.as_secs_f64();
+    let max_duration = SimulateFailureRequest::MAX_DURATION.as_secs_f64();
     if !is_probability || !has_valid_durations || failures.max_s > max_duration {
         return invalid(format!(
             "[failures] requires 0 ≤ probability ≤ 1, every_s > 0 and 0 < min_s ≤ max_s ≤ {max_duration}"

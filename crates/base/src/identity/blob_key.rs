@@ -7,7 +7,7 @@
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use zeroize::ZeroizeOnDrop;
 
-use super::keys::UserSecret;
+use super::keys::UserPrivateKeys;
 use crate::protocol::blobs::FileHash;
 
 /// The encryption key of one blob.
@@ -20,7 +20,7 @@ impl BlobKey {
 
     /// Derives the key from the owner's secret and the file's hash. Sharing the same file again thus yields the same
     /// blob, which counts toward the quota only once.
-    pub fn derive(owner: &UserSecret, file: &FileHash) -> BlobKey {
+    pub fn derive(owner: &UserPrivateKeys, file: &FileHash) -> BlobKey {
         let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 second lock v1");
         hasher.update(&owner.to_bytes()).update(&file.0);
         BlobKey(*hasher.finalize().as_bytes())
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn key_is_bound_to_owner_and_file() {
-        let (alice, bob) = (UserSecret::from_bytes(&[1; 64]), UserSecret::from_bytes(&[2; 64]));
+        let (alice, bob) = (UserPrivateKeys::from_bytes(&[1; 64]), UserPrivateKeys::from_bytes(&[2; 64]));
         let (file, other_file) = (FileHash([3; 32]), FileHash([4; 32]));
         let ciphertext = BlobKey::derive(&alice, &file).seal(b"picture".to_vec());
         assert_eq!(

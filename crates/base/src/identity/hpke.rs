@@ -11,7 +11,7 @@ use rustls::crypto::hpke::{EncapsulatedSecret, Hpke, HpkePrivateKey, HpkePublicK
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
-use super::keys::UserSecret;
+use super::keys::UserPrivateKeys;
 use crate::id::{ClusterId, ImageId, RequestId, UserId};
 use crate::protocol::user::PublicKey;
 
@@ -20,7 +20,7 @@ const ENCAPSULATED_BYTES: usize = 32;
 
 /// The context that a ciphertext is bound to. Opening requires the same variant and the same IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SealContext {
+pub enum HpkeContext {
     /// An image's data key, sealed to the user who spent a view.
     Release {
         cluster: ClusterId,
@@ -61,26 +61,26 @@ pub enum SealContext {
     LinkNote { cluster: ClusterId, user: UserId },
 }
 
-impl SealContext {
+impl HpkeContext {
     fn info(&self) -> &'static [u8] {
         match self {
-            SealContext::Release { .. } => b"image-cloud release v1",
-            SealContext::LocalSeal { .. } => b"image-cloud local seal v1",
-            SealContext::Lease { .. } => b"image-cloud lease v1",
-            SealContext::Letter { .. } => b"image-cloud letter v1",
-            SealContext::SecondKey { .. } => b"image-cloud second key v1",
-            SealContext::LinkNote { .. } => b"image-cloud link note v1",
+            HpkeContext::Release { .. } => b"image-cloud release v1",
+            HpkeContext::LocalSeal { .. } => b"image-cloud local seal v1",
+            HpkeContext::Lease { .. } => b"image-cloud lease v1",
+            HpkeContext::Letter { .. } => b"image-cloud letter v1",
+            HpkeContext::SecondKey { .. } => b"image-cloud second key v1",
+            HpkeContext::LinkNote { .. } => b"image-cloud link note v1",
         }
     }
 
     fn associated_data(&self) -> Vec<u8> {
         match self {
-            SealContext::Release { cluster, image, user, id } => [&cluster.0[..], &image.0, &user.0, &id.0].concat(),
-            SealContext::LinkNote { cluster, user } => [&cluster.0[..], &user.0].concat(),
-            SealContext::LocalSeal { cluster, user, id } => [&cluster.0[..], &user.0, &id.0].concat(),
-            SealContext::Lease { cluster, image, user }
-            | SealContext::Letter { cluster, image, user }
-            | SealContext::SecondKey { cluster, image, user } => [&cluster.0[..], &image.0, &user.0].concat(),
+            HpkeContext::Release { cluster, image, user, id } => [&cluster.0[..], &image.0, &user.0, &id.0].concat(),
+            HpkeContext::LinkNote { cluster, user } => [&cluster.0[..], &user.0].concat(),
+            HpkeContext::LocalSeal { cluster, user, id } => [&cluster.0[..], &user.0, &id.0].concat(),
+            HpkeContext::Lease { cluster, image, user }
+            | HpkeContext::Letter { cluster, image, user }
+            | HpkeContext::SecondKey { cluster, image, user } => [&cluster.0[..], &image.0, &user.0].concat(),
         }
     }
 }
@@ -104,7 +104,7 @@ impl PublicKey {
 }
 
 /// Seals `plaintext` to the public key `recipient`. Returns `None` if the key is weak (see [`PublicKey::is_valid_recipient`]).
-pub fn seal(plaintext: &[u8], recipient: &PublicKey, context: &SealContext) -> Option<Vec<u8>> {
+pub fn seal(plaintext: &[u8], recipient: &PublicKey, context: &HpkeContext) -> Option<Vec<u8>> {
     let recipient = HpkePublicKey(recipient.0.to_vec());
     let (encapsulated, sealed) = SUITE.seal(context.info(), &context.associated_data(), plaintext, &recipient).ok()?;
     Some([encapsulated.0, sealed].concat())
@@ -112,11 +112,11 @@ pub fn seal(plaintext: &[u8], recipient: &PublicKey, context: &SealContext) -> O
 
 /// Opens a ciphertext sealed to this user. Returns `None` if the recipient or context differs, or if the ciphertext was
 /// modified.
-pub fn open(sealed: &[u8], secret: &UserSecret, context: &SealContext) -> Option<Vec<u8>> {
+pub fn open(sealed: &[u8], secret: &UserPrivateKeys, context: &HpkeContext) -> Option<Vec<u8>> {
     open_with(sealed, secret.agreement_key(), context)
 }
 
-fn open_with(sealed: &[u8], secret: &[u8; 32], context: &SealContext) -> Option<Vec<u8>> {
+fn open_with(sealed: &[u8], secret: &[u8; 32], context: &HpkeContext) -> Option<Vec<u8>> {
     let (encapsulated, sealed) = sealed.split_at_checked(ENCAPSULATED_BYTES)?;
     let encapsulated = EncapsulatedSecret(encapsulated.to_vec());
     let secret = HpkePrivateKey::from(secret.to_vec());
@@ -148,7 +148,7 @@ impl ClusterKeyPair {
 
     /// Opens a ciphertext sealed to the cluster. Returns `None` if the recipient or context differs, or if the
     /// ciphertext was modified.
-    pub fn open(&self, sealed: &[u8], context: &SealContext) -> Option<Vec<u8>> {
+    pub fn open(&self, sealed: &[u8], context: &HpkeContext) -> Option<Vec<u8>> {
         open_with(sealed, &self.secret, context)
     }
 }
@@ -157,7 +157,7 @@ impl ClusterKeyPair {
 mod tests {
     use super::*;
 
-    const RELEASE_CONTEXT: SealContext = SealContext::Release {
+    const RELEASE_CONTEXT: HpkeContext = HpkeContext::Release {
         cluster: ClusterId([1; 32]),
         image: ImageId([2; 32]),
         user: UserId([3; 32]),
@@ -166,18 +166,18 @@ mod tests {
 
     #[test]
     fn open_requires_matching_key_and_context() {
-        let (alice, bob) = (UserSecret::from_bytes(&[1; 64]), UserSecret::from_bytes(&[2; 64]));
+        let (alice, bob) = (UserPrivateKeys::from_bytes(&[1; 64]), UserPrivateKeys::from_bytes(&[2; 64]));
         let sealed = seal(b"key", &alice.public().agreement, &RELEASE_CONTEXT).unwrap();
         assert_eq!(open(&sealed, &alice, &RELEASE_CONTEXT).as_deref(), Some(&b"key"[..]));
         assert_eq!(open(&sealed, &bob, &RELEASE_CONTEXT), None);
-        let SealContext::Release { cluster, image, user, id } = RELEASE_CONTEXT else { unreachable!() };
+        let HpkeContext::Release { cluster, image, user, id } = RELEASE_CONTEXT else { unreachable!() };
         for other_context in [
-            SealContext::Release { cluster: ClusterId([5; 32]), image, user, id },
-            SealContext::Release { cluster, image: ImageId([5; 32]), user, id },
-            SealContext::Release { cluster, image, user: UserId([5; 32]), id },
-            SealContext::Release { cluster, image, user, id: RequestId([5; 16]) },
-            SealContext::Lease { cluster, image, user },
-            SealContext::LocalSeal { cluster, user, id },
+            HpkeContext::Release { cluster: ClusterId([5; 32]), image, user, id },
+            HpkeContext::Release { cluster, image: ImageId([5; 32]), user, id },
+            HpkeContext::Release { cluster, image, user: UserId([5; 32]), id },
+            HpkeContext::Release { cluster, image, user, id: RequestId([5; 16]) },
+            HpkeContext::Lease { cluster, image, user },
+            HpkeContext::LocalSeal { cluster, user, id },
         ] {
             assert_eq!(open(&sealed, &alice, &other_context), None, "{other_context:?}");
         }
@@ -198,7 +198,10 @@ mod tests {
         let sealed =
             "b13c9414c881fefd7341f59aa86d2282696bafa87b85e6b40fde70562e635d0b80c2b821050db6712818f9e4f07174904f3c08";
         let sealed = data_encoding::HEXLOWER.decode(sealed.as_bytes()).unwrap();
-        assert_eq!(open(&sealed, &UserSecret::from_bytes(&[1; 64]), &RELEASE_CONTEXT).as_deref(), Some(&b"key"[..]));
+        assert_eq!(
+            open(&sealed, &UserPrivateKeys::from_bytes(&[1; 64]), &RELEASE_CONTEXT).as_deref(),
+            Some(&b"key"[..])
+        );
     }
 
     #[test]
@@ -214,6 +217,6 @@ mod tests {
     fn weak_recipient_key_is_rejected() {
         assert_eq!(seal(b"key", &PublicKey([0; 32]), &RELEASE_CONTEXT), None);
         assert!(!PublicKey([0; 32]).is_valid_recipient());
-        assert!(UserSecret::from_bytes(&[1; 64]).public().agreement.is_valid_recipient());
+        assert!(UserPrivateKeys::from_bytes(&[1; 64]).public().agreement.is_valid_recipient());
     }
 }

@@ -7,7 +7,7 @@ use aws_lc_rs::agreement::{PrivateKey, X25519};
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-use crate::protocol::user::{PublicKey, UserKeys};
+use crate::protocol::user::{PublicKey, UserPublicKeys};
 
 /// Length of a [`Signature`], in bytes.
 pub const SIGNATURE_BYTES: usize = 64;
@@ -17,27 +17,27 @@ pub type Signature = [u8; SIGNATURE_BYTES];
 
 /// A user's private keys. Redacted in `Debug` output and zeroized on drop.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
-pub struct UserSecret {
+pub struct UserPrivateKeys {
     signing: [u8; 32],
     agreement: [u8; 32],
 }
 
-impl fmt::Debug for UserSecret {
+impl fmt::Debug for UserPrivateKeys {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("UserSecret(…)")
     }
 }
 
-impl UserSecret {
+impl UserPrivateKeys {
     /// Length of the serialized secret, in bytes.
     pub const BYTES: usize = 64;
 
     /// Creates the keys from random bytes: 32 for the signing key, followed by 32 for the agreement key.
-    pub fn from_bytes(bytes: &[u8; Self::BYTES]) -> UserSecret {
+    pub fn from_bytes(bytes: &[u8; Self::BYTES]) -> UserPrivateKeys {
         let (mut signing, mut agreement) = ([0; 32], [0; 32]);
         signing.copy_from_slice(&bytes[..32]);
         agreement.copy_from_slice(&bytes[32..]);
-        UserSecret { signing, agreement }
+        UserPrivateKeys { signing, agreement }
     }
 
     /// Serializes the secret. Store the result where only its owner can read it.
@@ -49,10 +49,10 @@ impl UserSecret {
     }
 
     /// Returns the corresponding public keys.
-    pub fn public(&self) -> UserKeys {
+    pub fn public(&self) -> UserPublicKeys {
         let mut signing = [0; 32];
         signing.copy_from_slice(self.signing_key_pair().public_key().as_ref());
-        UserKeys { signing: PublicKey(signing), agreement: PublicKey::from_agreement_secret(&self.agreement) }
+        UserPublicKeys { signing: PublicKey(signing), agreement: PublicKey::from_agreement_secret(&self.agreement) }
     }
 
     pub fn sign(&self, message: &[u8]) -> Signature {
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn signature_is_bound_to_message_and_key() {
-        let (alice, bob) = (UserSecret::from_bytes(&[1; 64]), UserSecret::from_bytes(&[2; 64]));
+        let (alice, bob) = (UserPrivateKeys::from_bytes(&[1; 64]), UserPrivateKeys::from_bytes(&[2; 64]));
         let signature = alice.sign(b"message");
         assert!(alice.public().signing.verify(b"message", &signature));
         assert!(!alice.public().signing.verify(b"massage", &signature));
@@ -104,9 +104,9 @@ mod tests {
 
     #[test]
     fn secret_is_redacted_and_round_trips() {
-        let secret = UserSecret::from_bytes(&[7; 64]);
+        let secret = UserPrivateKeys::from_bytes(&[7; 64]);
         assert_eq!(format!("{secret:?}"), "UserSecret(…)");
-        assert_eq!(UserSecret::from_bytes(&secret.to_bytes()), secret);
+        assert_eq!(UserPrivateKeys::from_bytes(&secret.to_bytes()), secret);
         assert_ne!(secret.public().signing.0, secret.public().agreement.0);
     }
 }

@@ -11,7 +11,7 @@ mod share_link_secret;
 mod tls;
 
 pub use blob_key::BlobKey;
-pub use hpke::{ClusterKeyPair, SealContext, ViewKey, open, seal};
-pub use keys::{SIGNATURE_BYTES, Signature, UserSecret};
-pub use request_signing::{AUTH_SCHEME, Authorization, AuthorizationError, SignedRequest};
-pub use share_link_secret::LinkSecret;
+pub use hpke::{ClusterKeyPair, HpkeContext, ViewKey, open, seal};
+pub use keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys};
+pub use request_signing::{AUTH_SCHEME, AuthorizationHeader, AuthorizationHeaderError, SignedRequestFields};
+pub use share_link_secret::ShareLinkSecret;

@@ -24,16 +24,16 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use thiserror::Error;
 
-use super::keys::{SIGNATURE_BYTES, Signature, UserSecret};
+use super::keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys};
 use crate::id::{ClusterId, RequestId, UserId, UserKeyId};
 use crate::protocol::user::{BodyHash, PublicKey, UnixMillis};
 
-/// The `Authorization` scheme for signed requests.
+/// The `AuthorizationHeader` scheme for signed requests.
 pub const AUTH_SCHEME: &str = "Image-Cloud";
 
 /// The request fields covered by a signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SignedRequest<'a> {
+pub struct SignedRequestFields<'a> {
     pub cluster: ClusterId,
     pub user: UserId,
     /// ID of the signing key.
@@ -49,9 +49,9 @@ pub struct SignedRequest<'a> {
     pub id: RequestId,
 }
 
-impl SignedRequest<'_> {
+impl SignedRequestFields<'_> {
     fn canonical_message(&self) -> Vec<u8> {
-        let SignedRequest { cluster, user, key, method, path, body, at, id } = self;
+        let SignedRequestFields { cluster, user, key, method, path, body, at, id } = self;
         format!(
             "image-cloud request v1\ncluster={cluster}\nuser={user}\nkey={key}\nmethod={method}\npath={path}\nbody={body}\n\
              time={}\nid={id}\n",
@@ -60,9 +60,9 @@ impl SignedRequest<'_> {
         .into_bytes()
     }
 
-    pub fn sign(&self, secret: &UserSecret) -> Authorization {
-        let SignedRequest { user, key, body, at, .. } = *self;
-        Authorization { user, key, at, body, signature: secret.sign(&self.canonical_message()) }
+    pub fn sign(&self, secret: &UserPrivateKeys) -> AuthorizationHeader {
+        let SignedRequestFields { user, key, body, at, .. } = *self;
+        AuthorizationHeader { user, key, at, body, signature: secret.sign(&self.canonical_message()) }
     }
 
     /// Returns whether `signature` is valid for this request under the given public key.
@@ -71,9 +71,9 @@ impl SignedRequest<'_> {
     }
 }
 
-/// The contents of a signed request's `Authorization` header.
+/// The contents of a signed request's `AuthorizationHeader` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Authorization {
+pub struct AuthorizationHeader {
     pub user: UserId,
     /// ID of the signing key.
     pub key: UserKeyId,
@@ -84,29 +84,29 @@ pub struct Authorization {
     pub signature: Signature,
 }
 
-/// The `Authorization` header is malformed.
+/// The `AuthorizationHeader` header is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("malformed Authorization header (expected {AUTH_SCHEME} user=…,key=…,time=…,body=…,signature=…): {why}")]
-pub struct AuthorizationError {
+pub struct AuthorizationHeaderError {
     pub why: String,
 }
 
-impl fmt::Display for Authorization {
+impl fmt::Display for AuthorizationHeader {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Authorization { user, key, at, body, signature } = self;
+        let AuthorizationHeader { user, key, at, body, signature } = self;
         let signature = BASE64_STANDARD.encode(signature);
         write!(formatter, "{AUTH_SCHEME} user={user},key={key},time={},body={body},signature={signature}", at.0)
     }
 }
 
-impl Authorization {
+impl AuthorizationHeader {
     /// Parses the header parameters that follow the scheme.
-    pub fn parse(parameters: &str) -> Result<Authorization, AuthorizationError> {
-        let to_error = |reason: &dyn fmt::Display| AuthorizationError { why: reason.to_string() };
+    pub fn parse(parameters: &str) -> Result<AuthorizationHeader, AuthorizationHeaderError> {
+        let to_error = |reason: &dyn fmt::Display| AuthorizationHeaderError { why: reason.to_string() };
         let mut parts = parameters.split(',');
         let mut next_param = |name: &str| {
             let part = parts.next().and_then(|part| part.trim().strip_prefix(name)?.strip_prefix('='));
-            part.ok_or_else(|| AuthorizationError { why: format!("{name}= is missing or out of order") })
+            part.ok_or_else(|| AuthorizationHeaderError { why: format!("{name}= is missing or out of order") })
         };
         let user = next_param("user")?.parse().map_err(|error: String| to_error(&error))?;
         let key = next_param("key")?.parse().map_err(|error: String| to_error(&error))?;
@@ -118,7 +118,7 @@ impl Authorization {
         if parts.next().is_some() {
             return Err(to_error(&"unexpected parameters after the signature"));
         }
-        Ok(Authorization { user, key, at, body, signature })
+        Ok(AuthorizationHeader { user, key, at, body, signature })
     }
 }
 
@@ -126,13 +126,13 @@ impl Authorization {
 mod tests {
     use super::*;
 
-    fn secret(seed: u8) -> UserSecret {
-        UserSecret::from_bytes(&[seed; 64])
+    fn secret(seed: u8) -> UserPrivateKeys {
+        UserPrivateKeys::from_bytes(&[seed; 64])
     }
 
-    fn request() -> SignedRequest<'static> {
+    fn request() -> SignedRequestFields<'static> {
         let keys = secret(1).public();
-        SignedRequest {
+        SignedRequestFields {
             cluster: ClusterId([1; 32]),
             user: keys.user(),
             key: keys.id(),
@@ -150,15 +150,15 @@ mod tests {
         let (key, signature) = (secret(1).public().signing, request.sign(&secret(1)).signature);
         assert!(request.is_signed_by(&key, &signature));
         let tampered_requests = [
-            SignedRequest { cluster: ClusterId([2; 32]), ..request },
-            SignedRequest { user: UserId([2; 32]), ..request },
-            SignedRequest { key: UserKeyId([2; 8]), ..request },
-            SignedRequest { method: "PUT", ..request },
-            SignedRequest { path: "/api/v1/images/rights?a=c", ..request },
-            SignedRequest { path: "/api/v1/images/rights?a=b\nbody=", ..request },
-            SignedRequest { body: BodyHash::from_body(b"Body"), ..request },
-            SignedRequest { at: UnixMillis(1_700_000_000_001), ..request },
-            SignedRequest { id: RequestId([4; 16]), ..request },
+            SignedRequestFields { cluster: ClusterId([2; 32]), ..request },
+            SignedRequestFields { user: UserId([2; 32]), ..request },
+            SignedRequestFields { key: UserKeyId([2; 8]), ..request },
+            SignedRequestFields { method: "PUT", ..request },
+            SignedRequestFields { path: "/api/v1/images/rights?a=c", ..request },
+            SignedRequestFields { path: "/api/v1/images/rights?a=b\nbody=", ..request },
+            SignedRequestFields { body: BodyHash::from_body(b"Body"), ..request },
+            SignedRequestFields { at: UnixMillis(1_700_000_000_001), ..request },
+            SignedRequestFields { id: RequestId([4; 16]), ..request },
         ];
         for tampered in tampered_requests {
             assert!(!tampered.is_signed_by(&key, &signature), "{tampered:?}");
@@ -169,7 +169,7 @@ mod tests {
     /// Third-party clients sign the same message, so its format must not change.
     #[test]
     fn canonical_message_matches_documentation() {
-        let SignedRequest { cluster, user, key, body, .. } = request();
+        let SignedRequestFields { cluster, user, key, body, .. } = request();
         let expected = format!(
             "image-cloud request v1\ncluster={cluster}\nuser={user}\nkey={key}\nmethod=POST\npath=/api/v1/images/rights?a=b\n\
              body={body}\ntime=1700000000000\nid=03030303030303030303030303030303\n"
@@ -183,11 +183,11 @@ mod tests {
         let header = authorization.to_string();
         let (scheme, parameters) = header.split_once(' ').unwrap();
         assert_eq!(scheme, AUTH_SCHEME);
-        assert_eq!(Authorization::parse(parameters), Ok(authorization));
+        assert_eq!(AuthorizationHeader::parse(parameters), Ok(authorization));
         for malformed in
             ["", "user=1", &parameters[1..], &format!("{parameters},x=1"), &parameters.replace("time=", "time=-")]
         {
-            assert!(Authorization::parse(malformed).is_err(), "{malformed}");
+            assert!(AuthorizationHeader::parse(malformed).is_err(), "{malformed}");
         }
     }
 }

@@ -12,22 +12,22 @@ use crate::protocol::share_links::{LIST_PURPOSE, TOKEN_PURPOSE, link_id};
 
 /// The secret in a share link's URL fragment.
 #[derive(Clone, PartialEq, Eq, ZeroizeOnDrop)]
-pub struct LinkSecret(pub [u8; 16]);
+pub struct ShareLinkSecret(pub [u8; 16]);
 
-struct KeyLength;
+struct HkdfOutputLength;
 
-impl KeyType for KeyLength {
+impl KeyType for HkdfOutputLength {
     fn len(&self) -> usize {
         32
     }
 }
 
-impl LinkSecret {
+impl ShareLinkSecret {
     fn derive(&self, purpose: &str) -> [u8; 32] {
         let mut key = [0; 32];
         let prk = Salt::new(HKDF_SHA256, &[]).extract(&self.0);
         let purpose = [purpose.as_bytes()];
-        let result = prk.expand(&purpose, KeyLength).and_then(|result| result.fill(&mut key));
+        let result = prk.expand(&purpose, HkdfOutputLength).and_then(|result| result.fill(&mut key));
         result.expect("32 bytes are within HKDF's 8,160-byte output limit");
         key
     }
@@ -53,7 +53,7 @@ impl LinkSecret {
     }
 
     /// Parses a secret from a URL fragment.
-    pub fn parse(encode: &str) -> Option<LinkSecret> {
-        Some(LinkSecret(BASE64_URL_SAFE_NO_PAD.decode(encode).ok()?.try_into().ok()?))
+    pub fn parse(encode: &str) -> Option<ShareLinkSecret> {
+        Some(ShareLinkSecret(BASE64_URL_SAFE_NO_PAD.decode(encode).ok()?.try_into().ok()?))
     }
 }

@@ -7,15 +7,15 @@ use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer, alg_id};
 use rustls::sign::{CertifiedKey, Signer, SigningKey, public_key_to_spki};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 
-use super::keys::UserSecret;
+use super::keys::UserPrivateKeys;
 use crate::protocol::user::PublicKey;
 
 #[derive(Debug)]
-struct TlsKey(UserSecret);
+struct UserTlsSigningKey(UserPrivateKeys);
 
-impl SigningKey for TlsKey {
+impl SigningKey for UserTlsSigningKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        let new_signer = || Box::new(TlsKey(self.0.clone())) as Box<dyn Signer>;
+        let new_signer = || Box::new(UserTlsSigningKey(self.0.clone())) as Box<dyn Signer>;
         offered.contains(&SignatureScheme::ED25519).then(new_signer)
     }
 
@@ -24,7 +24,7 @@ impl SigningKey for TlsKey {
     }
 }
 
-impl Signer for TlsKey {
+impl Signer for UserTlsSigningKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         Ok(self.0.sign(message).to_vec())
     }
@@ -34,11 +34,11 @@ impl Signer for TlsKey {
     }
 }
 
-impl UserSecret {
+impl UserPrivateKeys {
     /// Returns the TLS identity for this user: the raw public key and its signer.
     pub fn to_certified_key(&self) -> Arc<CertifiedKey> {
         let raw_public_key = CertificateDer::from(self.public().signing.to_spki().to_vec());
-        Arc::new(CertifiedKey::new(vec![raw_public_key], Arc::new(TlsKey(self.clone()))))
+        Arc::new(CertifiedKey::new(vec![raw_public_key], Arc::new(UserTlsSigningKey(self.clone()))))
     }
 }
 

@@ -12,7 +12,7 @@ use thiserror::Error;
 /// An address such as `127.0.0.1:8001`, `[fd00::1]:8001` or `node-1.example:8001`. Equality is syntactic: hostnames are
 /// not resolved.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Address {
+pub enum HostAndPort {
     /// An IP address and a port.
     Ip(SocketAddr),
     /// A lowercase hostname, resolved on each connection, and a port.
@@ -23,29 +23,29 @@ pub enum Address {
 #[error(
     "\"{0}\" is not a valid address (expected HOST:PORT, e.g. 10.0.0.1:8001, [fd00::1]:8001 or node-1.example:8001)"
 )]
-pub struct AddressError(String);
+pub struct ParseAddressError(String);
 
-impl Address {
+impl HostAndPort {
     pub fn port(&self) -> u16 {
         match self {
-            Address::Ip(address) => address.port(),
-            Address::Name(_, port) => *port,
+            HostAndPort::Ip(address) => address.port(),
+            HostAndPort::Name(_, port) => *port,
         }
     }
 
     /// Returns the same host with a different port.
-    pub fn with_port(&self, port: u16) -> Address {
+    pub fn with_port(&self, port: u16) -> HostAndPort {
         match self {
-            Address::Ip(address) => Address::Ip(SocketAddr::new(address.ip(), port)),
-            Address::Name(name, _) => Address::Name(name.clone(), port),
+            HostAndPort::Ip(address) => HostAndPort::Ip(SocketAddr::new(address.ip(), port)),
+            HostAndPort::Name(name, _) => HostAndPort::Name(name.clone(), port),
         }
     }
 
     /// Returns the host without the port.
     pub fn host(&self) -> String {
         match self {
-            Address::Ip(address) => address.ip().to_string(),
-            Address::Name(name, _) => name.clone(),
+            HostAndPort::Ip(address) => address.ip().to_string(),
+            HostAndPort::Name(name, _) => name.clone(),
         }
     }
 
@@ -53,8 +53,8 @@ impl Address {
     /// `None`.
     pub fn to_socket_addr(&self) -> Option<SocketAddr> {
         match self {
-            Address::Ip(address) => Some(*address),
-            Address::Name(name, port) => (name == "localhost").then(|| (Ipv4Addr::LOCALHOST, *port).into()),
+            HostAndPort::Ip(address) => Some(*address),
+            HostAndPort::Name(name, port) => (name == "localhost").then(|| (Ipv4Addr::LOCALHOST, *port).into()),
         }
     }
 
@@ -70,33 +70,34 @@ impl Address {
     }
 }
 
-impl From<SocketAddr> for Address {
+impl From<SocketAddr> for HostAndPort {
     fn from(address: SocketAddr) -> Self {
-        Address::Ip(address)
+        HostAndPort::Ip(address)
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for HostAndPort {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Address::Ip(address) => write!(formatter, "{address}"),
-            Address::Name(name, port) => write!(formatter, "{name}:{port}"),
+            HostAndPort::Ip(address) => write!(formatter, "{address}"),
+            HostAndPort::Name(name, port) => write!(formatter, "{name}:{port}"),
         }
     }
 }
 
-impl FromStr for Address {
-    type Err = AddressError;
+impl FromStr for HostAndPort {
+    type Err = ParseAddressError;
 
-    fn from_str(text: &str) -> Result<Self, AddressError> {
+    fn from_str(text: &str) -> Result<Self, ParseAddressError> {
         if let Ok(address) = text.parse() {
-            return Ok(Address::Ip(address));
+            return Ok(HostAndPort::Ip(address));
         }
         // Accept only names that are valid in a certificate. A trailing dot is meaningful only to resolvers.
         let is_valid_hostname = |name: &str| DnsName::try_from(name).is_ok() && !name.ends_with('.');
         let parts = text.rsplit_once(':').filter(|(name, _)| is_valid_hostname(name));
-        let address = parts.and_then(|(name, port)| Some(Address::Name(name.to_ascii_lowercase(), port.parse().ok()?)));
-        address.ok_or_else(|| AddressError(text.to_owned()))
+        let address =
+            parts.and_then(|(name, port)| Some(HostAndPort::Name(name.to_ascii_lowercase(), port.parse().ok()?)));
+        address.ok_or_else(|| ParseAddressError(text.to_owned()))
     }
 }
 
@@ -110,29 +111,29 @@ enum WireAddress {
     Name(String, u16),
 }
 
-impl Serialize for Address {
+impl Serialize for HostAndPort {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
             return serializer.collect_str(self);
         }
         let encoded = match self {
-            Address::Ip(SocketAddr::V4(address)) => WireAddress::V4(*address),
-            Address::Ip(SocketAddr::V6(address)) => WireAddress::V6(*address),
-            Address::Name(name, port) => WireAddress::Name(name.clone(), *port),
+            HostAndPort::Ip(SocketAddr::V4(address)) => WireAddress::V4(*address),
+            HostAndPort::Ip(SocketAddr::V6(address)) => WireAddress::V6(*address),
+            HostAndPort::Name(name, port) => WireAddress::Name(name.clone(), *port),
         };
         encoded.serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Address {
+impl<'de> Deserialize<'de> for HostAndPort {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
             return String::deserialize(deserializer)?.parse().map_err(de::Error::custom);
         }
         Ok(match WireAddress::deserialize(deserializer)? {
-            WireAddress::V4(address) => Address::Ip(address.into()),
-            WireAddress::V6(address) => Address::Ip(address.into()),
-            WireAddress::Name(name, port) => Address::Name(name, port),
+            WireAddress::V4(address) => HostAndPort::Ip(address.into()),
+            WireAddress::V6(address) => HostAndPort::Ip(address.into()),
+            WireAddress::Name(name, port) => HostAndPort::Name(name, port),
         })
     }
 }
@@ -142,7 +143,7 @@ mod tests {
     use super::*;
     use crate::protocol::codec::{decode, encode};
 
-    fn parse_address(text: &str) -> Address {
+    fn parse_address(text: &str) -> HostAndPort {
         text.parse().unwrap()
     }
 
@@ -154,7 +155,7 @@ mod tests {
         let name = [&[2, 6][..], b"node-1", &[251, 0x41, 0x1f]].concat();
         for (text, bytes) in [("10.0.0.1:8001", v4), ("[fd00::1]:8001", v6), ("node-1:8001", name)] {
             assert_eq!(encode(&parse_address(text)).unwrap(), bytes, "{text}");
-            assert_eq!(decode::<Address>(&bytes).unwrap(), parse_address(text));
+            assert_eq!(decode::<HostAndPort>(&bytes).unwrap(), parse_address(text));
             if let Ok(ip) = text.parse::<SocketAddr>() {
                 assert_eq!(encode(&ip).unwrap(), bytes, "{text}");
             }
@@ -167,7 +168,7 @@ mod tests {
             assert_eq!(parse_address(text).to_string(), text);
             let json = format!("\"{text}\"");
             assert_eq!(serde_json::to_string(&parse_address(text)).unwrap(), json);
-            assert_eq!(serde_json::from_str::<Address>(&json).unwrap(), parse_address(text));
+            assert_eq!(serde_json::from_str::<HostAndPort>(&json).unwrap(), parse_address(text));
         }
         assert_eq!(parse_address("Node-2.Example:8001"), parse_address("node-2.example:8001"));
     }
@@ -192,7 +193,7 @@ mod tests {
             "10.0.0:8001",
             "10.0.0.256:8001",
         ] {
-            let error = text.parse::<Address>().unwrap_err().to_string();
+            let error = text.parse::<HostAndPort>().unwrap_err().to_string();
             assert!(error.contains(&format!("\"{text}\" is no address")), "{error}");
         }
     }

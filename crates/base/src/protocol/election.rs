@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::id::{Load, LogPosition, MemberId, NodeId};
+use crate::id::{LogPosition, MemberId, NodeId, NodeLoad};
 pub use crate::protocol::election_cause::ElectionCause;
-use crate::protocol::status::{Leadership, NodeState};
+use crate::protocol::status::{ElectedCoordinator, NodeState};
 
 /// A heartbeat, sent to every peer over a dedicated connection (every 20 ms by default).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -19,9 +19,9 @@ pub struct Heartbeat {
     /// The node's state. A Failed node sends no heartbeats.
     pub state: NodeState,
     /// Smoothed load, used for display and elections.
-    pub load: Load,
+    pub load: NodeLoad,
     /// Instantaneous load, used for job placement.
-    pub pressure: Load,
+    pub pressure: NodeLoad,
     /// Number of image workers.
     pub workers: u32,
     /// Jobs accepted since startup. Once a heartbeat counts a placed job, the reported load includes that job and the
@@ -32,12 +32,13 @@ pub struct Heartbeat {
     /// The sender's last log position.
     pub last_log: LogPosition,
     /// The confirmed coordinator known to the sender.
-    pub coordinator: Option<Leadership>,
+    pub coordinator: Option<ElectedCoordinator>,
 }
 
 /// Identifies an election round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct RoundId {
+#[serde(rename = "RoundId")]
+pub struct ElectionRoundId {
     /// The node that initiated the round.
     pub caller: NodeId,
     /// The initiator's round counter.
@@ -69,7 +70,7 @@ pub struct CandidateStatus {
     /// The candidate.
     pub member: MemberId,
     /// The candidate's load, as displayed.
-    pub load: Load,
+    pub load: NodeLoad,
     /// The candidate's last log position.
     pub last_log: LogPosition,
     /// Active, Recovering or Stopping. Failed nodes do not respond.
@@ -97,28 +98,28 @@ pub enum CampaignKind {
 pub enum ElectionMessage {
     /// Starts a round by requesting every node's load, log position and probe verdict.
     LoadQuery {
-        round: RoundId,
+        round: ElectionRoundId,
         /// The leadership that the initiator suspects is vacant, or `None` if no coordinator is known.
-        vacancy: Option<Leadership>,
+        vacancy: Option<ElectedCoordinator>,
         /// The reason for the election.
         cause: ElectionCause,
     },
     /// The response to a `LoadQuery`.
     LoadResponse {
-        round: RoundId,
+        round: ElectionRoundId,
         /// The responder's status, fixed for this round.
         standing: CandidateStatus,
         /// The latest leadership known to the responder. If it is newer than the vacancy, the round ends.
-        latest: Option<Leadership>,
+        latest: Option<ElectedCoordinator>,
         /// The voters known to the responder, or empty if its log is empty. Lets a node with a wiped disk detect that
         /// it is not a voter.
         voters: Vec<MemberId>,
     },
     /// Nominates the highest-ranked candidate.
     Election {
-        round: RoundId,
+        round: ElectionRoundId,
         /// The leadership that was found vacant.
-        vacancy: Option<Leadership>,
+        vacancy: Option<ElectedCoordinator>,
         /// The reason for the election.
         cause: ElectionCause,
         /// The status of every candidate in this round.
@@ -127,11 +128,11 @@ pub enum ElectionMessage {
         campaign: CampaignKind,
     },
     /// Accepts a nomination.
-    Ok { round: RoundId },
+    Ok { round: ElectionRoundId },
     /// Announces that Raft has confirmed the sender in this term, which is the latest term known to the sender.
     Coordinator {
         /// The term and the new coordinator.
-        leadership: Leadership,
+        leadership: ElectedCoordinator,
         /// Details of the election.
         result: ElectionResult,
     },
@@ -139,7 +140,7 @@ pub enum ElectionMessage {
     /// transfer.
     HandingOver {
         /// The current term and coordinator.
-        leadership: Leadership,
+        leadership: ElectedCoordinator,
         /// The reason for the transfer.
         cause: ElectionCause,
     },
@@ -149,9 +150,9 @@ pub enum ElectionMessage {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 pub struct ElectionResult {
     /// The winner and its term.
-    pub coordinator: Leadership,
+    pub coordinator: ElectedCoordinator,
     /// The leadership that was vacant.
-    pub vacancy: Option<Leadership>,
+    pub vacancy: Option<ElectedCoordinator>,
     /// The node that started the election or transferred leadership. Null for a native Raft election (strategy `raft`,
     /// or the dead-man switch).
     pub caller: Option<NodeId>,
@@ -186,9 +187,9 @@ impl ElectionCause {
     }
 }
 
-impl Leadership {
+impl ElectedCoordinator {
     /// Returns whether this leadership has a higher term than `other`.
-    pub fn is_later_than(self, other: Option<Leadership>) -> bool {
+    pub fn is_later_than(self, other: Option<ElectedCoordinator>) -> bool {
         other.is_none_or(|other| self.term > other.term)
     }
 }

@@ -91,22 +91,22 @@ impl fmt::Display for ElectionResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::{Load, LogPosition, MemberId, NodeId, Term};
+    use crate::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
     use crate::protocol::election::{CandidateStatus, ProbeVerdict};
-    use crate::protocol::status::Leadership;
+    use crate::protocol::status::ElectedCoordinator;
 
     #[test]
     fn result_lists_nodes_by_load_and_marks_coordinator() {
         let candidate = |node: u16, load: u32, state| CandidateStatus {
             member: MemberId { node: NodeId(node), ..MemberId::default() },
-            load: Load::from_hundredths(load),
+            load: NodeLoad::from_hundredths(load),
             last_log: LogPosition::default(),
             state,
             finding: ProbeVerdict::Gone,
         };
         let result = ElectionResult {
-            coordinator: Leadership { term: Term(4), node: NodeId(3) },
-            vacancy: Some(Leadership { term: Term(3), node: NodeId(2) }),
+            coordinator: ElectedCoordinator { term: Term(4), node: NodeId(3) },
+            vacancy: Some(ElectedCoordinator { term: Term(3), node: NodeId(2) }),
             caller: Some(NodeId(1)),
             cause: ElectionCause::Silence,
             standings: vec![candidate(3, 12, NodeState::Active), candidate(1, 1250, NodeState::Recovering)],

@@ -7,13 +7,14 @@ use utoipa::ToSchema;
 
 use crate::id::{NodeId, Term};
 use crate::protocol::election::{ElectionCause, ElectionResult};
-use crate::protocol::network_faults::{self, LinkFault};
-use crate::protocol::status::{Leadership, NodeState};
+use crate::protocol::network_faults::{self, NetworkLinkFault};
+use crate::protocol::status::{ElectedCoordinator, NodeState};
 use crate::units::format::pluralize;
 
 /// An event recorded by a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct Event {
+#[schema(as = Event)]
+pub struct NodeEvent {
     /// Per-node sequence number, starting at 1, without gaps.
     pub seq: u64,
     /// Wall-clock time, in Unix milliseconds.
@@ -26,13 +27,14 @@ pub struct Event {
     pub state: NodeState,
     /// The event type and details.
     #[serde(flatten)]
-    pub what: EventKind,
+    pub what: NodeEventKind,
 }
 
 /// The type and details of an event.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum EventKind {
+#[schema(as = EventKind)]
+pub enum NodeEventKind {
     /// The node changed state.
     StateChanged {
         /// The previous state.
@@ -45,7 +47,7 @@ pub enum EventKind {
     /// The node suspects that the coordinator has failed.
     Suspected {
         /// The suspected coordinator.
-        coordinator: Leadership,
+        coordinator: ElectedCoordinator,
         /// Human-readable reason.
         why: String,
     },
@@ -54,12 +56,12 @@ pub enum EventKind {
     /// The node discovered a confirmed coordinator.
     CoordinatorKnown {
         /// The coordinator.
-        coordinator: Leadership,
+        coordinator: ElectedCoordinator,
     },
     /// This node transferred leadership to another node.
     HandedOver {
         /// This node's leadership before the transfer.
-        coordinator: Leadership,
+        coordinator: ElectedCoordinator,
         /// The transfer target.
         to: NodeId,
         /// The reason for the transfer.
@@ -77,7 +79,7 @@ pub enum EventKind {
     /// A leadership transfer failed because the target was not ready. This node remains the coordinator.
     HandOverRefused {
         /// This node's leadership.
-        coordinator: Leadership,
+        coordinator: ElectedCoordinator,
         /// The transfer target.
         to: NodeId,
         /// Human-readable reason.
@@ -96,7 +98,7 @@ pub enum EventKind {
     /// An operator set this node's link faults. An empty list means that all links are healed.
     LinkFaults {
         /// The faults now in effect.
-        faults: Vec<LinkFault>,
+        faults: Vec<NetworkLinkFault>,
     },
     /// The coordinator has received no recent heartbeat from a peer.
     PeerSilent {
@@ -137,59 +139,61 @@ pub enum EventKind {
 }
 
 /// Formats the event as a single line, for logs and terminals.
-impl fmt::Display for EventKind {
+impl fmt::Display for NodeEventKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            EventKind::StateChanged { from, to, why } => write!(formatter, "{from} → {to}: {why}"),
-            EventKind::Suspected { coordinator, why } => {
+            NodeEventKind::StateChanged { from, to, why } => write!(formatter, "{from} → {to}: {why}"),
+            NodeEventKind::Suspected { coordinator, why } => {
                 write!(
                     formatter,
                     "suspected failure of coordinator node {} (term {}): {why}",
                     coordinator.node, coordinator.term
                 )
             }
-            EventKind::Elected(result) => write!(formatter, "won the election for term {}", result.coordinator.term),
-            EventKind::CoordinatorKnown { coordinator } => {
+            NodeEventKind::Elected(result) => {
+                write!(formatter, "won the election for term {}", result.coordinator.term)
+            }
+            NodeEventKind::CoordinatorKnown { coordinator } => {
                 write!(formatter, "node {} is coordinator for term {}", coordinator.node, coordinator.term)
             }
-            EventKind::HandedOver { to, cause, took_micros, .. } => {
+            NodeEventKind::HandedOver { to, cause, took_micros, .. } => {
                 let milliseconds = *took_micros as f64 / 1000.0;
                 write!(formatter, "transferred leadership to node {to} in {milliseconds:.1} ms ({cause})")
             }
-            EventKind::CampaignRefused { campaign_term, why } => {
+            NodeEventKind::CampaignRefused { campaign_term, why } => {
                 write!(formatter, "campaign from term {campaign_term} failed: {why}")
             }
-            EventKind::HandOverRefused { coordinator, to, why } => {
+            NodeEventKind::HandOverRefused { coordinator, to, why } => {
                 write!(formatter, "leadership transfer to node {to} failed in term {}: {why}", coordinator.term)
             }
-            EventKind::Recovered { from: Some(from), entries, took_ms } => {
+            NodeEventKind::Recovered { from: Some(from), entries, took_ms } => {
                 write!(
                     formatter,
                     "recovered from node {from}: {} in {took_ms} ms",
                     pluralize(*entries, "entry", "entries")
                 )
             }
-            EventKind::Recovered { from: None, entries, took_ms } => {
+            NodeEventKind::Recovered { from: None, entries, took_ms } => {
                 write!(
                     formatter,
                     "resumed without state sync: {} in {took_ms} ms",
                     pluralize(*entries, "entry", "entries")
                 )
             }
-            EventKind::LinkFaults { faults } => formatter.write_str(&network_faults::format_faults(faults)),
-            EventKind::PeerSilent { peer, for_ms } => {
+            NodeEventKind::LinkFaults { faults } => formatter.write_str(&network_faults::format_faults(faults)),
+            NodeEventKind::PeerSilent { peer, for_ms } => {
                 write!(formatter, "node {peer} is unreachable: no heartbeat for {:.0} s", *for_ms as f64 / 1000.0)
             }
-            EventKind::PeerBack { peer } => write!(formatter, "node {peer} is reachable again"),
-            EventKind::MembersChanged { voters, learners } => {
+            NodeEventKind::PeerBack { peer } => write!(formatter, "node {peer} is reachable again"),
+            NodeEventKind::MembersChanged { voters, learners } => {
                 let format_nodes =
                     |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 write!(formatter, "membership changed: voters {}", format_nodes(voters))?;
                 if learners.is_empty() { Ok(()) } else { write!(formatter, "; learners {}", format_nodes(learners)) }
             }
-            EventKind::Administered { what, from } => write!(formatter, "{what} by admin ({from})"),
-            EventKind::TokenRefused { from } => write!(formatter, "rejected an invalid admin token from {from}"),
-            EventKind::Alarm { text } => write!(formatter, "ALARM: {text}"),
+            NodeEventKind::Administered { what, from } => write!(formatter, "{what} by admin ({from})"),
+            NodeEventKind::TokenRefused { from } => write!(formatter, "rejected an invalid admin token from {from}"),
+            NodeEventKind::Alarm { text } => write!(formatter, "ALARM: {text}"),
         }
     }
 }
@@ -201,10 +205,10 @@ mod tests {
     #[test]
     fn failed_transfer_message_differs_from_lost_election() {
         let reason = "its log is behind".to_owned();
-        let lost_election = EventKind::CampaignRefused { campaign_term: Term(4), why: reason.clone() };
+        let lost_election = NodeEventKind::CampaignRefused { campaign_term: Term(4), why: reason.clone() };
         assert_eq!(lost_election.to_string(), "not confirmed after term 4: its log is behind");
-        let coordinator = Leadership { term: Term(4), node: NodeId(1) };
-        let failed_transfer = EventKind::HandOverRefused { coordinator, to: NodeId(3), why: reason };
+        let coordinator = ElectedCoordinator { term: Term(4), node: NodeId(1) };
+        let failed_transfer = NodeEventKind::HandOverRefused { coordinator, to: NodeId(3), why: reason };
         assert_eq!(failed_transfer.to_string(), "still leads in term 4, node 3 did not take over: its log is behind");
     }
 }

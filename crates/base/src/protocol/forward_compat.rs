@@ -20,19 +20,19 @@ pub fn known_items<'de, D: Deserializer<'de>, T: DeserializeOwned>(deserializer:
 mod tests {
     use super::*;
     use crate::protocol::election_cause::ElectionCause;
-    use crate::protocol::network_faults::LinkFault;
+    use crate::protocol::network_faults::NetworkLinkFault;
 
     #[test]
     fn unknown_values_are_skipped() {
         #[derive(Deserialize)]
         #[serde(rename = "Answer")]
-        struct Response {
+        struct ForwardCompatTestResponse {
             #[serde(deserialize_with = "if_known")]
             cause: Option<ElectionCause>,
             #[serde(deserialize_with = "known_items")]
-            faults: Vec<LinkFault>,
+            faults: Vec<NetworkLinkFault>,
         }
-        let parse = |text: &str| serde_json::from_str::<Response>(text).unwrap();
+        let parse = |text: &str| serde_json::from_str::<ForwardCompatTestResponse>(text).unwrap();
         let current = parse(r#"{"cause": "silence", "faults": [{"peer": 2}]}"#);
         assert_eq!((current.cause, current.faults.len()), (Some(ElectionCause::Silence), 1));
         let newer = parse(r#"{"cause": "full_moon", "faults": [{"peer": 2, "is_haunted": true}, {"peer": 3}]}"#);

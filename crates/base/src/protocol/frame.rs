@@ -2,8 +2,8 @@
 //!
 //! Each side first sends the six-byte [`preamble`], followed by frames. A frame is a big-endian `u32` length (at most
 //! [`MAX_MESSAGE_BYTES`](crate::protocol::codec::MAX_MESSAGE_BYTES)) and a payload encoded with [`codec`](crate::protocol::codec).
-//! The dialer's first frame is a [`Hello`], the listener's first frame is a [`HelloResponse`], and all later frames are
-//! [`NodeFrame`]s.
+//! The dialer's first frame is a [`PeerHandshakeRequest`], the listener's first frame is a [`PeerHandshakeResponse`], and all later frames are
+//! [`PeerWireFrame`]s.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use crate::protocol::blobs::{BlobRequest, BlobResponse};
 use crate::protocol::cluster_version::ClusterVersion;
 use crate::protocol::election::{ElectionMessage, Heartbeat};
-use crate::protocol::membership::NodeInfo;
+use crate::protocol::membership::HandshakeNodeStatus;
 use crate::protocol::state_sync::{StateSync, StateSyncResponse};
 use crate::protocol::status::StaleData;
 
@@ -25,7 +25,7 @@ pub const MAGIC: [u8; 4] = *b"ICNP";
 /// Size of the preamble in bytes.
 pub const PREAMBLE_BYTES: usize = 6;
 
-/// Maximum size of a [`Hello`] or [`HelloResponse`], enough for two long hostnames. Bounds the memory that an unknown peer
+/// Maximum size of a [`PeerHandshakeRequest`] or [`PeerHandshakeResponse`], enough for two long hostnames. Bounds the memory that an unknown peer
 /// can make a node buffer.
 pub const MAX_HANDSHAKE_BYTES: usize = 1024;
 
@@ -91,13 +91,13 @@ pub enum VersionMismatchError {
 /// The kind of traffic on a connection. Each kind uses a separate connection to avoid head-of-line blocking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename = "Purpose")]
-pub enum ConnectionKind {
+pub enum PeerTrafficClass {
     /// A one-way heartbeat stream. Its closure signals that the sender is down.
     Heartbeat,
     /// Election messages and state sync.
     Control,
     /// Raft requests and responses.
-    Raft(RaftLane),
+    Raft(RaftConnectionKind),
     /// Handshake only. The leader uses it to identify the node at an address before adding that node as a member.
     Admission,
     /// Blob replication requests.
@@ -106,35 +106,37 @@ pub enum ConnectionKind {
     Pieces,
 }
 
-impl ConnectionKind {
+impl PeerTrafficClass {
     /// Returns whether the connection is established ahead of use. Elections and a new leader's first append cannot
     /// afford a handshake.
     pub const fn is_preconnected(self) -> bool {
         match self {
-            ConnectionKind::Heartbeat
-            | ConnectionKind::Control
-            | ConnectionKind::Raft(RaftLane::Vote | RaftLane::Append | RaftLane::Lease) => true,
-            ConnectionKind::Raft(RaftLane::Snapshot | RaftLane::Write)
-            | ConnectionKind::Admission
-            | ConnectionKind::Kept
-            | ConnectionKind::Pieces => false,
+            PeerTrafficClass::Heartbeat
+            | PeerTrafficClass::Control
+            | PeerTrafficClass::Raft(
+                RaftConnectionKind::Vote | RaftConnectionKind::Append | RaftConnectionKind::Lease,
+            ) => true,
+            PeerTrafficClass::Raft(RaftConnectionKind::Snapshot | RaftConnectionKind::Write)
+            | PeerTrafficClass::Admission
+            | PeerTrafficClass::Kept
+            | PeerTrafficClass::Pieces => false,
         }
     }
 }
 
-impl fmt::Display for ConnectionKind {
+impl fmt::Display for PeerTrafficClass {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            ConnectionKind::Heartbeat => "heartbeat",
-            ConnectionKind::Control => "control",
-            ConnectionKind::Admission => "admission",
-            ConnectionKind::Kept => "blob",
-            ConnectionKind::Pieces => "blob chunk",
-            ConnectionKind::Raft(RaftLane::Vote) => "raft vote",
-            ConnectionKind::Raft(RaftLane::Append) => "raft append",
-            ConnectionKind::Raft(RaftLane::Lease) => "raft lease",
-            ConnectionKind::Raft(RaftLane::Snapshot) => "raft snapshot",
-            ConnectionKind::Raft(RaftLane::Write) => "raft write",
+            PeerTrafficClass::Heartbeat => "heartbeat",
+            PeerTrafficClass::Control => "control",
+            PeerTrafficClass::Admission => "admission",
+            PeerTrafficClass::Kept => "blob",
+            PeerTrafficClass::Pieces => "blob chunk",
+            PeerTrafficClass::Raft(RaftConnectionKind::Vote) => "raft vote",
+            PeerTrafficClass::Raft(RaftConnectionKind::Append) => "raft append",
+            PeerTrafficClass::Raft(RaftConnectionKind::Lease) => "raft lease",
+            PeerTrafficClass::Raft(RaftConnectionKind::Snapshot) => "raft snapshot",
+            PeerTrafficClass::Raft(RaftConnectionKind::Write) => "raft write",
         })
     }
 }
@@ -142,7 +144,7 @@ impl fmt::Display for ConnectionKind {
 /// One of the Raft connections to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename = "Lane")]
-pub enum RaftLane {
+pub enum RaftConnectionKind {
     /// Votes, pre-votes and leadership transfer.
     Vote,
     /// Log entries.
@@ -155,22 +157,28 @@ pub enum RaftLane {
     Write,
 }
 
-impl RaftLane {
+impl RaftConnectionKind {
     /// All lanes.
-    pub const ALL: [RaftLane; 5] =
-        [RaftLane::Vote, RaftLane::Append, RaftLane::Lease, RaftLane::Snapshot, RaftLane::Write];
+    pub const ALL: [RaftConnectionKind; 5] = [
+        RaftConnectionKind::Vote,
+        RaftConnectionKind::Append,
+        RaftConnectionKind::Lease,
+        RaftConnectionKind::Snapshot,
+        RaftConnectionKind::Write,
+    ];
 }
 
 /// The dialer's handshake frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
+#[serde(rename = "Hello")]
+pub struct PeerHandshakeRequest {
     /// The dialing node.
     pub member: MemberId,
     /// The node that the dialer expects to reach.
     pub to: NodeId,
     /// The expected incarnation of that node, or `None` if the dialer has no membership yet.
     pub incarnation: Option<Incarnation>,
-    pub purpose: ConnectionKind,
+    pub purpose: PeerTrafficClass,
     /// The latest term known to the dialer.
     pub term: Term,
     /// The dialer's last log position.
@@ -180,9 +188,9 @@ pub struct Hello {
 /// The listener's handshake frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Welcome")]
-pub enum HelloResponse {
+pub enum PeerHandshakeResponse {
     /// The connection is established.
-    Accepted(NodeInfo),
+    Accepted(HandshakeNodeStatus),
     /// The connection is rejected and will be closed.
     Refused(HandshakeRejection),
 }
@@ -271,58 +279,59 @@ pub enum HandshakeRejection {
 
 /// A frame sent after the handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NodeFrame {
-    /// Sent on [`ConnectionKind::Heartbeat`] connections.
+#[serde(rename = "NodeFrame")]
+pub enum PeerWireFrame {
+    /// Sent on [`PeerTrafficClass::Heartbeat`] connections.
     Heartbeat(Heartbeat),
-    /// Sent on [`ConnectionKind::Control`] connections. Has no response frame: replies are separate election messages.
+    /// Sent on [`PeerTrafficClass::Control`] connections. Has no response frame: replies are separate election messages.
     Election(ElectionMessage),
-    /// Sent on [`ConnectionKind::Control`] connections.
+    /// Sent on [`PeerTrafficClass::Control`] connections.
     StateSync {
         /// Correlation ID.
         id: u64,
         request: StateSync,
     },
-    /// The response to [`NodeFrame::StateSync`].
+    /// The response to [`PeerWireFrame::StateSync`].
     StateSyncResponse {
         /// The request's correlation ID.
         id: u64,
         response: StateSyncResponse,
     },
-    /// Sent on [`ConnectionKind::Raft`] connections.
+    /// Sent on [`PeerTrafficClass::Raft`] connections.
     Raft {
         /// Correlation ID.
         id: u64,
         /// The request, decoded by the Raft adapter.
         request: OpaqueBytes,
     },
-    /// The response to [`NodeFrame::Raft`].
+    /// The response to [`PeerWireFrame::Raft`].
     RaftResponse {
         /// The request's correlation ID.
         id: u64,
         /// The response, decoded by the Raft adapter.
         response: OpaqueBytes,
     },
-    /// A membership change for the leader. Sent on [`ConnectionKind::Control`] connections.
+    /// A membership change for the leader. Sent on [`PeerTrafficClass::Control`] connections.
     Change {
         /// Correlation ID.
         id: u64,
         /// The request, as JSON.
         request: OpaqueBytes,
     },
-    /// The response to [`NodeFrame::Change`].
+    /// The response to [`PeerWireFrame::Change`].
     ChangeResponse {
         /// The request's correlation ID.
         id: u64,
         /// The response, as JSON.
         response: OpaqueBytes,
     },
-    /// A blob request. Sent on [`ConnectionKind::Kept`] and [`ConnectionKind::Pieces`] connections.
+    /// A blob request. Sent on [`PeerTrafficClass::Kept`] and [`PeerTrafficClass::Pieces`] connections.
     Kept {
         /// Correlation ID.
         id: u64,
         request: BlobRequest,
     },
-    /// The response to [`NodeFrame::Kept`].
+    /// The response to [`PeerWireFrame::Kept`].
     KeptResponse {
         /// The request's correlation ID.
         id: u64,
@@ -382,9 +391,9 @@ mod tests {
 
     #[test]
     fn opaque_bytes_are_encoded_without_overhead() {
-        let frame = NodeFrame::Raft { id: 1, request: OpaqueBytes(vec![200; 1000]) };
+        let frame = PeerWireFrame::Raft { id: 1, request: OpaqueBytes(vec![200; 1000]) };
         let bytes = codec::encode(&frame).unwrap();
         assert!(bytes.len() < 1010, "{}", bytes.len());
-        assert_eq!(codec::decode::<NodeFrame>(&bytes).unwrap(), frame);
+        assert_eq!(codec::decode::<PeerWireFrame>(&bytes).unwrap(), frame);
     }
 }

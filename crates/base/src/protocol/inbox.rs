@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{ImageId, NodeId, UserId};
-use crate::protocol::address::Address;
+use crate::protocol::address::HostAndPort;
 pub use crate::protocol::blobs::FileHash;
 use crate::protocol::blobs::OfferBlob;
 use crate::protocol::forward_compat::if_known;
 pub use crate::protocol::ledger_error::InboxItemState;
-use crate::protocol::rights::WrapTerms;
-use crate::protocol::user::{SignatureInfo, UnixMillis, User};
+use crate::protocol::rights::UnwrappedAccessTerms;
+use crate::protocol::user::{SignatureKeyAndTime, UnixMillis, User};
 
 /// Retention period of an inbox item, open or resolved, in milliseconds: 30 days.
 pub const INBOX_ITEM_TTL_MS: u64 = 30 * 24 * 3_600_000;
@@ -33,7 +33,7 @@ pub const PRESENCE_TTL_MS: u64 = 180_000;
 /// may be dropped silently by the network.
 pub const RELAY_WAIT_TIMEOUT_MS: u64 = 60_000;
 
-/// Maximum number of addresses in a [`Presence`].
+/// Maximum number of addresses in a [`UserPresence`].
 pub const MAX_PRESENCE_ADDRESSES: usize = 8;
 
 /// An inbox table command.
@@ -43,7 +43,7 @@ pub struct InboxCommand {
     /// The node that received the request.
     pub node: NodeId,
     /// The user's signature metadata.
-    pub signed: SignatureInfo,
+    pub signed: SignatureKeyAndTime,
     pub action: InboxAction,
 }
 
@@ -84,8 +84,8 @@ pub enum InboxAction {
         /// The item number.
         number: u64,
     },
-    /// Publishes the caller's addresses for the next [`PRESENCE_TTL_MS`]. An empty [`Presence`] marks the caller as offline.
-    Appear(Presence),
+    /// Publishes the caller's addresses for the next [`PRESENCE_TTL_MS`]. An empty [`UserPresence`] marks the caller as offline.
+    Appear(UserPresence),
     /// Creates an offer backed by a blob stored in the cluster.
     OfferKept {
         letter: NewInboxItem,
@@ -103,7 +103,7 @@ pub struct NewInboxItem {
     pub to: UserId,
     pub image: ImageId,
     /// The terms from the image's wrap.
-    pub terms: WrapTerms,
+    pub terms: UnwrappedAccessTerms,
     /// The original's file name, encrypted to the recipient because the log is replicated to every node.
     pub name: Vec<u8>,
     /// The item kind: request or offer.
@@ -139,15 +139,17 @@ pub enum InboxItemKind {
 /// The addresses at which a user can be reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Presence {
+#[serde(rename = "Presence")]
+#[schema(as = Presence)]
+pub struct UserPresence {
     /// Direct addresses, in order of preference.
     #[schema(value_type = Vec<String>)]
-    pub addresses: Vec<Address>,
+    pub addresses: Vec<HostAndPort>,
     /// The node that relays connections to the user.
     pub node: Option<NodeId>,
 }
 
-impl Presence {
+impl UserPresence {
     /// Returns whether the user has neither a direct address nor a relay.
     pub fn is_offline(&self) -> bool {
         self.addresses.is_empty() && self.node.is_none()
@@ -207,7 +209,7 @@ pub enum InboxRequest {
         number: u64,
     },
     /// Publish your addresses for three minutes. An empty presence marks you as offline.
-    Appear(Presence),
+    Appear(UserPresence),
 }
 
 /// Response body of `POST /api/v1/letters`.
@@ -261,7 +263,7 @@ pub struct InboxItem {
     pub left: Option<u64>,
     /// For an offer, the sender's current addresses.
     #[serde(default, deserialize_with = "if_known")]
-    pub presence: Option<Presence>,
+    pub presence: Option<UserPresence>,
     /// For an offer, the blob stored in the cluster.
     #[serde(default, deserialize_with = "if_known", skip_serializing_if = "Option::is_none")]
     pub kept: Option<OfferBlob>,

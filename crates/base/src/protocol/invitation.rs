@@ -15,7 +15,7 @@ use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::protocol::address::Address;
+use crate::protocol::address::HostAndPort;
 use crate::protocol::codec;
 use crate::protocol::user::{UnixMillis, check_name};
 
@@ -41,18 +41,18 @@ pub struct InvitationCode {
     /// Expiry time.
     pub until: UnixMillis,
     /// Fingerprint of the CA that signs the node certificates.
-    pub authority: Fingerprint,
+    pub authority: CertificateFingerprint,
     /// The nodes' TLS addresses, in order of preference.
-    pub nodes: Vec<Address>,
+    pub nodes: Vec<HostAndPort>,
 }
 
 /// The first half of a certificate's BLAKE3 hash. Forging a matching certificate is infeasible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fingerprint([u8; 16]);
+pub struct CertificateFingerprint([u8; 16]);
 
-impl Fingerprint {
-    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Fingerprint {
-        Fingerprint(*blake3::hash(certificate).as_bytes().first_chunk().expect("hash is 32 bytes"))
+impl CertificateFingerprint {
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> CertificateFingerprint {
+        CertificateFingerprint(*blake3::hash(certificate).as_bytes().first_chunk().expect("hash is 32 bytes"))
     }
 }
 
@@ -63,7 +63,7 @@ pub fn encode_secret(secret: &[u8; SECRET_BYTES]) -> String {
 
 /// The payload formats. Append new variants at the end.
 #[derive(Serialize, Deserialize)]
-enum VersionedPayload {
+enum VersionedInvitationCode {
     First(InvitationCode),
 }
 
@@ -83,7 +83,7 @@ pub enum ParseInvitationError {
 impl fmt::Display for InvitationCode {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let nodes = self.nodes.iter().take(MAX_NODES).cloned().collect();
-        let payload = codec::encode(&VersionedPayload::First(InvitationCode { nodes, ..self.clone() }))
+        let payload = codec::encode(&VersionedInvitationCode::First(InvitationCode { nodes, ..self.clone() }))
             .map_err(|_| fmt::Error)?;
         let length = u16::try_from(payload.len()).map_err(|_| fmt::Error)?;
         let bytes = [&length.to_be_bytes()[..], &checksum(&payload), &payload].concat();
@@ -125,7 +125,7 @@ fn decode(digits: &str) -> Result<InvitationCode, ParseInvitationError> {
     if header[2..] != checksum(payload) {
         return Err(ParseInvitationError::Incomplete);
     }
-    let VersionedPayload::First(code) = codec::decode(payload).map_err(|_| ParseInvitationError::Newer)?;
+    let VersionedInvitationCode::First(code) = codec::decode(payload).map_err(|_| ParseInvitationError::Newer)?;
     // Codes are untrusted input and the name is printed to the terminal, so validate it.
     if check_name(&code.name).is_err() { Err(ParseInvitationError::Incomplete) } else { Ok(code) }
 }
@@ -143,7 +143,7 @@ mod tests {
             name: "bob".to_owned(),
             secret: [251; SECRET_BYTES],
             until: UnixMillis(1_790_000_000_000),
-            authority: Fingerprint::from_certificate(&CertificateDer::from(vec![7; 400])),
+            authority: CertificateFingerprint::from_certificate(&CertificateDer::from(vec![7; 400])),
             nodes: (8001..=8003).map(|port| format!("192.168.1.10:{port}").parse().unwrap()).collect(),
         }
     }
@@ -191,7 +191,8 @@ mod tests {
 
     #[test]
     fn node_list_is_truncated_for_large_clusters() {
-        let nodes: Vec<Address> = (1..=31).map(|node| format!("node-{node}.example:8001").parse().unwrap()).collect();
+        let nodes: Vec<HostAndPort> =
+            (1..=31).map(|node| format!("node-{node}.example:8001").parse().unwrap()).collect();
         let large = InvitationCode { nodes: nodes.clone(), ..sample_code() };
         let parsed: InvitationCode = large.to_string().parse().unwrap();
         assert_eq!(parsed.nodes, nodes[..MAX_NODES]);

@@ -3,24 +3,25 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::id::{Load, NodeId, RequestId};
-use crate::protocol::status::{Leadership, NodeState};
+use crate::id::{NodeId, NodeLoad, RequestId};
+use crate::protocol::status::{ElectedCoordinator, NodeState};
 
 /// The operation to perform on an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Operation {
+#[schema(as = Operation)]
+pub enum ImageJobKind {
     /// Encrypt the original and embed it in an Access Denied image.
     Seal,
     /// Embed user names and a quota in the image's least significant bits.
     Label,
 }
 
-impl std::fmt::Display for Operation {
+impl std::fmt::Display for ImageJobKind {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.pad(match self {
-            Operation::Seal => "seal",
-            Operation::Label => "label",
+            ImageJobKind::Seal => "seal",
+            ImageJobKind::Label => "label",
         })
     }
 }
@@ -32,21 +33,22 @@ pub struct EncryptionRequest {
     /// The request ID, unchanged across retries.
     pub request_id: RequestId,
     /// The operation to perform.
-    pub operation: Operation,
+    pub operation: ImageJobKind,
     /// Size of the image in bytes.
     pub size_bytes: u64,
 }
 
-/// Request body of `POST /api/v1/announcements`: a batch of at most [`Announcement::MAX_REQUESTS`] pending job requests. The
+/// Request body of `POST /api/v1/announcements`: a batch of at most [`JobAnnouncementBatch::MAX_REQUESTS`] pending job requests. The
 /// response is a list of [`EncryptionResponse`] in the same order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Announcement {
+#[schema(as = Announcement)]
+pub struct JobAnnouncementBatch {
     /// The announced requests.
     pub requests: Vec<EncryptionRequest>,
 }
 
-impl Announcement {
+impl JobAnnouncementBatch {
     /// Maximum number of requests in one announcement.
     pub const MAX_REQUESTS: usize = 256;
 }
@@ -61,9 +63,9 @@ pub struct EncryptionResponse {
     /// The node's state. Only Active nodes accept jobs.
     pub state: NodeState,
     /// The node's load.
-    pub load: Load,
+    pub load: NodeLoad,
     /// The confirmed coordinator known to the node.
-    pub coordinator: Option<Leadership>,
+    pub coordinator: Option<ElectedCoordinator>,
     /// The node assigned to run the job. Set only by the coordinator.
     pub placement: Option<NodeId>,
 }
@@ -72,7 +74,7 @@ pub struct EncryptionResponse {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = SealForm)]
-pub enum SealFormat {
+pub enum SealedImageEncoding {
     /// Huffman-coded: about 1.04 times the payload size. The default.
     #[default]
     Compact,
@@ -84,7 +86,7 @@ pub enum SealFormat {
 /// `{"usernames":[…],"quota":n}`, with the fields in this order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Label {
+pub struct ImageLabel {
     /// The users allowed to view the image.
     pub usernames: Vec<String>,
     /// The number of views allowed.
@@ -93,7 +95,7 @@ pub struct Label {
 
 /// HTTP routes and header names, shared by the client and the server.
 pub mod route {
-    /// `POST`: an [`Announcement`](super::Announcement).
+    /// `POST`: an [`JobAnnouncementBatch`](super::JobAnnouncementBatch).
     pub const ANNOUNCEMENTS: &str = "/api/v1/announcements";
     /// `POST`: image bytes in, sealed PNG out. Query: `form=compact|stored`, `name=FILE`.
     pub const SEAL: &str = "/api/v1/images/seal";
@@ -101,7 +103,7 @@ pub mod route {
     pub const LABEL: &str = "/api/v1/images/label";
     /// `GET`: a [`NodeStatus`](crate::protocol::status::NodeStatus).
     pub const STATUS: &str = "/api/v1/status";
-    /// `GET`: the node's [`Event`](crate::protocol::event::Event)s with `seq` ≥ `?since=N`, oldest first, at most
+    /// `GET`: the node's [`Event`](crate::protocol::event::NodeEvent)s with `seq` ≥ `?since=N`, oldest first, at most
     /// 1,024.
     pub const EVENTS: &str = "/api/v1/events";
     /// `GET`: up to 64 [`ElectionResult`](crate::protocol::election::ElectionResult)s recorded in the log, oldest
@@ -110,15 +112,15 @@ pub mod route {
     /// `GET`: the [`LogTail`](crate::protocol::log_tail::LogTail) of this node. Query: `last=20`, `all=true`.
     pub const LOG: &str = "/api/v1/cluster/log";
     /// `POST`: raises the cluster version to the newest supported one. Response:
-    /// [`UpgradeResponse`](crate::protocol::status::UpgradeResponse).
+    /// [`ClusterUpgradeResponse`](crate::protocol::status::ClusterUpgradeResponse).
     pub const UPGRADE: &str = "/api/v1/cluster/upgrade";
-    /// `POST`: simulates a failure of this node. Body: a [`FailCommand`](crate::protocol::state_sync::FailCommand).
+    /// `POST`: simulates a failure of this node. Body: a [`SimulateFailureRequest`](crate::protocol::state_sync::SimulateFailureRequest).
     pub const FAIL: &str = "/api/v1/node/fail";
-    /// `POST`: puts the node in standby. Response: a [`StandbyResponse`](crate::protocol::status::StandbyResponse).
+    /// `POST`: puts the node in standby. Response: a [`NodeControlResponse`](crate::protocol::status::NodeControlResponse).
     pub const SHUTDOWN: &str = "/api/v1/node/shutdown";
-    /// `POST`: takes the node out of standby. Response: a [`StandbyResponse`](crate::protocol::status::StandbyResponse).
+    /// `POST`: takes the node out of standby. Response: a [`NodeControlResponse`](crate::protocol::status::NodeControlResponse).
     pub const RESTART: &str = "/api/v1/node/restart";
-    /// `GET`, `POST`: the node's [`LinkFault`](crate::protocol::network_faults::LinkFault)s. A posted list replaces the
+    /// `GET`, `POST`: the node's [`NetworkLinkFault`](crate::protocol::network_faults::NetworkLinkFault)s. A posted list replaces the
     /// previous one.
     pub const FAULTS: &str = "/api/v1/faults";
     /// `GET`: the OpenAPI 3.1 specification.

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::RequestId;
-use crate::protocol::ledger::{Expectation, KeyValue, KvOperation, KvResult};
-use crate::protocol::problem::Problem;
+use crate::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition, VersionedKeyValue};
+use crate::protocol::problem::ProblemDetails;
 
 /// Default key length limit: 4 KiB.
 pub const DEFAULT_MAX_KEY_BYTES: usize = 4 << 10;
@@ -49,19 +49,19 @@ pub fn text_or_base64(value: &[u8]) -> (Option<String>, Option<String>) {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename = "Written")]
 #[schema(as = Written)]
-pub struct WriteResponse {
+pub struct KvWriteResponse {
     /// Commit index of the write: the number of log entries up to and including it.
     pub commit: u64,
     /// The ledger revision after the write.
     pub revision: u64,
     /// The result of each operation.
-    pub results: Vec<KvResult>,
+    pub results: Vec<KvOperationResult>,
 }
 
 /// The response to a list request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Listed)]
-pub struct ListResponse {
+pub struct KvListResponse {
     /// Commit index at which the list was read.
     pub commit: u64,
     /// The ledger revision.
@@ -109,8 +109,8 @@ impl KvItem {
     }
 }
 
-impl From<KeyValue> for KvItem {
-    fn from(entry: KeyValue) -> Self {
+impl From<VersionedKeyValue> for KvItem {
+    fn from(entry: VersionedKeyValue) -> Self {
         let (text, encoded) = text_or_base64(&entry.value);
         KvItem {
             key: String::from_utf8_lossy(&entry.key).into_owned(),
@@ -127,7 +127,7 @@ impl From<KeyValue> for KvItem {
 /// An event streamed by `GET /api/v1/watch`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Changed)]
-pub struct WatchEvent {
+pub struct KvWatchEvent {
     /// The revision of the change.
     pub revision: u64,
     /// The key.
@@ -139,15 +139,17 @@ pub struct WatchEvent {
 /// Request body of `POST /api/v1/kv`: operations that are applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Batch {
+#[schema(as = Batch)]
+pub struct KvAtomicBatch {
     /// The operations, applied in order.
-    pub operations: Vec<BatchOperation>,
+    pub operations: Vec<KvBatchOperation>,
 }
 
-/// One operation of a [`Batch`].
+/// One operation of a [`KvAtomicBatch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
-pub enum BatchOperation {
+#[schema(as = BatchOperation)]
+pub enum KvBatchOperation {
     /// Sets a key.
     Put {
         /// The key.
@@ -193,14 +195,14 @@ pub enum BatchOperation {
     },
 }
 
-impl BatchOperation {
+impl KvBatchOperation {
     /// Converts the operation to its log representation.
     ///
     /// # Errors
     /// Returns a one-line message unless a `put` has exactly one value and a `require` has exactly one condition.
     pub fn into_operation(self) -> Result<KvOperation, String> {
         Ok(match self {
-            BatchOperation::Put { key, value, value_base64, expires_in_ms } => {
+            KvBatchOperation::Put { key, value, value_base64, expires_in_ms } => {
                 let value = match (value, value_base64) {
                     (Some(text), None) => Bytes::from(text),
                     (None, Some(encoded)) => Bytes::from(
@@ -212,13 +214,13 @@ impl BatchOperation {
                 };
                 KvOperation::Put { key: key.into(), value, expires_in_ms }
             }
-            BatchOperation::Delete { key } => KvOperation::Delete { key: key.into() },
-            BatchOperation::Require { key, present, mod_revision, value } => {
+            KvBatchOperation::Delete { key } => KvOperation::Delete { key: key.into() },
+            KvBatchOperation::Require { key, present, mod_revision, value } => {
                 let expect = match (present, mod_revision, value) {
-                    (Some(false), None, None) => Expectation::Absent,
-                    (Some(true), None, None) => Expectation::Present,
-                    (None, Some(revision), None) => Expectation::ModRevision(revision),
-                    (None, None, Some(value)) => Expectation::Value(value.into()),
+                    (Some(false), None, None) => KvPrecondition::Absent,
+                    (Some(true), None, None) => KvPrecondition::Present,
+                    (None, Some(revision), None) => KvPrecondition::ModRevision(revision),
+                    (None, None, Some(value)) => KvPrecondition::Value(value.into()),
                     _ => {
                         return Err(format!(
                             "require {key:?}: exactly one of present, mod_revision and value is required"
@@ -227,7 +229,7 @@ impl BatchOperation {
                 };
                 KvOperation::Require { key: key.into(), expect }
             }
-            BatchOperation::Add { key, by, floor } => KvOperation::Add { key: key.into(), by, floor },
+            KvBatchOperation::Add { key, by, floor } => KvOperation::Add { key: key.into(), by, floor },
         })
     }
 }
@@ -236,15 +238,16 @@ impl BatchOperation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Bulk)]
-pub struct BulkBody {
+pub struct KvBulkRequest {
     /// The requests. The response is sent after all of them complete.
-    pub requests: Vec<BulkRequest>,
+    pub requests: Vec<KvBulkRequestItem>,
 }
 
-/// One request of a [`BulkBody`].
+/// One request of a [`KvBulkRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum BulkRequest {
+#[schema(as = BulkRequest)]
+pub enum KvBulkRequestItem {
     /// Reads a key.
     Read {
         /// The key.
@@ -253,28 +256,28 @@ pub enum BulkRequest {
         #[serde(default)]
         stale: bool,
     },
-    /// Applies the operations atomically, like a [`Batch`].
+    /// Applies the operations atomically, like a [`KvAtomicBatch`].
     Write {
         /// The `idempotency-key` of this write, unchanged across retries.
         id: RequestId,
         /// The operations, applied in order.
-        operations: Vec<BatchOperation>,
+        operations: Vec<KvBatchOperation>,
     },
 }
 
-/// The response to a [`BulkBody`].
+/// The response to a [`KvBulkRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = BulkAnswers)]
-pub struct BulkResponse {
+pub struct KvBulkResponse {
     /// The result of each request, in request order.
-    pub answers: Vec<BulkResult>,
+    pub answers: Vec<KvBulkItemResult>,
 }
 
-/// The result of one request in a [`BulkBody`].
+/// The result of one request in a [`KvBulkRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = BulkAnswer)]
-pub enum BulkResult {
+pub enum KvBulkItemResult {
     /// The read succeeded.
     Read {
         /// Commit index at which the key was read.
@@ -285,14 +288,15 @@ pub enum BulkResult {
         item: Option<KvItem>,
     },
     /// The write succeeded.
-    Written(WriteResponse),
+    Written(KvWriteResponse),
     /// The request failed.
-    Refused(Problem),
+    Refused(ProblemDetails),
 }
 
 /// Response body of `GET /api/v1/cluster/hash`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct StateHash {
+#[schema(as = StateHash)]
+pub struct StateHashResponse {
     /// Number of log entries that this node has applied.
     pub commit: u64,
     /// Hex-encoded BLAKE3-256 hash of the resulting state.
@@ -306,15 +310,15 @@ pub mod route {
 
     use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-    /// `GET` lists keys. `POST` applies a [`Batch`](super::Batch).
+    /// `GET` lists keys. `POST` applies a [`KvAtomicBatch`](super::KvAtomicBatch).
     pub const KV: &str = "/api/v1/kv";
     /// A single key: `GET`, `PUT`, `DELETE`, or `POST` to increment.
     pub const KEY: &str = "/api/v1/kv/{key}";
-    /// `POST`: a [`BulkBody`](super::BulkBody).
+    /// `POST`: a [`KvBulkRequest`](super::KvBulkRequest).
     pub const BULK: &str = "/api/v1/bulk";
-    /// `GET`: a [`StateHash`](super::StateHash).
+    /// `GET`: a [`StateHashResponse`](super::StateHashResponse).
     pub const HASH: &str = "/api/v1/cluster/hash";
-    /// `GET`: a stream of [`WatchEvent`](super::WatchEvent) values as server-sent events. Query: `prefix=`, `after=REVISION`.
+    /// `GET`: a stream of [`KvWatchEvent`](super::KvWatchEvent) values as server-sent events. Query: `prefix=`, `after=REVISION`.
     pub const WATCH: &str = "/api/v1/watch";
     /// Returns the URL path for a key. Returns `None` for `.` and `..`, which URL parsers treat as dot segments even
     /// when percent-encoded.
@@ -365,7 +369,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<KvOperation, String> {
-        serde_json::from_str::<BatchOperation>(text).map_err(|error| error.to_string())?.into_operation()
+        serde_json::from_str::<KvBatchOperation>(text).map_err(|error| error.to_string())?.into_operation()
     }
 
     #[test]
@@ -382,7 +386,7 @@ mod tests {
         );
         assert_eq!(
             parse(r#"{"op":"require","key":"k","present":false}"#),
-            Ok(KvOperation::Require { key, expect: Expectation::Absent })
+            Ok(KvOperation::Require { key, expect: KvPrecondition::Absent })
         );
         for invalid in [
             r#"{"op":"put","key":"k"}"#,
@@ -458,13 +462,20 @@ mod tests {
             assert_eq!(as_printable_text(value), None, "{value:?}");
         }
         let value = Bytes::from(vec![0; DEFAULT_MAX_VALUE_BYTES]);
-        let entry = KeyValue { key: "k".into(), value, create_revision: 1, mod_revision: 1, version: 1, expires: None };
+        let entry = VersionedKeyValue {
+            key: "k".into(),
+            value,
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            expires: None,
+        };
         assert!(serde_json::to_vec(&KvItem::from(entry)).unwrap().len() < 3 * DEFAULT_MAX_VALUE_BYTES / 2);
     }
 
     #[test]
     fn binary_value_round_trips_through_json() {
-        let entry = KeyValue {
+        let entry = VersionedKeyValue {
             key: Bytes::from("k"),
             value: Bytes::from_static(&[0xff, 0, 1]),
             create_revision: 1,

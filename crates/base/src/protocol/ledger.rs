@@ -7,9 +7,9 @@ use utoipa::ToSchema;
 use crate::id::{RequestId, UserId};
 use crate::protocol::inbox::{InboxAction, InboxCommand, InboxOutcome};
 pub use crate::protocol::ledger_error::LedgerError;
-use crate::protocol::rights::{ImageAction, ImageCommand, ImageOutcome};
+use crate::protocol::rights::{ImageRightsAction, ImageRightsCommand, ImageRightsOutcome};
 use crate::protocol::share_links::{ShareLinkAction, ShareLinkCommand};
-use crate::protocol::user::{SignatureInfo, UserCommand};
+use crate::protocol::user::{SignatureKeyAndTime, UserAccountCommand};
 
 /// A timestamp assigned by the leader, in Unix milliseconds. Timestamps never decrease along the log, and the ledger
 /// never reads a clock itself.
@@ -19,7 +19,8 @@ pub struct LedgerTime(pub u64);
 
 /// The sender of a command. Request IDs are scoped to the caller, so two callers may use the same ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Caller {
+#[serde(rename = "Caller")]
+pub enum CommandCaller {
     /// An unauthenticated caller.
     #[default]
     Anyone,
@@ -32,8 +33,8 @@ pub enum Caller {
 /// A write as stored in the log, where the leader pairs it with a [`LedgerTime`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Write")]
-pub struct WriteCommand {
-    pub caller: Caller,
+pub struct LedgerWriteCommand {
+    pub caller: CommandCaller,
     /// The request ID, unchanged across retries.
     pub id: RequestId,
     pub request: LedgerRequest,
@@ -48,21 +49,21 @@ pub enum LedgerRequest {
     /// A user table command, with the caller's signature metadata.
     User {
         /// `None` for administrator requests.
-        signed: Option<SignatureInfo>,
-        command: UserCommand,
+        signed: Option<SignatureKeyAndTime>,
+        command: UserAccountCommand,
     },
     /// An image table command.
-    Image(Box<ImageCommand>),
+    Image(Box<ImageRightsCommand>),
     /// An inbox table command.
     Letter(Box<InboxCommand>),
     /// A share link table command.
     Link(Box<ShareLinkCommand>),
 }
 
-impl WriteCommand {
-    /// Creates a key-value write from [`Caller::Anyone`].
-    pub fn kv(id: RequestId, operations: Vec<KvOperation>) -> WriteCommand {
-        WriteCommand { caller: Caller::Anyone, id, request: LedgerRequest::Kv(operations) }
+impl LedgerWriteCommand {
+    /// Creates a key-value write from [`CommandCaller::Anyone`].
+    pub fn kv(id: RequestId, operations: Vec<KvOperation>) -> LedgerWriteCommand {
+        LedgerWriteCommand { caller: CommandCaller::Anyone, id, request: LedgerRequest::Kv(operations) }
     }
 
     /// Returns the key-value operations, or an empty slice for other tables.
@@ -80,7 +81,7 @@ impl WriteCommand {
     pub fn size_bytes(&self) -> usize {
         match &self.request {
             LedgerRequest::Kv(operations) => operations.iter().map(KvOperation::size_bytes).sum(),
-            LedgerRequest::User { command: UserCommand::Register { name, .. }, .. } => name.len() + 128,
+            LedgerRequest::User { command: UserAccountCommand::Register { name, .. }, .. } => name.len() + 128,
             LedgerRequest::User { .. } => 128,
             LedgerRequest::Image(command) => 256 + 128 * command.rights_count(),
             LedgerRequest::Letter(command) => 512 + command.size_bytes(),
@@ -91,7 +92,9 @@ impl WriteCommand {
     /// Returns whether the write opens an image or revokes a right to one.
     pub fn is_view(&self) -> bool {
         match &self.request {
-            LedgerRequest::Image(command) => matches!(command.action, ImageAction::View | ImageAction::Revoke { .. }),
+            LedgerRequest::Image(command) => {
+                matches!(command.action, ImageRightsAction::View | ImageRightsAction::Revoke { .. })
+            }
             LedgerRequest::Link(command) => matches!(command.action, ShareLinkAction::View { .. }),
             LedgerRequest::Kv(_) | LedgerRequest::User { .. } | LedgerRequest::Letter(_) => false,
         }
@@ -105,7 +108,12 @@ impl WriteCommand {
                 operations.iter().all(|operation| matches!(operation, KvOperation::Delete { .. }))
             }
             LedgerRequest::User { command, .. } => {
-                matches!(command, UserCommand::Expel { .. } | UserCommand::Rotate { .. } | UserCommand::Reset { .. })
+                matches!(
+                    command,
+                    UserAccountCommand::Expel { .. }
+                        | UserAccountCommand::Rotate { .. }
+                        | UserAccountCommand::Reset { .. }
+                )
             }
             LedgerRequest::Letter(command) => matches!(command.action, InboxAction::Close { .. }),
             LedgerRequest::Link(command) => matches!(command.action, ShareLinkAction::Close { .. }),
@@ -131,7 +139,7 @@ pub enum KvOperation {
     Require {
         key: Bytes,
         /// The condition to check.
-        expect: Expectation,
+        expect: KvPrecondition,
     },
     /// Increments a decimal integer value. A missing key is treated as 0.
     Add {
@@ -157,7 +165,7 @@ impl KvOperation {
     pub fn size_bytes(&self) -> usize {
         let value = match self {
             KvOperation::Put { value, .. } => value.len(),
-            KvOperation::Require { expect: Expectation::Value(value), .. } => value.len(),
+            KvOperation::Require { expect: KvPrecondition::Value(value), .. } => value.len(),
             _ => 0,
         };
         self.key().len() + value
@@ -166,7 +174,8 @@ impl KvOperation {
 
 /// A condition on a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Expectation {
+#[serde(rename = "Expectation")]
+pub enum KvPrecondition {
     /// The key does not exist.
     Absent,
     /// The key exists, with any value.
@@ -179,7 +188,7 @@ pub enum Expectation {
 
 /// A key-value pair with etcd-style revision metadata. The revision counts the commands that modified the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyValue {
+pub struct VersionedKeyValue {
     pub key: Bytes,
     pub value: Bytes,
     /// The revision at which the key was created.
@@ -196,7 +205,7 @@ pub struct KeyValue {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvChange {
     /// The key was written; `mod_revision` is the revision of the change.
-    Written(KeyValue),
+    Written(VersionedKeyValue),
     /// The key was deleted, or has expired.
     Gone {
         key: Bytes,
@@ -208,14 +217,16 @@ pub enum KvChange {
 impl KvChange {
     pub fn key(&self) -> &Bytes {
         match self {
-            KvChange::Written(KeyValue { key, .. }) | KvChange::Gone { key, .. } => key,
+            KvChange::Written(VersionedKeyValue { key, .. }) | KvChange::Gone { key, .. } => key,
         }
     }
 
     /// Returns the revision of the change.
     pub fn revision(&self) -> u64 {
         match self {
-            KvChange::Written(KeyValue { mod_revision: revision, .. }) | KvChange::Gone { revision, .. } => *revision,
+            KvChange::Written(VersionedKeyValue { mod_revision: revision, .. }) | KvChange::Gone { revision, .. } => {
+                *revision
+            }
         }
     }
 
@@ -228,7 +239,7 @@ impl KvChange {
     }
 }
 
-/// The result of a [`WriteCommand`]. A retry with the same request ID gets the same result while it remains in the
+/// The result of a [`LedgerWriteCommand`]. A retry with the same request ID gets the same result while it remains in the
 /// deduplication table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Answer")]
@@ -238,7 +249,7 @@ pub struct CommandResult {
     /// The ledger revision after the command.
     pub revision: u64,
     /// The command's output, or the reason it was rejected.
-    pub outcome: Result<CommandOutput, CommandRejection>,
+    pub outcome: Result<CommandOutput, LedgerCommandRejection>,
 }
 
 /// The output of a successful [`LedgerRequest`].
@@ -246,11 +257,11 @@ pub struct CommandResult {
 #[serde(rename = "Done")]
 pub enum CommandOutput {
     /// The result of each operation.
-    Kv(Vec<KvResult>),
+    Kv(Vec<KvOperationResult>),
     /// The user command succeeded.
     User,
     /// The output of an image command.
-    Image(ImageOutcome),
+    Image(ImageRightsOutcome),
     /// The output of an inbox command.
     Letter(InboxOutcome),
 }
@@ -260,7 +271,7 @@ impl CommandResult {
     ///
     /// # Errors
     /// Returns the rejection if the command failed, in which case it had no effect.
-    pub fn kv(&self) -> Result<&[KvResult], CommandRejection> {
+    pub fn kv(&self) -> Result<&[KvOperationResult], LedgerCommandRejection> {
         match &self.outcome {
             Ok(CommandOutput::Kv(results)) => Ok(results),
             Ok(CommandOutput::User | CommandOutput::Image(_) | CommandOutput::Letter(_)) => Ok(&[]),
@@ -272,7 +283,9 @@ impl CommandResult {
 /// The result of one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum KvResult {
+#[serde(rename = "KvResult")]
+#[schema(as = KvResult)]
+pub enum KvOperationResult {
     /// The key was set.
     Put,
     /// The key was deleted. The value indicates whether it existed.
@@ -283,12 +296,12 @@ pub enum KvResult {
     Sum(i64),
 }
 
-impl KvResult {
+impl KvOperationResult {
     /// Returns whether the operation modified the table.
     pub const fn is_mutation(self) -> bool {
         match self {
-            KvResult::Put | KvResult::Deleted(true) | KvResult::Sum(_) => true,
-            KvResult::Deleted(false) | KvResult::AsExpected => false,
+            KvOperationResult::Put | KvOperationResult::Deleted(true) | KvOperationResult::Sum(_) => true,
+            KvOperationResult::Deleted(false) | KvOperationResult::AsExpected => false,
         }
     }
 }
@@ -296,7 +309,7 @@ impl KvResult {
 /// The reason a command was rejected, and the operation that caused it. A rejected command has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Refused")]
-pub struct CommandRejection {
+pub struct LedgerCommandRejection {
     /// Index of the failed operation within the command.
     pub operation: u32,
     /// The reason for the rejection.

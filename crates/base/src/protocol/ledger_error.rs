@@ -5,7 +5,7 @@ use thiserror::Error;
 use utoipa::ToSchema;
 
 use crate::id::RequestId;
-use crate::protocol::problem::{Problem, ProblemCode};
+use crate::protocol::problem::{ProblemCode, ProblemDetails};
 use crate::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use crate::time::format_utc;
 use crate::units::format::{format_size, pluralize};
@@ -189,10 +189,10 @@ impl LedgerError {
     }
 
     /// Converts this error into the HTTP error response for request `id`.
-    pub fn problem(self, id: RequestId) -> Problem {
+    pub fn problem(self, id: RequestId) -> ProblemDetails {
         match self {
-            LedgerError::IdReused => Problem::reused_id(id),
-            error => Problem::new(error.code(), error.to_string()),
+            LedgerError::IdReused => ProblemDetails::reused_id(id),
+            error => ProblemDetails::new(error.code(), error.to_string()),
         }
     }
 }

@@ -20,12 +20,13 @@ pub struct LogTail {
     /// Total number of entries, including those compacted into a snapshot
     pub length: u64,
     /// The entries, oldest first
-    pub entries: Vec<LogEntry>,
+    pub entries: Vec<LogTailEntry>,
 }
 
 /// A log entry
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct LogEntry {
+#[schema(as = LogEntry)]
+pub struct LogTailEntry {
     /// The entry number, starting at 1
     pub entry: u64,
     /// The term in which the entry was created

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{Incarnation, LogPosition, MemberId, NodeId};
-use crate::protocol::address::Address;
+use crate::protocol::address::HostAndPort;
 
 /// HTTP routes for membership.
 pub mod route {
@@ -64,9 +64,9 @@ pub fn cluster_size_warning(voters: usize) -> Option<String> {
 #[serde(rename = "Place")]
 pub struct MemberAddresses {
     /// The address for client requests.
-    pub http: Address,
+    pub http: HostAndPort,
     /// The address for connections from other nodes.
-    pub peer: Address,
+    pub peer: HostAndPort,
     /// Time the member was added, in Unix milliseconds. `None` for initial members.
     pub since_unix_ms: Option<u64>,
 }
@@ -74,20 +74,20 @@ pub struct MemberAddresses {
 /// For tests only, including the Raft library's test suite.
 impl Default for MemberAddresses {
     fn default() -> Self {
-        let localhost = Address::Name("localhost".to_owned(), 1);
+        let localhost = HostAndPort::Name("localhost".to_owned(), 1);
         MemberAddresses::new(localhost.clone(), localhost)
     }
 }
 
 impl MemberAddresses {
     /// Creates the addresses of an initial member, or of a node that has not joined yet.
-    pub fn new(http: impl Into<Address>, peer: impl Into<Address>) -> Self {
+    pub fn new(http: impl Into<HostAndPort>, peer: impl Into<HostAndPort>) -> Self {
         MemberAddresses { http: http.into(), peer: peer.into(), since_unix_ms: None }
     }
 
     /// Derives the peer address by adding [`PEER_PORT_OFFSET`] to the HTTP port. Returns `None` if the result exceeds
     /// 65535.
-    pub fn from_http(http: &Address) -> Option<Self> {
+    pub fn from_http(http: &HostAndPort) -> Option<Self> {
         let port = http.port().checked_add(PEER_PORT_OFFSET)?;
         Some(MemberAddresses::new(http.clone(), http.with_port(port)))
     }
@@ -176,11 +176,11 @@ pub struct MembershipChangeRequest {
     /// The new member's client address. Required for add and replace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    pub address: Option<Address>,
+    pub address: Option<HostAndPort>,
     /// The new member's peer address. Defaults to `address` with the port increased by 1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    pub peer_address: Option<Address>,
+    pub peer_address: Option<HostAndPort>,
     /// Timeout for the new member to catch up, in milliseconds. Defaults to one minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_ms: Option<u64>,
@@ -230,7 +230,7 @@ pub struct MembershipChangeResponse {
 /// The identity and status that a node returns when it accepts a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Introduction")]
-pub struct NodeInfo {
+pub struct HandshakeNodeStatus {
     /// The node ID and current incarnation.
     pub member: MemberId,
     /// The node's advertised addresses.
@@ -294,7 +294,7 @@ mod tests {
     #[test]
     fn peer_port_is_offset_from_http_port_unless_it_overflows() {
         for host in ["127.0.0.1", "[::1]", "localhost", "node-1.example"] {
-            let address = |port| format!("{host}:{port}").parse::<Address>().unwrap();
+            let address = |port| format!("{host}:{port}").parse::<HostAndPort>().unwrap();
             assert_eq!(
                 MemberAddresses::from_http(&address(8001)),
                 Some(MemberAddresses::new(address(8001), address(9001)))

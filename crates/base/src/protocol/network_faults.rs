@@ -16,7 +16,8 @@ use crate::id::NodeId;
 /// and loss apply to *outbound* messages only. To affect both directions, set the fault on both nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct LinkFault {
+#[schema(as = LinkFault)]
+pub struct NetworkLinkFault {
     /// The peer at the other end of the link.
     pub peer: NodeId,
     /// Drop all messages from the peer.
@@ -25,7 +26,7 @@ pub struct LinkFault {
     /// Drop all messages to the peer.
     #[serde(default)]
     pub cut_out: bool,
-    /// Delay added to each message to the peer, in milliseconds. At most [`LinkFault::MAX_DELAY_MS`].
+    /// Delay added to each message to the peer, in milliseconds. At most [`NetworkLinkFault::MAX_DELAY_MS`].
     #[serde(default)]
     pub delay_ms: u64,
     /// Maximum random deviation from the delay in either direction, in milliseconds. At most `delay_ms`.
@@ -51,8 +52,8 @@ pub fn find_partitions(nodes: &BTreeMap<NodeId, BTreeSet<NodeId>>) -> Vec<BTreeS
 
 /// An invalid link fault.
 #[derive(Clone, Debug, PartialEq, Error)]
-pub enum FaultError {
-    #[error("node {peer}: delay_ms is {have}, which exceeds the maximum of {}", LinkFault::MAX_DELAY_MS)]
+pub enum InvalidLinkFaultError {
+    #[error("node {peer}: delay_ms is {have}, which exceeds the maximum of {}", NetworkLinkFault::MAX_DELAY_MS)]
     TooLong { peer: NodeId, have: u64 },
     /// The jitter would allow a negative delay.
     #[error("node {peer}: jitter_ms is {jitter_ms}, which exceeds delay_ms ({delay_ms})")]
@@ -65,18 +66,18 @@ pub enum FaultError {
     UnknownPeer { peer: NodeId, known: String },
 }
 
-impl LinkFault {
+impl NetworkLinkFault {
     /// Maximum delay, in milliseconds. 10 s exceeds every timeout between nodes.
     pub const MAX_DELAY_MS: u64 = 10_000;
 
     /// Returns a fault-free link to `peer`.
     pub const fn none(peer: NodeId) -> Self {
-        LinkFault { peer, cut_in: false, cut_out: false, delay_ms: 0, jitter_ms: 0, loss: 0.0 }
+        NetworkLinkFault { peer, cut_in: false, cut_out: false, delay_ms: 0, jitter_ms: 0, loss: 0.0 }
     }
 
     /// Returns whether the link has no fault.
     pub fn is_none(&self) -> bool {
-        *self == LinkFault::none(self.peer)
+        *self == NetworkLinkFault::none(self.peer)
     }
 
     /// Returns whether the link is cut in at least one direction.
@@ -87,17 +88,17 @@ impl LinkFault {
     /// Checks that all values are in range.
     ///
     /// # Errors
-    /// Returns a [`FaultError`] that names the field and its value.
-    pub fn check(&self) -> Result<(), FaultError> {
-        let LinkFault { peer, delay_ms, jitter_ms, loss, .. } = *self;
+    /// Returns a [`InvalidLinkFaultError`] that names the field and its value.
+    pub fn check(&self) -> Result<(), InvalidLinkFaultError> {
+        let NetworkLinkFault { peer, delay_ms, jitter_ms, loss, .. } = *self;
         if delay_ms > Self::MAX_DELAY_MS {
-            return Err(FaultError::TooLong { peer, have: delay_ms });
+            return Err(InvalidLinkFaultError::TooLong { peer, have: delay_ms });
         }
         if jitter_ms > delay_ms {
-            return Err(FaultError::JitterOverDelay { peer, jitter_ms, delay_ms });
+            return Err(InvalidLinkFaultError::JitterOverDelay { peer, jitter_ms, delay_ms });
         }
         if !(0.0..=1.0).contains(&loss) {
-            return Err(FaultError::NoProbability { peer, loss });
+            return Err(InvalidLinkFaultError::NoProbability { peer, loss });
         }
         Ok(())
     }
@@ -109,7 +110,7 @@ impl LinkFault {
     }
 }
 
-impl fmt::Display for LinkFault {
+impl fmt::Display for NetworkLinkFault {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "link to node {}:", self.peer)?;
         let mut separator = " ";
@@ -139,8 +140,8 @@ impl fmt::Display for LinkFault {
 }
 
 /// Formats a node's link faults as a single line.
-pub fn format_faults(faults: &[LinkFault]) -> String {
-    let descriptions: Vec<String> = faults.iter().map(LinkFault::to_string).collect();
+pub fn format_faults(faults: &[NetworkLinkFault]) -> String {
+    let descriptions: Vec<String> = faults.iter().map(NetworkLinkFault::to_string).collect();
     if descriptions.is_empty() { "all links are healed".to_owned() } else { descriptions.join("; ") }
 }
 
@@ -150,29 +151,34 @@ mod tests {
 
     #[test]
     fn faults_format_as_single_line() {
-        let fault = LinkFault { cut_in: true, cut_out: true, ..LinkFault::none(NodeId(2)) };
-        let slow = LinkFault { delay_ms: 50, jitter_ms: 10, loss: 0.125, ..LinkFault::none(NodeId(3)) };
+        let fault = NetworkLinkFault { cut_in: true, cut_out: true, ..NetworkLinkFault::none(NodeId(2)) };
+        let slow = NetworkLinkFault { delay_ms: 50, jitter_ms: 10, loss: 0.125, ..NetworkLinkFault::none(NodeId(3)) };
         let expected = "link to node 2: cut both ways; link to node 3: delay 50 ± 10 ms, loss 12.5 %";
         assert_eq!(format_faults(&[fault, slow]), expected);
         assert_eq!(format_faults(&[]), "all links are healed");
-        assert_eq!(LinkFault::none(NodeId(4)).to_string(), "link to node 4: no fault");
+        assert_eq!(NetworkLinkFault::none(NodeId(4)).to_string(), "link to node 4: no fault");
     }
 
     #[test]
     fn out_of_range_values_and_unknown_fields_are_rejected() {
         let peer = NodeId(2);
-        let healthy = LinkFault::none(peer);
-        let validate = |fault: LinkFault| fault.check().map_err(|error| error.to_string());
-        assert_eq!(validate(LinkFault { delay_ms: 10_000, jitter_ms: 10_000, loss: 1.0, ..healthy }), Ok(()));
-        let too_long = validate(LinkFault { delay_ms: 10_001, ..healthy }).unwrap_err();
+        let healthy = NetworkLinkFault::none(peer);
+        let validate = |fault: NetworkLinkFault| fault.check().map_err(|error| error.to_string());
+        assert_eq!(validate(NetworkLinkFault { delay_ms: 10_000, jitter_ms: 10_000, loss: 1.0, ..healthy }), Ok(()));
+        let too_long = validate(NetworkLinkFault { delay_ms: 10_001, ..healthy }).unwrap_err();
         assert_eq!(too_long, "node 2: delay_ms is 10001, at most 10000 are allowed");
-        assert!(validate(LinkFault { delay_ms: 1, jitter_ms: 2, ..healthy }).unwrap_err().contains("jitter_ms is 2"));
+        assert!(
+            validate(NetworkLinkFault { delay_ms: 1, jitter_ms: 2, ..healthy }).unwrap_err().contains("jitter_ms is 2")
+        );
         for loss in [-0.1, 1.1, f64::NAN, f64::INFINITY] {
-            assert!(validate(LinkFault { loss, ..healthy }).unwrap_err().contains("probability"), "{loss}");
+            assert!(validate(NetworkLinkFault { loss, ..healthy }).unwrap_err().contains("probability"), "{loss}");
         }
         assert!(
-            serde_json::from_str::<LinkFault>("{\"peer\":2,\"cut\":true}").unwrap_err().to_string().contains("cut")
+            serde_json::from_str::<NetworkLinkFault>("{\"peer\":2,\"cut\":true}")
+                .unwrap_err()
+                .to_string()
+                .contains("cut")
         );
-        assert_eq!(serde_json::from_str::<LinkFault>("{\"peer\":2}").unwrap(), healthy);
+        assert_eq!(serde_json::from_str::<NetworkLinkFault>("{\"peer\":2}").unwrap(), healthy);
     }
 }

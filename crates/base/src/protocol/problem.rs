@@ -31,7 +31,7 @@ pub enum ProblemCode {
     TooSlow,
     /// The request requires the admin token (401).
     Unauthorized,
-    /// The `HostInfo` or `RecoverySource` header is not allowed, or the admin token is invalid (403).
+    /// The `HostMachineSpecs` or `DisasterRecoverySource` header is not allowed, or the admin token is invalid (403).
     Forbidden,
     /// The required user signature is missing or invalid (401).
     SignatureRefused,
@@ -41,7 +41,7 @@ pub enum ProblemCode {
     WrongCluster,
     /// The job was dropped because the node failed (503).
     Dropped,
-    /// Leadership has changed (307). The `RecordLocation` header points to the leader.
+    /// Leadership has changed (307). The `LogRecordLocation` header points to the leader.
     NotLeader,
     /// A condition on a key was not met, or an increment would go out of bounds (409).
     Conflict,
@@ -111,7 +111,8 @@ impl ProblemCode {
 
 /// The body of an error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Problem {
+#[schema(as = Problem)]
+pub struct ProblemDetails {
     /// The RFC 9457 problem type, as `about:blank#code`.
     #[serde(rename = "type")]
     pub kind: String,
@@ -144,10 +145,10 @@ pub struct Problem {
     pub retry_after_ms: Option<u64>,
 }
 
-impl Problem {
+impl ProblemDetails {
     /// Creates an error response. `detail` is a one-line description of the error and how to resolve it.
     pub fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
-        Problem {
+        ProblemDetails {
             kind: format!("about:blank#{}", code.name()),
             code,
             status: code.status(),
@@ -167,7 +168,7 @@ impl Problem {
     ///
     /// # Errors
     /// Fails if the body is not a valid problem document.
-    pub fn read(body: &[u8], status: u16) -> Result<Problem, serde_json::Error> {
+    pub fn read(body: &[u8], status: u16) -> Result<ProblemDetails, serde_json::Error> {
         let mut problem: serde_json::Value = serde_json::from_slice(body)?;
         if let Some(code) = problem.get_mut("code").filter(|code| ProblemCode::deserialize(&**code).is_err()) {
             *code = serde_json::to_value(match status {
@@ -181,13 +182,17 @@ impl Problem {
 
     /// Sets the time to wait before retrying, in milliseconds.
     pub fn retry_after(self, milliseconds: u64) -> Self {
-        Problem { retry_after_ms: Some(milliseconds), ..self }
+        ProblemDetails { retry_after_ms: Some(milliseconds), ..self }
     }
 
     /// Creates a redirect to `leader` at the URL `base_url`.
     pub fn not_leader(leader: NodeId, base_url: String) -> Self {
         let detail = format!("node {leader} is the leader; hint: send the request to {base_url}");
-        Problem { leader: Some(base_url), leader_id: Some(leader), ..Problem::new(ProblemCode::NotLeader, detail) }
+        ProblemDetails {
+            leader: Some(base_url),
+            leader_id: Some(leader),
+            ..ProblemDetails::new(ProblemCode::NotLeader, detail)
+        }
     }
 
     /// Creates the error for a request ID reused with different content, where replaying the cached response would be
@@ -195,11 +200,11 @@ impl Problem {
     pub fn reused_id(id: RequestId) -> Self {
         let detail =
             format!("request ID {id} was already used for a different request; hint: use a unique ID for each request");
-        Problem::new(ProblemCode::BadRequest, detail)
+        ProblemDetails::new(ProblemCode::BadRequest, detail)
     }
 }
 
-impl std::fmt::Display for Problem {
+impl std::fmt::Display for ProblemDetails {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str(&self.detail)
     }
@@ -211,11 +216,11 @@ mod tests {
 
     #[test]
     fn unknown_code_preserves_detail() {
-        let problem = Problem::new(ProblemCode::Conflict, "the album is full");
+        let problem = ProblemDetails::new(ProblemCode::Conflict, "the album is full");
         let current = serde_json::to_string(&problem).unwrap();
-        assert_eq!(Problem::read(current.as_bytes(), 409).unwrap(), problem);
+        assert_eq!(ProblemDetails::read(current.as_bytes(), 409).unwrap(), problem);
         let newer = current.replace("\"conflict\"", "\"album_full\"");
-        assert_eq!(Problem::read(newer.as_bytes(), 409).unwrap(), problem);
-        assert!(Problem::read(b"<html>", 409).is_err());
+        assert_eq!(ProblemDetails::read(newer.as_bytes(), 409).unwrap(), problem);
+        assert!(ProblemDetails::read(b"<html>", 409).is_err());
     }
 }

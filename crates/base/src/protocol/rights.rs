@@ -8,11 +8,13 @@ use utoipa::ToSchema;
 use crate::id::{ImageId, NodeId, RequestId, UserId};
 use crate::protocol::ledger_error::LedgerError;
 pub use crate::protocol::ledger_error::{MAX_RIGHTS, MAX_VIEWS};
-use crate::protocol::user::{SignatureInfo, UnixMillis};
+use crate::protocol::user::{SignatureKeyAndTime, UnixMillis};
 
 /// The access terms stored in an image's wrap. Produced only by a node that has decrypted the wrap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct WrapTerms {
+#[serde(rename = "WrapTerms")]
+#[schema(as = WrapTerms)]
+pub struct UnwrappedAccessTerms {
     /// The owner, who can change the permissions.
     pub owner: UserId,
     /// Number of views granted to each user.
@@ -40,19 +42,20 @@ pub fn check_rights(rights: &BTreeMap<UserId, u64>) -> Result<(), LedgerError> {
 
 /// An image table command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageCommand {
+#[serde(rename = "ImageCommand")]
+pub struct ImageRightsCommand {
     pub image: ImageId,
     /// The terms from the image's wrap, used by the first authorized command to create the image record. `None` if the
     /// node has already seen that record.
-    pub terms: Option<WrapTerms>,
+    pub terms: Option<UnwrappedAccessTerms>,
     /// The node that received the request.
     pub node: NodeId,
     /// The user's signature metadata.
-    pub signed: SignatureInfo,
-    pub action: ImageAction,
+    pub signed: SignatureKeyAndTime,
+    pub action: ImageRightsAction,
 }
 
-impl ImageCommand {
+impl ImageRightsCommand {
     /// Returns the number of rights in the command's terms.
     pub fn rights_count(&self) -> usize {
         self.terms.as_ref().map_or(0, |terms| terms.rights.len())
@@ -62,7 +65,9 @@ impl ImageCommand {
 /// An operation on an image. Variants are encoded on disk by index, so new ones are appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum ImageAction {
+#[serde(rename = "ImageAction")]
+#[schema(as = ImageAction)]
+pub enum ImageRightsAction {
     /// Spend one view. The owner's views are not counted.
     View,
     /// Grant additional views. Owner only.
@@ -112,23 +117,26 @@ pub enum ImageAction {
     },
 }
 
-impl ImageAction {
+impl ImageRightsAction {
     /// Returns whether only the owner may perform this action.
     pub const fn is_owner_only(&self) -> bool {
         match self {
-            ImageAction::Grant { .. }
-            | ImageAction::SetQuota { .. }
-            | ImageAction::Revoke { .. }
-            | ImageAction::Expire { .. }
-            | ImageAction::AllowReturns { .. } => true,
-            ImageAction::View | ImageAction::Burn | ImageAction::Lease { .. } | ImageAction::Return { .. } => false,
+            ImageRightsAction::Grant { .. }
+            | ImageRightsAction::SetQuota { .. }
+            | ImageRightsAction::Revoke { .. }
+            | ImageRightsAction::Expire { .. }
+            | ImageRightsAction::AllowReturns { .. } => true,
+            ImageRightsAction::View
+            | ImageRightsAction::Burn
+            | ImageRightsAction::Lease { .. }
+            | ImageRightsAction::Return { .. } => false,
         }
     }
 
     /// Returns whether a rejection is re-evaluated on a retry with the same request ID. This applies to views, because
     /// the recipient's client reuses a view's request ID until it has the image.
     pub const fn is_reevaluated_on_retry(&self) -> bool {
-        matches!(self, ImageAction::View)
+        matches!(self, ImageRightsAction::View)
     }
 
     /// Returns whether the action is accepted while the table of rejected requests is full. Views are, because their
@@ -141,13 +149,15 @@ impl ImageAction {
     /// Returns whether the action can only reduce rights. Such actions are applied even when the ledger is full,
     /// provided the image already has a record.
     pub const fn only_reduces_rights(&self) -> bool {
-        matches!(self, ImageAction::Revoke { .. } | ImageAction::Burn)
+        matches!(self, ImageRightsAction::Revoke { .. } | ImageRightsAction::Burn)
     }
 }
 
 /// A user's view counters for one image. Invariant: `granted = left + spent + revoked + burnt + leased`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Right {
+#[serde(rename = "Right")]
+#[schema(as = Right)]
+pub struct ViewBalance {
     /// Total views ever granted.
     pub granted: u64,
     /// Views remaining.
@@ -164,10 +174,10 @@ pub struct Right {
     pub is_revoked: bool,
 }
 
-impl Right {
+impl ViewBalance {
     /// Creates a right with `views` unused views.
-    pub fn with_views(views: u64) -> Right {
-        Right { granted: views, left: views, ..Right::default() }
+    pub fn with_views(views: u64) -> ViewBalance {
+        ViewBalance { granted: views, left: views, ..ViewBalance::default() }
     }
 
     /// Returns whether the counters add up to `granted`.
@@ -180,16 +190,18 @@ impl Right {
 /// The result of an image command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "ImageDone")]
-pub struct ImageOutcome {
+pub struct ImageRightsOutcome {
     /// The affected right after the command. `None` for the owner's own views and for image-wide commands.
-    pub right: Option<Right>,
+    pub right: Option<ViewBalance>,
     /// For a lease, its expiry time.
     pub until: Option<UnixMillis>,
 }
 
 /// An entry in an image's audit log. Entries are hash-chained, so omissions and modifications are detectable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct AuditEntry {
+#[serde(rename = "AuditEntry")]
+#[schema(as = AuditEntry)]
+pub struct ImageAuditEntry {
     /// Sequence number within the image's audit log, starting at 1.
     pub number: u64,
     /// Commit index of the operation.
@@ -203,9 +215,9 @@ pub struct AuditEntry {
     /// The request ID.
     pub id: RequestId,
     /// The operation performed.
-    pub action: ImageAction,
+    pub action: ImageRightsAction,
     /// The affected user's view counters after the operation.
-    pub right: Option<Right>,
+    pub right: Option<ViewBalance>,
     /// Hash of this entry and the previous entry's hash.
     pub link: Link,
 }
@@ -215,10 +227,10 @@ crate::id::hexadecimal_id!(
     Link, 32, "an audit chain hash", "^[0-9A-Fa-f]{64}$"
 );
 
-impl AuditEntry {
+impl ImageAuditEntry {
     /// Computes this entry's chain hash from the previous one. For the first entry, pass the image's [`genesis_link`].
     pub fn compute_link(&self, previous: Link) -> Link {
-        let AuditEntry { number, commit, at, by, node, id, action, right, link: _ } = self;
+        let ImageAuditEntry { number, commit, at, by, node, id, action, right, link: _ } = self;
         let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 audit entry v1");
         hasher.update(&previous.0);
         for number in [*number, *commit, at.0, u64::from(node.0)] {
@@ -227,7 +239,7 @@ impl AuditEntry {
         hasher.update(&by.0).update(&id.0);
         action.hash_into(&mut hasher);
         let right = right.map_or([u64::MAX; 7], |right| {
-            let Right { granted, left, spent, revoked, burnt, leased, is_revoked } = right;
+            let ViewBalance { granted, left, spent, revoked, burnt, leased, is_revoked } = right;
             [granted, left, spent, revoked, burnt, leased, u64::from(is_revoked)]
         });
         right.iter().for_each(|number| {
@@ -237,7 +249,7 @@ impl AuditEntry {
     }
 }
 
-impl ImageAction {
+impl ImageRightsAction {
     /// Hashes the variant's tag, followed by its fixed-length fields.
     pub fn hash_into(&self, hasher: &mut blake3::Hasher) {
         let mut hash_variant = |tag: u8, fields: &[&[u8]]| {
@@ -247,22 +259,24 @@ impl ImageAction {
             });
         };
         match self {
-            ImageAction::View => hash_variant(0, &[]),
-            ImageAction::Grant { user, views } => hash_variant(1, &[&user.0, &views.to_be_bytes()]),
-            ImageAction::SetQuota { user, left } => hash_variant(2, &[&user.0, &left.to_be_bytes()]),
-            ImageAction::Revoke { user } => hash_variant(3, &[&user.0]),
-            ImageAction::Expire { at: None } => hash_variant(4, &[]),
-            ImageAction::Expire { at: Some(at) } => hash_variant(5, &[&at.0.to_be_bytes()]),
-            ImageAction::Burn => hash_variant(6, &[]),
-            ImageAction::Lease { views, for_ms } => hash_variant(7, &[&views.to_be_bytes(), &for_ms.to_be_bytes()]),
-            ImageAction::Return { lease, views } => hash_variant(8, &[&lease.0, &views.to_be_bytes()]),
-            ImageAction::AllowReturns { allowed } => hash_variant(9, &[&[u8::from(*allowed)]]),
+            ImageRightsAction::View => hash_variant(0, &[]),
+            ImageRightsAction::Grant { user, views } => hash_variant(1, &[&user.0, &views.to_be_bytes()]),
+            ImageRightsAction::SetQuota { user, left } => hash_variant(2, &[&user.0, &left.to_be_bytes()]),
+            ImageRightsAction::Revoke { user } => hash_variant(3, &[&user.0]),
+            ImageRightsAction::Expire { at: None } => hash_variant(4, &[]),
+            ImageRightsAction::Expire { at: Some(at) } => hash_variant(5, &[&at.0.to_be_bytes()]),
+            ImageRightsAction::Burn => hash_variant(6, &[]),
+            ImageRightsAction::Lease { views, for_ms } => {
+                hash_variant(7, &[&views.to_be_bytes(), &for_ms.to_be_bytes()])
+            }
+            ImageRightsAction::Return { lease, views } => hash_variant(8, &[&lease.0, &views.to_be_bytes()]),
+            ImageRightsAction::AllowReturns { allowed } => hash_variant(9, &[&[u8::from(*allowed)]]),
         }
     }
 }
 
 /// Returns the initial hash of an audit chain, computed from the image ID and its wrap terms.
-pub fn genesis_link(image: ImageId, terms: &WrapTerms) -> Link {
+pub fn genesis_link(image: ImageId, terms: &UnwrappedAccessTerms) -> Link {
     let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 audit chain v1");
     hasher.update(&image.0).update(&terms.owner.0);
     let expires = terms.expires.map_or(0, |expires_at| expires_at.0.saturating_add(1));
@@ -275,13 +289,13 @@ pub fn genesis_link(image: ImageId, terms: &WrapTerms) -> Link {
 
 /// The owner's view of an image: its wrap terms and its current ledger state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageRecord {
+pub struct ImageRightsRecord {
     /// The terms from the image's wrap.
-    pub terms: WrapTerms,
+    pub terms: UnwrappedAccessTerms,
     /// The current expiry time, including changes by the owner.
     pub expires: Option<UnixMillis>,
     /// The rights of all users.
-    pub rights: BTreeMap<UserId, Right>,
+    pub rights: BTreeMap<UserId, ViewBalance>,
     /// Whether leased views can currently be returned.
     pub leases_returnable: bool,
     /// Length of the audit chain.

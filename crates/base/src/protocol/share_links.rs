@@ -12,8 +12,8 @@ use utoipa::ToSchema;
 
 use crate::id::{ImageId, NodeId, RequestId, UserId};
 use crate::protocol::blobs::{BlobRef, FileHash};
-use crate::protocol::rights::{Right, WrapTerms};
-use crate::protocol::user::{SignatureInfo, UnixMillis};
+use crate::protocol::rights::{UnwrappedAccessTerms, ViewBalance};
+use crate::protocol::user::{SignatureKeyAndTime, UnixMillis};
 
 /// HKDF context for deriving a link's token.
 pub const TOKEN_PURPOSE: &str = "image-cloud link token v1";
@@ -48,7 +48,7 @@ pub struct NewShareLink {
     /// The encrypted image list.
     pub list: BlobRef,
     /// Each image's blob, ID and wrap terms.
-    pub pictures: Vec<(BlobRef, ImageId, WrapTerms)>,
+    pub pictures: Vec<(BlobRef, ImageId, UnwrappedAccessTerms)>,
     /// Number of views allowed per image.
     pub views: u64,
     /// The link's secret and intended recipient, encrypted to the owner so that all of the owner's devices can read
@@ -63,7 +63,7 @@ pub struct ShareLinkCommand {
     /// The node that received the request.
     pub node: NodeId,
     /// The owner's signature metadata. `None` for visitors, who authenticate with the link token.
-    pub signed: Option<SignatureInfo>,
+    pub signed: Option<SignatureKeyAndTime>,
     pub action: ShareLinkAction,
 }
 
@@ -159,8 +159,8 @@ pub struct ShareLinkSummary {
     /// The owner's encrypted note, base64-encoded.
     pub note: String,
     /// The view counters of each image.
-    #[schema(value_type = BTreeMap<String, Right>)]
-    pub pictures: BTreeMap<ImageId, Right>,
+    #[schema(value_type = BTreeMap<String, ViewBalance>)]
+    pub pictures: BTreeMap<ImageId, ViewBalance>,
     /// The time of the most recent view.
     pub opened: Option<UnixMillis>,
 }

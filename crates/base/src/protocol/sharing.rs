@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{ClusterId, ImageId, UserId};
-use crate::protocol::rights::{AuditEntry, ImageAction, Link, Right, WrapTerms};
-use crate::protocol::user::{PublicKey, UnixMillis, User, UserKeys};
+use crate::protocol::rights::{ImageAuditEntry, ImageRightsAction, Link, UnwrappedAccessTerms, ViewBalance};
+use crate::protocol::user::{PublicKey, UnixMillis, User, UserPublicKeys};
 
 /// Response body of `GET /api/v1/cluster/identity`: the cluster details that a client needs to sign requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ClusterIdentity {
+#[schema(as = ClusterIdentity)]
+pub struct ClusterIdentityResponse {
     /// The ID of the cluster's ledger.
     pub cluster_id: ClusterId,
     /// The ID of the cluster key currently used to wrap images.
@@ -33,11 +34,12 @@ pub struct ClusterIdentity {
 /// Request body of `POST /api/v1/users`, signed with the keys being registered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Registration {
+#[schema(as = Registration)]
+pub struct RegisterUserRequest {
     /// The user name.
     pub name: String,
     /// The user's initial public keys.
-    pub keys: UserKeys,
+    pub keys: UserPublicKeys,
     /// The invitation secret. Not required on loopback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<String>,
@@ -47,9 +49,9 @@ pub struct Registration {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Rotation)]
-pub struct KeyRotation {
+pub struct RotateUserKeysRequest {
     /// The new keys.
-    pub to: UserKeys,
+    pub to: UserPublicKeys,
 }
 
 /// Request body of `POST /api/v1/users/invitations`.
@@ -65,7 +67,8 @@ pub struct InvitationRequest {
 
 /// Response body of `POST /api/v1/users/invitations`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Invitation {
+#[schema(as = Invitation)]
+pub struct InvitationResponse {
     /// The single-use secret that authorizes a registration. The cluster does not store it.
     pub invitation: String,
     /// Expiry time.
@@ -100,24 +103,25 @@ pub struct UserList {
 /// Signed request body of `POST /api/v1/images/rights`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct RightsRequest {
+#[schema(as = RightsRequest)]
+pub struct ImageRightsActionRequest {
     /// The encrypted image's complete header, base64-encoded.
     pub header: String,
     /// The operation to perform.
-    pub action: ImageAction,
+    pub action: ImageRightsAction,
 }
 
 /// Response body of `POST /api/v1/images/rights`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = RightsAnswer)]
-pub struct RightsResponse {
+pub struct ImageRightsActionResponse {
     /// Commit index of the operation.
     pub commit: u64,
     /// The image.
     pub image: ImageId,
     /// The affected user's view counters at the time of the operation. Null for the owner's own views and for
     /// image-wide operations.
-    pub right: Option<Right>,
+    pub right: Option<ViewBalance>,
     /// For a lease, its expiry time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<UnixMillis>,
@@ -130,7 +134,7 @@ pub struct RightsResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = LookRequest)]
-pub struct RightsInfoRequest {
+pub struct ImageRightsLookupRequest {
     /// The encrypted image's complete header, base64-encoded.
     pub header: String,
     /// Return audit entries after this sequence number. Owner only.
@@ -151,7 +155,7 @@ pub struct RightsInfo {
     /// The time at which the permissions expire.
     pub expires: Option<UnixMillis>,
     /// Your view counters. Null for an owner who is not also a recipient.
-    pub right: Option<Right>,
+    pub right: Option<ViewBalance>,
     /// Additional details, returned only to the owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owned: Option<OwnerDetails>,
@@ -162,14 +166,14 @@ pub struct RightsInfo {
 #[schema(as = OwnersLook)]
 pub struct OwnerDetails {
     /// The view counters of every recipient.
-    #[schema(value_type = BTreeMap<String, Right>)]
-    pub rights: BTreeMap<UserId, Right>,
+    #[schema(value_type = BTreeMap<String, ViewBalance>)]
+    pub rights: BTreeMap<UserId, ViewBalance>,
     /// The terms stored in the image's wrap.
-    pub terms: WrapTerms,
+    pub terms: UnwrappedAccessTerms,
     /// Whether leased views can currently be returned.
     pub leases_returnable: bool,
     /// The audit entries after the requested sequence number.
-    pub audit: Vec<AuditEntry>,
+    pub audit: Vec<ImageAuditEntry>,
     /// Total number of audit entries.
     pub entries: u64,
     /// The latest hash in the audit chain.
@@ -179,7 +183,7 @@ pub struct OwnerDetails {
 /// Response body of the signed `GET /api/v1/images`: your images that have a record in the ledger.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Images)]
-pub struct ImageList {
+pub struct OwnedImageList {
     /// Commit index at which the list was read.
     pub commit: u64,
     /// The images, sorted by ID.
@@ -196,8 +200,8 @@ pub struct OwnedImage {
     /// The time at which the permissions expire.
     pub expires: Option<UnixMillis>,
     /// The view counters of every recipient.
-    #[schema(value_type = BTreeMap<String, Right>)]
-    pub rights: BTreeMap<UserId, Right>,
+    #[schema(value_type = BTreeMap<String, ViewBalance>)]
+    pub rights: BTreeMap<UserId, ViewBalance>,
     /// Number of entries in the image's audit chain.
     pub entries: u64,
 }
@@ -208,7 +212,8 @@ pub struct OwnedImage {
 /// The node generates the nonce, and rejects requests that include one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct HeaderRequest {
+#[schema(as = HeaderRequest)]
+pub struct SealedImageHeaderRequest {
     /// Size of the original, in bytes.
     pub payload_bytes: u64,
     /// Media type of the original.
@@ -231,31 +236,31 @@ pub struct HeaderRequest {
 /// Response body of `POST /api/v1/images/header`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = HeaderAnswer)]
-pub struct HeaderResponse {
+pub struct SealedImageHeaderResponse {
     /// The complete header, base64-encoded.
     pub header: String,
 }
 
 /// HTTP routes for users and rights, shared by the client and the server.
 pub mod route {
-    /// `GET`: a [`ClusterIdentity`](super::ClusterIdentity).
+    /// `GET`: a [`ClusterIdentityResponse`](super::ClusterIdentityResponse).
     pub const IDENTITY: &str = "/api/v1/cluster/identity";
     /// `GET` lists [`UserList`](super::UserList) (`after=`, or one by `name=` or `id=`); `POST` takes a
-    /// [`Registration`](super::Registration).
+    /// [`RegisterUserRequest`](super::RegisterUserRequest).
     pub const USERS: &str = "/api/v1/users";
-    /// `POST`: a [`KeyRotation`](super::KeyRotation).
+    /// `POST`: a [`RotateUserKeysRequest`](super::RotateUserKeysRequest).
     pub const KEYS: &str = "/api/v1/users/keys";
     /// `POST`: an [`InvitationRequest`](super::InvitationRequest).
     pub const INVITATIONS: &str = "/api/v1/users/invitations";
     /// `DELETE`: expels the user.
     pub const USER: &str = "/api/v1/users/{user}";
-    /// `GET`: the caller's [`ImageList`](super::ImageList).
+    /// `GET`: the caller's [`OwnedImageList`](super::OwnedImageList).
     pub const IMAGES: &str = "/api/v1/images";
-    /// `POST`: a [`RightsRequest`](super::RightsRequest).
+    /// `POST`: a [`ImageRightsActionRequest`](super::ImageRightsActionRequest).
     pub const RIGHTS: &str = "/api/v1/images/rights";
-    /// `POST`: a [`RightsInfoRequest`](super::RightsInfoRequest).
+    /// `POST`: a [`ImageRightsLookupRequest`](super::ImageRightsLookupRequest).
     pub const RIGHTS_INFO: &str = "/api/v1/images/look";
-    /// `POST`: a [`HeaderRequest`](super::HeaderRequest).
+    /// `POST`: a [`SealedImageHeaderRequest`](super::SealedImageHeaderRequest).
     pub const HEADER: &str = "/api/v1/images/header";
 }
 
@@ -332,7 +337,7 @@ mod tests {
     fn header_request_rejects_client_nonce() {
         let body =
             r#"{"payload_bytes":1,"media_type":"image/png","name":"a","rights":{},"data_key":"","image_nonce":"00"}"#;
-        let error = serde_json::from_str::<HeaderRequest>(body).unwrap_err().to_string();
+        let error = serde_json::from_str::<SealedImageHeaderRequest>(body).unwrap_err().to_string();
         assert!(error.contains("unknown field `image_nonce`"), "{error}");
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::id::{Load, NodeId};
-use crate::protocol::status::Leadership;
+use crate::id::{NodeId, NodeLoad};
+use crate::protocol::status::ElectedCoordinator;
 
 /// The line that a parent process writes to a node's stdin to end its simulated failure.
 pub const RECOVER_COMMAND: &str = "recover";
@@ -29,19 +29,20 @@ pub struct StateSyncResponse {
     /// Whether the responder is Active. The response is unusable otherwise.
     pub active: bool,
     /// The confirmed coordinator.
-    pub coordinator: Option<Leadership>,
+    pub coordinator: Option<ElectedCoordinator>,
     /// The placement table: each node's load, and the placed jobs not yet reflected in that load.
-    pub placements: Vec<PlacementEntry>,
+    pub placements: Vec<PlacementLoadEntry>,
     /// Number of log entries that the recovering node must apply before it becomes Active.
     pub commit: u64,
 }
 
 /// An entry in the coordinator's placement table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlacementEntry {
+#[serde(rename = "PlacementEntry")]
+pub struct PlacementLoadEntry {
     pub node: NodeId,
     /// The node's last reported load.
-    pub load: Load,
+    pub load: NodeLoad,
     /// Jobs placed on the node since that report.
     pub uncovered: u32,
 }
@@ -49,12 +50,13 @@ pub struct PlacementEntry {
 /// Request body of `POST /api/v1/node/fail`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct FailCommand {
-    /// How long the node ignores all communication, in milliseconds, from 1 to [`FailCommand::MAX_DURATION`].
+#[schema(as = FailCommand)]
+pub struct SimulateFailureRequest {
+    /// How long the node ignores all communication, in milliseconds, from 1 to [`SimulateFailureRequest::MAX_DURATION`].
     pub duration_ms: u64,
 }
 
-impl FailCommand {
+impl SimulateFailureRequest {
     /// Maximum duration of a requested or random failure: 10 minutes.
     pub const MAX_DURATION: Duration = Duration::from_secs(600);
 }

@@ -5,11 +5,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::id::{Incarnation, Load, LogPosition, NodeId, Term};
+use crate::id::{Incarnation, LogPosition, NodeId, NodeLoad, Term};
 use crate::protocol::cluster_version::ClusterVersion;
 use crate::protocol::election_cause::ElectionCause;
 use crate::protocol::forward_compat::{if_known, known_items};
-use crate::protocol::network_faults::LinkFault;
+use crate::protocol::network_faults::NetworkLinkFault;
 
 /// A node's lifecycle state: Active → Failed → Recovering → Active, and finally Stopping. Nodes start in Recovering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
@@ -63,7 +63,9 @@ impl fmt::Display for RaftRole {
 
 /// A coordinator and the term in which it was elected. Authoritative only after Raft has confirmed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
-pub struct Leadership {
+#[serde(rename = "Leadership")]
+#[schema(as = Leadership)]
+pub struct ElectedCoordinator {
     /// The term in which a majority voted for the node.
     pub term: Term,
     /// The coordinator.
@@ -131,7 +133,7 @@ pub struct NodeStatus {
     /// The node's current term.
     pub term: Term,
     /// The confirmed coordinator known to the node. A leader reports null while it lacks a quorum.
-    pub coordinator: Option<Leadership>,
+    pub coordinator: Option<ElectedCoordinator>,
     /// Time since the node last saw a leader confirmed by a quorum, in milliseconds. Null if that was within the last
     /// second.
     #[serde(default)]
@@ -140,7 +142,7 @@ pub struct NodeStatus {
     #[serde(default, deserialize_with = "if_known")]
     pub cause: Option<ElectionCause>,
     /// Load, in jobs per worker.
-    pub load: Load,
+    pub load: NodeLoad,
     /// Number of image workers.
     pub workers: u32,
     /// Number of queued jobs.
@@ -171,7 +173,7 @@ pub struct NodeStatus {
     pub cluster_id: Option<String>,
     /// The simulated link faults in effect.
     #[serde(default, deserialize_with = "known_items")]
-    pub faults: Vec<LinkFault>,
+    pub faults: Vec<NetworkLinkFault>,
     /// Members with clock skew. Reported only by the leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub wrong_clocks: Vec<ClockSkew>,
@@ -180,7 +182,7 @@ pub struct NodeStatus {
     pub resources: NodeResources,
     /// Warnings about current or imminent problems.
     #[serde(default, deserialize_with = "known_items", skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<Warning>,
+    pub warnings: Vec<NodeResourceWarning>,
     /// This node's view of its peers.
     pub peers: Vec<PeerStatus>,
 }
@@ -204,9 +206,10 @@ pub struct NodeResources {
 
 /// A condition that needs an operator's attention before it causes a failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Warning {
+#[schema(as = Warning)]
+pub struct NodeResourceWarning {
     /// The affected resource.
-    pub about: WarningKind,
+    pub about: ResourceWarningKind,
     /// Human-readable description of the problem and its remedy.
     pub text: String,
     /// Time the warning was first raised, in Unix milliseconds.
@@ -217,7 +220,7 @@ pub struct Warning {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = WarningAbout)]
-pub enum WarningKind {
+pub enum ResourceWarningKind {
     /// The ledger is nearly full.
     Ledger,
     /// The disk is nearly full.
@@ -229,7 +232,7 @@ pub enum WarningKind {
 /// Response body of `POST /api/v1/cluster/upgrade`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Upgraded)]
-pub struct UpgradeResponse {
+pub struct ClusterUpgradeResponse {
     /// The new cluster version.
     pub level: ClusterVersion,
 }
@@ -237,7 +240,7 @@ pub struct UpgradeResponse {
 /// The response to a shutdown or restart command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = StandbyAnswer)]
-pub struct StandbyResponse {
+pub struct NodeControlResponse {
     /// The node ID.
     pub node: NodeId,
     /// Whether the node was in standby before the command.
@@ -278,7 +281,7 @@ pub struct PeerStatus {
     /// The state reported in the last heartbeat.
     pub state: NodeState,
     /// The load reported in the last heartbeat.
-    pub load: Load,
+    pub load: NodeLoad,
     /// Time since the last heartbeat, in milliseconds. Null if none was received.
     pub last_seen_ms: Option<u64>,
     /// The reason the peer is unreachable, if it is.

@@ -41,14 +41,16 @@ pub struct UnixMillis(pub u64);
 
 /// A user's two public keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
-pub struct UserKeys {
+#[serde(rename = "UserKeys")]
+#[schema(as = UserKeys)]
+pub struct UserPublicKeys {
     /// The Ed25519 key (RFC 8032) that verifies the user's signatures.
     pub signing: PublicKey,
     /// The X25519 key (RFC 7748) for encrypting data to the user.
     pub agreement: PublicKey,
 }
 
-impl UserKeys {
+impl UserPublicKeys {
     /// Derives the ID of the user who registers with these keys. Key rotation does not change a user's ID.
     pub fn user(&self) -> UserId {
         UserId(self.hash("image-cloud 2026 user id v1"))
@@ -71,7 +73,7 @@ impl UserKeys {
 /// keys are still current and that the request is recent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Signed")]
-pub struct SignatureInfo {
+pub struct SignatureKeyAndTime {
     /// ID of the signing key.
     pub key: UserKeyId,
     /// Signing time, according to the signer's clock.
@@ -80,7 +82,8 @@ pub struct SignatureInfo {
 
 /// The authorization for a registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Admission {
+#[serde(rename = "Admission")]
+pub enum RegistrationAuthorization {
     /// The receiving node listens on loopback, where no invitation is required.
     Open,
     /// The user presented this invitation, which the registration consumes.
@@ -89,18 +92,19 @@ pub enum Admission {
 
 /// A user table command. Append new variants at the end: they are encoded on disk by index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum UserCommand {
+#[serde(rename = "UserCommand")]
+pub enum UserAccountCommand {
     /// Registers the caller. Must be signed with `keys`.
     Register {
         /// The user name, assigned to the first user who registers it.
         name: String,
-        keys: UserKeys,
-        admission: Admission,
+        keys: UserPublicKeys,
+        admission: RegistrationAuthorization,
     },
     /// Replaces the caller's keys. Must be signed with the old keys.
     Rotate {
         /// The new keys.
-        to: UserKeys,
+        to: UserPublicKeys,
     },
     /// Creates a single-use invitation. Administrators only.
     Invite {
@@ -127,7 +131,7 @@ pub struct User {
     /// The user name.
     pub name: String,
     /// The user's current public keys.
-    pub keys: UserKeys,
+    pub keys: UserPublicKeys,
     /// Whether the user was expelled.
     pub is_expelled: bool,
     /// The time an administrator reset the user's keys, if ever. Anyone sharing with this user should be warned.
@@ -189,7 +193,7 @@ mod tests {
 
     #[test]
     fn expelled_and_unknown_recipients_have_distinct_errors() {
-        let keys = UserKeys { signing: PublicKey([1; 32]), agreement: PublicKey([2; 32]) };
+        let keys = UserPublicKeys { signing: PublicKey([1; 32]), agreement: PublicKey([2; 32]) };
         let bob = User { id: keys.user(), name: "bob".to_owned(), keys, is_expelled: false, reset: None };
         assert_eq!(resolve_recipient("Bob", Some(bob.clone())), Ok(bob.clone()));
         let expelled_error = resolve_recipient("bob", Some(User { is_expelled: true, ..bob })).unwrap_err();

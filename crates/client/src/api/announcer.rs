@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::job::{Announcement, EncryptionRequest, EncryptionResponse, route};
+use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse, JobAnnouncementBatch, route};
 use image_cloud_base::protocol::user::BodyHash;
 use image_cloud_base::time::{MonotonicTime, now};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::error::AttemptError;
+use super::error::NodeRequestError;
 use super::http;
-use super::node_state::{KnownNode, NodeHealth};
+use super::node_state::{NodeResponsiveness, TrackedNodeState};
 use super::settings::ClientSettings;
-use super::signer::Signer;
+use super::signer::UserRequestSigner;
 
 /// Maximum number of requests queued per announcer. Further requests treat the node as unresponsive.
 pub(super) const ANNOUNCE_QUEUE_CAPACITY: usize = 4096;
@@ -31,13 +31,13 @@ pub(crate) type NodeIndex = usize;
 
 /// An update from a node's announcer to a pending request.
 #[derive(Clone, Debug)]
-pub(crate) enum AnnounceEvent {
+pub(crate) enum JobAnnouncerUpdate {
     /// The node exceeded the announce timeout. Keep waiting only if no other node responds.
     Late,
     /// The node will not respond in this round.
     NoResponse,
     /// The node returned a non-retryable error, e.g. because the caller lacks permission.
-    Rejected(AttemptError),
+    Rejected(NodeRequestError),
     Response {
         response: EncryptionResponse,
         /// When the announcement was sent. The reported load does not include jobs placed after that.
@@ -46,31 +46,31 @@ pub(crate) enum AnnounceEvent {
 }
 
 /// A request waiting to be announced, with the channel for the node's response.
-pub(crate) struct PendingAnnouncement {
+pub(crate) struct PendingJobAnnouncement {
     pub request: EncryptionRequest,
     /// Signs the announcement, for nodes that serve only registered users.
-    pub signer: Option<Arc<Signer>>,
-    pub events: mpsc::Sender<(NodeIndex, AnnounceEvent)>,
+    pub signer: Option<Arc<UserRequestSigner>>,
+    pub events: mpsc::Sender<(NodeIndex, JobAnnouncerUpdate)>,
 }
 
-impl PendingAnnouncement {
+impl PendingJobAnnouncement {
     fn user(&self) -> Option<UserId> {
         self.signer.as_ref().map(|signer| signer.user)
     }
 }
 
 /// The task that announces requests to one node. It exits when the last `Cluster` is dropped.
-pub(super) struct Announcer {
+pub(super) struct JobAnnouncer {
     pub index: NodeIndex,
-    pub node: Arc<KnownNode>,
+    pub node: Arc<TrackedNodeState>,
     pub http: reqwest::Client,
     pub settings: Arc<ClientSettings>,
-    pub queue: mpsc::Receiver<PendingAnnouncement>,
+    pub queue: mpsc::Receiver<PendingJobAnnouncement>,
 }
 
-impl Announcer {
+impl JobAnnouncer {
     pub async fn run(mut self) {
-        let mut pending: VecDeque<PendingAnnouncement> = VecDeque::new();
+        let mut pending: VecDeque<PendingJobAnnouncement> = VecDeque::new();
         let mut last_sent_at = MonotonicTime::default();
         let mut last_batch_size = 0;
         loop {
@@ -80,7 +80,7 @@ impl Announcer {
                     None => return,
                 }
             }
-            if self.node.health() == NodeHealth::Unresponsive {
+            if self.node.health() == NodeResponsiveness::Unresponsive {
                 tokio::time::sleep(self.settings.probe_interval.saturating_sub(now().since(last_sent_at))).await;
             }
             // A client that sends requests sequentially never waits here.
@@ -92,28 +92,28 @@ impl Announcer {
             }
             // Drop requests that have been placed in the meantime. If a recovering node is the coordinator, it would
             // otherwise count jobs that never arrive. If none are left, an empty announcement serves as a health probe.
-            if self.node.health() != NodeHealth::Responsive {
+            if self.node.health() != NodeResponsiveness::Responsive {
                 pending.retain(|item| !item.events.is_closed());
             }
             // An announcement has a single signature, so other users' requests go into the next batch.
-            let user = pending.front().and_then(PendingAnnouncement::user);
+            let user = pending.front().and_then(PendingJobAnnouncement::user);
             let batch_size =
-                pending.iter().take(Announcement::MAX_REQUESTS).take_while(|item| item.user() == user).count();
-            let batch: Vec<PendingAnnouncement> = pending.drain(..batch_size).collect();
+                pending.iter().take(JobAnnouncementBatch::MAX_REQUESTS).take_while(|item| item.user() == user).count();
+            let batch: Vec<PendingJobAnnouncement> = pending.drain(..batch_size).collect();
             last_sent_at = now();
             last_batch_size = batch.len();
             self.announce(batch).await;
         }
     }
 
-    async fn announce(&self, batch: Vec<PendingAnnouncement>) {
+    async fn announce(&self, batch: Vec<PendingJobAnnouncement>) {
         let sent_at = now();
         let result = self.post_batch(&batch).await;
         self.node.set_health(match &result {
-            Err(AttemptError::Timeout(_) | AttemptError::Connection(_) | AttemptError::Broken(_)) => {
-                NodeHealth::Unresponsive
+            Err(NodeRequestError::Timeout(_) | NodeRequestError::Connection(_) | NodeRequestError::Broken(_)) => {
+                NodeResponsiveness::Unresponsive
             }
-            _ => NodeHealth::Responsive,
+            _ => NodeResponsiveness::Responsive,
         });
         match result {
             Ok(responses) => {
@@ -121,13 +121,16 @@ impl Announcer {
                     self.node.set_id(response.node);
                 }
                 for (item, response) in batch.into_iter().zip(responses) {
-                    notify(&item, self.index, AnnounceEvent::Response { response, sent_at });
+                    notify(&item, self.index, JobAnnouncerUpdate::Response { response, sent_at });
                 }
             }
             Err(error) => {
                 verbose!("announcement to {}: {error}", self.node.url);
-                let event =
-                    if error.is_retryable() { AnnounceEvent::NoResponse } else { AnnounceEvent::Rejected(error) };
+                let event = if error.is_retryable() {
+                    JobAnnouncerUpdate::NoResponse
+                } else {
+                    JobAnnouncerUpdate::Rejected(error)
+                };
                 batch.iter().for_each(|item| notify(item, self.index, event.clone()));
             }
         }
@@ -135,14 +138,14 @@ impl Announcer {
 
     /// Sends one batch. Notifies its requests if the announce timeout expires, and drops the connection if the POST
     /// hangs.
-    async fn post_batch(&self, batch: &[PendingAnnouncement]) -> Result<Vec<EncryptionResponse>, AttemptError> {
+    async fn post_batch(&self, batch: &[PendingJobAnnouncement]) -> Result<Vec<EncryptionResponse>, NodeRequestError> {
         let requests: Vec<EncryptionRequest> = batch.iter().map(|item| item.request.clone()).collect();
-        let body = serde_json::to_vec(&Announcement { requests })
-            .map_err(|error| AttemptError::BadAnswer(format!("cannot encode the announcement: {error}")))?;
+        let body = serde_json::to_vec(&JobAnnouncementBatch { requests })
+            .map_err(|error| NodeRequestError::BadAnswer(format!("cannot encode the announcement: {error}")))?;
         let url = format!("{}{}", self.node.url, route::ANNOUNCEMENTS);
         let request = self.http.post(&url);
         let request = match batch.first() {
-            Some(PendingAnnouncement { signer: Some(signer), request: first, .. }) => {
+            Some(PendingJobAnnouncement { signer: Some(signer), request: first, .. }) => {
                 let id = first.request_id;
                 let signature = signer.authorization("POST", route::ANNOUNCEMENTS, BodyHash::from_body(&body), id);
                 request.header("authorization", signature).header(route::REQUEST_ID, id.to_string())
@@ -156,17 +159,17 @@ impl Announcer {
         let responses = match timeout(soft_timeout, &mut post).await {
             Ok(result) => result?,
             Err(_) => {
-                if self.node.health() == NodeHealth::Responsive {
-                    self.node.set_health(NodeHealth::Slow);
+                if self.node.health() == NodeResponsiveness::Responsive {
+                    self.node.set_health(NodeResponsiveness::Slow);
                 }
-                batch.iter().for_each(|item| notify(item, self.index, AnnounceEvent::Late));
+                batch.iter().for_each(|item| notify(item, self.index, JobAnnouncerUpdate::Late));
                 let remaining: Duration = self.settings.announce_hang.saturating_sub(soft_timeout);
-                timeout(remaining, post).await.map_err(|_| AttemptError::Timeout(self.settings.announce_hang))??
+                timeout(remaining, post).await.map_err(|_| NodeRequestError::Timeout(self.settings.announce_hang))??
             }
         };
         let request_ids = batch.iter().map(|item| item.request.request_id);
         if !responses.iter().map(|response| response.request_id).eq(request_ids) {
-            return Err(AttemptError::BadAnswer("the responses do not match the announced requests".into()));
+            return Err(NodeRequestError::BadAnswer("the responses do not match the announced requests".into()));
         }
         Ok(responses)
     }
@@ -174,6 +177,6 @@ impl Announcer {
 
 /// Sends an event to a pending request. Never blocks, because the channel has capacity for all of a request's events.
 /// The event is dropped if the request has already been placed.
-fn notify(item: &PendingAnnouncement, index: NodeIndex, event: AnnounceEvent) {
+fn notify(item: &PendingJobAnnouncement, index: NodeIndex, event: JobAnnouncerUpdate) {
     let _ = item.events.try_send((index, event));
 }

@@ -8,7 +8,7 @@ use reqwest::{Method, Response};
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
-use super::error::{AttemptError, ClientError};
+use super::error::{ClientError, NodeRequestError};
 
 /// The download fails if the node sends no data for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
@@ -35,8 +35,8 @@ impl BackupDownload {
     /// Fails if the connection is lost or times out.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         let chunk = match timeout(READ_TIMEOUT, self.response.chunk()).await {
-            Ok(chunk) => chunk.map_err(|error| self.client_error(AttemptError::from_transport(&error)))?,
-            Err(_) => return Err(self.client_error(AttemptError::Timeout(READ_TIMEOUT))),
+            Ok(chunk) => chunk.map_err(|error| self.client_error(NodeRequestError::from_transport(&error)))?,
+            Err(_) => return Err(self.client_error(NodeRequestError::Timeout(READ_TIMEOUT))),
         };
         if let Some(chunk) = &chunk {
             self.verifier.update(chunk);
@@ -53,14 +53,14 @@ impl BackupDownload {
         let result = verifier.finish();
         result
             .map(|(description, _)| description)
-            .map_err(|error| exchange_error(&response, AttemptError::BadAnswer(error.to_string())))
+            .map_err(|error| exchange_error(&response, NodeRequestError::BadAnswer(error.to_string())))
     }
 
-    fn client_error(&self, source: AttemptError) -> ClientError {
+    fn client_error(&self, source: NodeRequestError) -> ClientError {
         exchange_error(&self.response, source)
     }
 }
 
-fn exchange_error(response: &Response, source: AttemptError) -> ClientError {
+fn exchange_error(response: &Response, source: NodeRequestError) -> ClientError {
     ClientError::Exchange { address: response.url().origin().ascii_serialization(), source }
 }

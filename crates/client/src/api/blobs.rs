@@ -11,9 +11,9 @@ use reqwest::{RequestBuilder, Response};
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
-use super::error::{AttemptError, ClientError};
+use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::signer::{Signer, new_request_id};
+use super::signer::{UserRequestSigner, new_request_id};
 
 /// Response timeout, excluding the transfer time of the blob.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,7 +26,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails with [`ProblemCode::StorageFull`] if the nodes' disks are full.
-    pub async fn upload_blob(&self, signer: &Signer, blob: Bytes) -> Result<BlobRef, ClientError> {
+    pub async fn upload_blob(&self, signer: &UserRequestSigner, blob: Bytes) -> Result<BlobRef, ClientError> {
         let (hash, id) = (BodyHash::from_body(&blob), new_request_id());
         let upload_timeout = RESPONSE_TIMEOUT + Duration::from_secs(blob.len() as u64 / MIN_UPLOAD_BYTES_PER_SEC);
         let put = async |base: &str| {
@@ -34,7 +34,7 @@ impl Cluster {
             let request = self.shared.http.put(format!("{base}{}", route::BLOBS));
             let request = request.header("authorization", authorization).header(REQUEST_ID, id.to_string());
             let response = http::send_for_json(request.body(blob.clone()));
-            timeout(upload_timeout, response).await.unwrap_or(Err(AttemptError::Timeout(upload_timeout)))
+            timeout(upload_timeout, response).await.unwrap_or(Err(NodeRequestError::Timeout(upload_timeout)))
         };
         self.try_each_node(put).await
     }
@@ -43,21 +43,31 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails with [`ProblemCode::NotFound`] if no node has the blob.
-    pub async fn download_blob(&self, signer: &Signer, item_number: u64, offset: u64) -> Result<Response, ClientError> {
+    pub async fn download_blob(
+        &self,
+        signer: &UserRequestSigner,
+        item_number: u64,
+        offset: u64,
+    ) -> Result<Response, ClientError> {
         let path = format!("{}?letter={item_number}&from={offset}", route::BLOBS);
         let get = async |base: &str| {
             let id = new_request_id();
             let request: RequestBuilder = self.shared.http.get(format!("{base}{path}"));
             let authorization = signer.authorization("GET", &path, BodyHash::from_body(&[]), id);
             let request = request.header("authorization", authorization).header(REQUEST_ID, id.to_string());
-            timeout(RESPONSE_TIMEOUT, http::send(request)).await.unwrap_or(Err(AttemptError::Timeout(RESPONSE_TIMEOUT)))
+            timeout(RESPONSE_TIMEOUT, http::send(request))
+                .await
+                .unwrap_or(Err(NodeRequestError::Timeout(RESPONSE_TIMEOUT)))
         };
         self.try_each_node(get).await
     }
 
     /// Tries each node in turn, starting from a random one, until a call succeeds. Otherwise returns the most
     /// informative error.
-    async fn try_each_node<T>(&self, call: impl AsyncFn(&str) -> Result<T, AttemptError>) -> Result<T, ClientError> {
+    async fn try_each_node<T>(
+        &self,
+        call: impl AsyncFn(&str) -> Result<T, NodeRequestError>,
+    ) -> Result<T, ClientError> {
         let nodes = &self.shared.nodes;
         let start = rand::random_range(..nodes.len());
         let mut best_error: Option<ClientError> = None;

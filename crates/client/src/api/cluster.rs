@@ -10,26 +10,26 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::announcer::{ANNOUNCE_QUEUE_CAPACITY, Announcer, NodeIndex, PendingAnnouncement};
-use super::error::{AttemptError, ClientError};
+use super::announcer::{ANNOUNCE_QUEUE_CAPACITY, JobAnnouncer, NodeIndex, PendingJobAnnouncement};
+use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::latency::MovingPercentile;
-use super::node_state::KnownNode;
+use super::node_state::TrackedNodeState;
 use super::settings::{ClientSettings, NodeAddress};
 
 /// A client for one cluster. Clones share the connection pool, announcers and per-node state.
 #[derive(Clone)]
 pub struct Cluster {
-    pub(crate) shared: Arc<ClientState>,
+    pub(crate) shared: Arc<ClusterClientState>,
     /// The queue of each node's announcer. The announcers exit when the last clone is dropped.
-    pub(crate) announcers: Arc<[mpsc::Sender<PendingAnnouncement>]>,
+    pub(crate) announcers: Arc<[mpsc::Sender<PendingJobAnnouncement>]>,
 }
 
 /// State shared by all clones of a [`Cluster`].
-pub(crate) struct ClientState {
+pub(crate) struct ClusterClientState {
     pub settings: Arc<ClientSettings>,
     pub http: reqwest::Client,
-    pub nodes: Vec<Arc<KnownNode>>,
+    pub nodes: Vec<Arc<TrackedNodeState>>,
     pub upload_permits: Semaphore,
     /// Latencies of recent image job attempts.
     pub attempt_latencies: Mutex<MovingPercentile>,
@@ -60,17 +60,17 @@ impl Cluster {
             if address.url.starts_with("https:") && settings.credentials.authorities.is_empty() {
                 return Err(ClientError::NoAuthority { address: address.url });
             }
-            nodes.push(Arc::new(KnownNode::new(address.url, node.node)));
+            nodes.push(Arc::new(TrackedNodeState::new(address.url, node.node)));
         }
         let settings = Arc::new(settings);
-        let spawn_announcer = |(index, node): (NodeIndex, &Arc<KnownNode>)| {
+        let spawn_announcer = |(index, node): (NodeIndex, &Arc<TrackedNodeState>)| {
             let (sender, queue) = mpsc::channel(ANNOUNCE_QUEUE_CAPACITY);
             let (http, settings) = (http.clone(), settings.clone());
-            runtime.spawn(Announcer { index, node: node.clone(), http, settings, queue }.run());
+            runtime.spawn(JobAnnouncer { index, node: node.clone(), http, settings, queue }.run());
             sender
         };
         let announcers = nodes.iter().enumerate().map(spawn_announcer).collect();
-        let shared = ClientState {
+        let shared = ClusterClientState {
             upload_permits: Semaphore::new(settings.upload_limit.max(1)),
             attempt_latencies: Mutex::default(),
             rng: Mutex::new(StdRng::seed_from_u64(settings.seed)),
@@ -85,9 +85,9 @@ impl Cluster {
     }
 }
 
-impl ClientState {
+impl ClusterClientState {
     /// Reports why a request is waiting for the cluster, at most once per client.
-    pub fn report_wait_once(&self, reason: &AttemptError) {
+    pub fn report_wait_once(&self, reason: &NodeRequestError) {
         if !self.has_reported_wait.swap(true, Ordering::Relaxed) {
             (self.settings.on_wait)(&reason.to_string());
         }

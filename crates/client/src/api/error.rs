@@ -1,23 +1,23 @@
-//! Client errors: [`AttemptError`] for a single attempt at one node, and [`ClientError`] for a whole call.
+//! Client errors: [`NodeRequestError`] for a single attempt at one node, and [`ClientError`] for a whole call.
 
 use std::error::Error;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::units::format::format_size;
 use thiserror::Error;
 
 /// The failure of a single attempt at one node.
 #[derive(Clone, Debug, Error)]
-pub enum AttemptError {
+pub enum NodeRequestError {
     /// No node that accepts jobs responded to the announcement.
     #[error("no node is currently accepting jobs (see `client status`)")]
     NoNode,
     /// The node rejected the request.
     #[error("{0}")]
-    Refused(Box<Problem>),
+    Refused(Box<ProblemDetails>),
     /// The request timed out.
     #[error("no response within {} ms", .0.as_millis())]
     Timeout(Duration),
@@ -46,26 +46,28 @@ pub enum AttemptError {
     },
 }
 
-impl AttemptError {
+impl NodeRequestError {
     /// Returns a short label for metrics, such as `busy`, `timeout`, `connection`, `not_active` or `no_node`.
     pub fn code(&self) -> String {
         match self {
-            AttemptError::NoNode => "no_node".into(),
-            AttemptError::Refused(problem) => problem.code.name(),
-            AttemptError::Timeout(_) => "timeout".into(),
-            AttemptError::Connection(_) | AttemptError::Certificate(_) | AttemptError::Broken(_) => "connection".into(),
-            AttemptError::Status(status) => format!("http_{status}"),
-            AttemptError::BadAnswer(_) => "bad_answer".into(),
-            AttemptError::AnswerTooLarge { .. } => "answer_too_large".into(),
+            NodeRequestError::NoNode => "no_node".into(),
+            NodeRequestError::Refused(problem) => problem.code.name(),
+            NodeRequestError::Timeout(_) => "timeout".into(),
+            NodeRequestError::Connection(_) | NodeRequestError::Certificate(_) | NodeRequestError::Broken(_) => {
+                "connection".into()
+            }
+            NodeRequestError::Status(status) => format!("http_{status}"),
+            NodeRequestError::BadAnswer(_) => "bad_answer".into(),
+            NodeRequestError::AnswerTooLarge { .. } => "answer_too_large".into(),
         }
     }
 
     /// Returns whether the same request may succeed on another node or at a later time.
     pub fn is_retryable(&self) -> bool {
         match self {
-            AttemptError::Refused(problem) => problem.code.is_retryable(),
-            AttemptError::Status(status) => *status >= 500,
-            AttemptError::AnswerTooLarge { .. } => false,
+            NodeRequestError::Refused(problem) => problem.code.is_retryable(),
+            NodeRequestError::Status(status) => *status >= 500,
+            NodeRequestError::AnswerTooLarge { .. } => false,
             _ => true,
         }
     }
@@ -73,28 +75,28 @@ impl AttemptError {
     /// Returns whether the node may have applied the request despite this error.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
         match self {
-            AttemptError::Refused(problem) => {
+            NodeRequestError::Refused(problem) => {
                 matches!(problem.code, ProblemCode::OutcomeUnknown | ProblemCode::Dropped | ProblemCode::Internal)
             }
-            AttemptError::NoNode | AttemptError::Connection(_) | AttemptError::Certificate(_) => false,
+            NodeRequestError::NoNode | NodeRequestError::Connection(_) | NodeRequestError::Certificate(_) => false,
             _ => true,
         }
     }
 
     /// Returns the problem code if the node rejected the request.
     pub(crate) fn problem_code(&self) -> Option<ProblemCode> {
-        if let AttemptError::Refused(problem) = self { Some(problem.code) } else { None }
+        if let NodeRequestError::Refused(problem) = self { Some(problem.code) } else { None }
     }
 
     /// Returns whether the error identifies a specific cause, as opposed to a lack of response.
     pub(crate) fn is_diagnostic(&self) -> bool {
-        matches!(self, AttemptError::Refused(_) | AttemptError::Certificate(_))
+        matches!(self, NodeRequestError::Refused(_) | NodeRequestError::Certificate(_))
     }
 
     /// Returns the retry delay that the node requested.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            AttemptError::Refused(problem) => problem.retry_after_ms.map(Duration::from_millis),
+            NodeRequestError::Refused(problem) => problem.retry_after_ms.map(Duration::from_millis),
             _ => None,
         }
     }
@@ -102,8 +104,8 @@ impl AttemptError {
     /// Returns whether the node is currently not serving, so that the next attempt should prefer another one.
     pub(crate) fn is_node_failure(&self) -> bool {
         match self {
-            AttemptError::Refused(problem) => !matches!(problem.code, ProblemCode::Busy),
-            AttemptError::NoNode => false,
+            NodeRequestError::Refused(problem) => !matches!(problem.code, ProblemCode::Busy),
+            NodeRequestError::NoNode => false,
             _ => true,
         }
     }
@@ -118,9 +120,9 @@ impl AttemptError {
             } else {
                 ""
             };
-            return AttemptError::Certificate(format!("{cause}{hint}"));
+            return NodeRequestError::Certificate(format!("{cause}{hint}"));
         }
-        if error.is_connect() { AttemptError::Connection(cause) } else { AttemptError::Broken(cause) }
+        if error.is_connect() { NodeRequestError::Connection(cause) } else { NodeRequestError::Broken(cause) }
     }
 }
 
@@ -165,11 +167,11 @@ pub enum ClientError {
     #[error("no node responded at {addresses} ({why}); hint: {advice}")]
     NobodyAnswers { addresses: String, why: String, advice: &'static str },
     #[error("node at {address}: {source}")]
-    Exchange { address: String, source: AttemptError },
+    Exchange { address: String, source: NodeRequestError },
 }
 
 impl ClientError {
-    /// Returns a short label for metrics. See [`AttemptError::code`].
+    /// Returns a short label for metrics. See [`NodeRequestError::code`].
     pub fn code(&self) -> String {
         match self {
             ClientError::Exchange { source, .. } => source.code(),
@@ -200,14 +202,14 @@ impl ClientError {
             other => return other,
         };
         let detail = format!("{cause}, but the request may still have been applied; hint: retry with {retry_ids}");
-        let source = AttemptError::Refused(Box::new(Problem::new(ProblemCode::OutcomeUnknown, detail)));
+        let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)));
         ClientError::Exchange { address, source }
     }
 
     /// Returns the node's error message without its address, or the full message for any other error.
     pub fn reason(&self) -> String {
         match self {
-            ClientError::Exchange { source: AttemptError::Refused(problem), .. } => problem.detail.clone(),
+            ClientError::Exchange { source: NodeRequestError::Refused(problem), .. } => problem.detail.clone(),
             other => other.to_string(),
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use image_cloud_base::protocol::problem::Problem;
+use image_cloud_base::protocol::problem::ProblemDetails;
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::CertificateDer;
@@ -12,7 +12,7 @@ use rustls::{ClientConfig, RootCertStore};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::error::{AttemptError, ClientError};
+use super::error::{ClientError, NodeRequestError};
 use super::settings::ClientSettings;
 
 /// Maximum size of a JSON response.
@@ -50,21 +50,21 @@ fn tls_config(ca_certs: &[CertificateDer<'static>]) -> Result<ClientConfig, rust
 
 /// Sends a request and returns the response if it has a success status. Dropping the future, e.g. on timeout, closes
 /// the connection.
-pub(crate) async fn send(request: RequestBuilder) -> Result<Response, AttemptError> {
-    let response = request.send().await.map_err(|error| AttemptError::from_transport(&error))?;
+pub(crate) async fn send(request: RequestBuilder) -> Result<Response, NodeRequestError> {
+    let response = request.send().await.map_err(|error| NodeRequestError::from_transport(&error))?;
     let status = response.status();
     if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
         return Ok(response);
     }
     let body = read_body(response, MAX_PROBLEM_BYTES).await?;
-    match Problem::read(&body, status.as_u16()) {
-        Ok(problem) => Err(AttemptError::Refused(Box::new(problem))),
-        Err(_) => Err(AttemptError::Status(status.as_u16())),
+    match ProblemDetails::read(&body, status.as_u16()) {
+        Ok(problem) => Err(NodeRequestError::Refused(Box::new(problem))),
+        Err(_) => Err(NodeRequestError::Status(status.as_u16())),
     }
 }
 
 /// Sends a request and decodes the JSON response.
-pub(crate) async fn send_for_json<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, AttemptError> {
+pub(crate) async fn send_for_json<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, NodeRequestError> {
     read_json(send(request).await?).await
 }
 
@@ -73,18 +73,18 @@ pub(super) fn to_json(body: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, Clien
 }
 
 /// Decodes a JSON response.
-pub(crate) async fn read_json<T: DeserializeOwned>(response: Response) -> Result<T, AttemptError> {
+pub(crate) async fn read_json<T: DeserializeOwned>(response: Response) -> Result<T, NodeRequestError> {
     let body = read_body(response, MAX_JSON_BYTES).await?;
-    serde_json::from_slice(&body).map_err(|error| AttemptError::BadAnswer(error.to_string()))
+    serde_json::from_slice(&body).map_err(|error| NodeRequestError::BadAnswer(error.to_string()))
 }
 
 /// Reads a body of at most `limit` bytes into a buffer preallocated from `Content-Length`.
-pub(crate) async fn read_body(mut response: Response, limit: u64) -> Result<Bytes, AttemptError> {
+pub(crate) async fn read_body(mut response: Response, limit: u64) -> Result<Bytes, NodeRequestError> {
     let content_length = response.content_length();
-    let check_size = |have| if have > limit { Err(AttemptError::AnswerTooLarge { have, limit }) } else { Ok(()) };
+    let check_size = |have| if have > limit { Err(NodeRequestError::AnswerTooLarge { have, limit }) } else { Ok(()) };
     check_size(content_length.unwrap_or_default())?;
     let mut body = BytesMut::with_capacity(content_length.unwrap_or_default() as usize);
-    while let Some(chunk) = response.chunk().await.map_err(|error| AttemptError::from_transport(&error))? {
+    while let Some(chunk) = response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error))? {
         check_size(body.len() as u64 + chunk.len() as u64)?;
         body.extend_from_slice(&chunk);
     }

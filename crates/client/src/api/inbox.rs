@@ -8,7 +8,7 @@ use reqwest::Method;
 
 use super::cluster::Cluster;
 use super::error::ClientError;
-use super::signer::{Signer, new_request_id};
+use super::signer::{UserRequestSigner, new_request_id};
 
 impl Cluster {
     /// Creates an inbox item or responds to one.
@@ -18,7 +18,7 @@ impl Cluster {
     /// already has a different response.
     pub async fn send_inbox_request(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
         request: &InboxRequest,
     ) -> Result<InboxResponse, ClientError> {
@@ -26,7 +26,7 @@ impl Cluster {
     }
 
     /// Returns the signer's sent and received inbox items, oldest first.
-    pub async fn list_inbox(&self, signer: &Signer) -> Result<Vec<InboxItem>, ClientError> {
+    pub async fn list_inbox(&self, signer: &UserRequestSigner) -> Result<Vec<InboxItem>, ClientError> {
         let mut items: Vec<InboxItem> = Vec::new();
         loop {
             let page = self.inbox_page(signer, items.last().map_or(0, |last| last.number), MAX_INBOX_PAGE_SIZE).await?;
@@ -39,12 +39,12 @@ impl Cluster {
     }
 
     /// Returns the signer's inbox item with the given number, if any.
-    pub async fn inbox_item(&self, signer: &Signer, number: u64) -> Result<Option<InboxItem>, ClientError> {
+    pub async fn inbox_item(&self, signer: &UserRequestSigner, number: u64) -> Result<Option<InboxItem>, ClientError> {
         let page = self.inbox_page(signer, number.saturating_sub(1), 1).await?;
         Ok(page.letters.into_iter().next().filter(|item| item.number == number))
     }
 
-    async fn inbox_page(&self, signer: &Signer, after: u64, limit: usize) -> Result<InboxPage, ClientError> {
+    async fn inbox_page(&self, signer: &UserRequestSigner, after: u64, limit: usize) -> Result<InboxPage, ClientError> {
         let path = format!("{}?after={after}&limit={limit}", route::INBOX);
         self.send_signed(signer, new_request_id(), Method::GET, &path, Vec::new()).await
     }

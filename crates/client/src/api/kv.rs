@@ -7,8 +7,8 @@ use futures::future::join_all;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::job::route as job_route;
 use image_cloud_base::protocol::kv::{
-    Batch, BulkBody, BulkRequest, BulkResponse, BulkResult, ListResponse, MAX_VALUE_BYTES, StateHash, WriteResponse,
-    route,
+    KvAtomicBatch, KvBulkItemResult, KvBulkRequest, KvBulkRequestItem, KvBulkResponse, KvListResponse, KvWriteResponse,
+    MAX_VALUE_BYTES, StateHashResponse, route,
 };
 use image_cloud_base::protocol::ledger::LedgerTime;
 use image_cloud_base::protocol::log_tail::LogTail;
@@ -20,15 +20,15 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
-use super::error::{AttemptError, ClientError};
+use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::leader::{ATTEMPT_TIMEOUT, DEFAULT_TIMEOUTS, RetriesExhausted};
 use super::leader_search::AttemptTimeouts;
-use super::nodes::NodeReport;
+use super::nodes::NodeStatusResult;
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Consistency {
+pub enum ReadConsistency {
     /// The read reflects every write acknowledged before it started.
     #[default]
     Linearizable,
@@ -56,7 +56,7 @@ pub struct VersionedValue {
 
 /// The result of a key lookup, with the log position at which it was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyLookup {
+pub struct KvLookupResult {
     /// The commit index of the response. See [`VersionedValue::commit`].
     pub commit: u64,
     /// The ledger's revision at that index.
@@ -71,7 +71,7 @@ impl Cluster {
     /// # Errors
     /// Fails with [`ProblemCode::Conflict`] if an operation is rejected, or with [`ProblemCode::OutcomeUnknown`] if no
     /// attempt succeeded but one may have been applied.
-    pub async fn write(&self, id: RequestId, batch: &Batch) -> Result<WriteResponse, ClientError> {
+    pub async fn write(&self, id: RequestId, batch: &KvAtomicBatch) -> Result<KvWriteResponse, ClientError> {
         let result = self.post_to_leader(route::KV, Some(id), http::to_json(batch)?).await;
         result.map_err(|failure| failure.into_write_error(&format!("--request-id {id}")))
     }
@@ -82,10 +82,10 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] only if the request as a whole fails. Individual errors appear in the responses, and
     /// [retryable](ProblemCode::is_retryable) ones can be resent with the same IDs.
-    pub async fn bulk(&self, requests: Vec<BulkRequest>) -> Result<Vec<BulkResult>, ClientError> {
-        let has_writes = requests.iter().any(|request| matches!(request, BulkRequest::Write { .. }));
-        let result = self.post_to_leader(route::BULK, None, http::to_json(&BulkBody { requests })?).await;
-        result.map(|response: BulkResponse| response.answers).map_err(|failure| match has_writes {
+    pub async fn bulk(&self, requests: Vec<KvBulkRequestItem>) -> Result<Vec<KvBulkItemResult>, ClientError> {
+        let has_writes = requests.iter().any(|request| matches!(request, KvBulkRequestItem::Write { .. }));
+        let result = self.post_to_leader(route::BULK, None, http::to_json(&KvBulkRequest { requests })?).await;
+        result.map(|response: KvBulkResponse| response.answers).map_err(|failure| match has_writes {
             true => failure.into_write_error("the same request IDs"),
             false => failure.error,
         })
@@ -116,23 +116,27 @@ impl Cluster {
     }
 
     /// Returns the value of a key, or `None` if it does not exist.
-    pub async fn get_key(&self, key: &str, consistency: Consistency) -> Result<Option<VersionedValue>, ClientError> {
+    pub async fn get_key(
+        &self,
+        key: &str,
+        consistency: ReadConsistency,
+    ) -> Result<Option<VersionedValue>, ClientError> {
         Ok(self.look_up(key, consistency).await?.value)
     }
 
     /// Like [`get_key`](Self::get_key), but also returns the commit index and revision of the read, even if the key
     /// does not exist.
-    pub async fn look_up(&self, key: &str, consistency: Consistency) -> Result<KeyLookup, ClientError> {
+    pub async fn look_up(&self, key: &str, consistency: ReadConsistency) -> Result<KvLookupResult, ClientError> {
         let Some(path) = route::key_to_path(key) else { return self.look_up_in_list(key, consistency).await };
         let path = format!("{path}{}", stale_query(consistency, '?'));
         let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{path}"));
         match self.call_leader(build, parse_value).await {
-            Ok(value) => Ok(KeyLookup { commit: value.commit, revision: value.revision, value: Some(value) }),
-            Err(ClientError::Exchange { source: AttemptError::Refused(problem), .. })
+            Ok(value) => Ok(KvLookupResult { commit: value.commit, revision: value.revision, value: Some(value) }),
+            Err(ClientError::Exchange { source: NodeRequestError::Refused(problem), .. })
                 if problem.code == ProblemCode::NotFound =>
             {
                 let (commit, revision) = (problem.commit.unwrap_or_default(), problem.revision.unwrap_or_default());
-                Ok(KeyLookup { commit, revision, value: None })
+                Ok(KvLookupResult { commit, revision, value: None })
             }
             Err(error) => Err(error),
         }
@@ -140,8 +144,8 @@ impl Cluster {
 
     /// Looks up a key that cannot be expressed as a URL path ([`route::key_to_path`]) with a prefix scan, in which the key
     /// itself sorts first.
-    async fn look_up_in_list(&self, key: &str, consistency: Consistency) -> Result<KeyLookup, ClientError> {
-        let ListResponse { commit, revision, items, .. } = self.list_keys(key, None, 1, consistency).await?;
+    async fn look_up_in_list(&self, key: &str, consistency: ReadConsistency) -> Result<KvLookupResult, ClientError> {
+        let KvListResponse { commit, revision, items, .. } = self.list_keys(key, None, 1, consistency).await?;
         let value = match items.into_iter().find(|item| item.key == key) {
             None => None,
             Some(item) => Some(VersionedValue {
@@ -154,7 +158,7 @@ impl Cluster {
                 expires: item.expires_unix_ms.map(LedgerTime),
             }),
         };
-        Ok(KeyLookup { commit, revision, value })
+        Ok(KvLookupResult { commit, revision, value })
     }
 
     /// Lists up to `limit` keys that start with `prefix`, in order, optionally resuming after the key `after`.
@@ -163,8 +167,8 @@ impl Cluster {
         prefix: &str,
         after: Option<&str>,
         limit: usize,
-        consistency: Consistency,
-    ) -> Result<ListResponse, ClientError> {
+        consistency: ReadConsistency,
+    ) -> Result<KvListResponse, ClientError> {
         let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let after = after.map_or(String::new(), |after| format!("&after={}", encode(after)));
         let stale = stale_query(consistency, '&');
@@ -175,7 +179,7 @@ impl Cluster {
 
     /// Returns each node's address and the hash of its applied state. Queries the same nodes as
     /// [`status`](Self::status).
-    pub async fn state_hashes(&self) -> Vec<(String, Result<StateHash, String>)> {
+    pub async fn state_hashes(&self) -> Vec<(String, Result<StateHashResponse, String>)> {
         let reports = self.status().await;
         let hashes = join_all(reports.iter().map(|report| self.state_hash(report))).await;
         reports.into_iter().map(|report| report.address).zip(hashes).collect()
@@ -185,11 +189,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns a one-line error message.
-    pub async fn state_hash(&self, report: &NodeReport) -> Result<StateHash, String> {
+    pub async fn state_hash(&self, report: &NodeStatusResult) -> Result<StateHashResponse, String> {
         report.result.as_ref().map_err(String::clone)?;
         let request = self.unsigned_request(Method::GET, &format!("{}{}", report.address, route::HASH));
         let result = timeout(ATTEMPT_TIMEOUT, http::send_for_json(request)).await;
-        result.unwrap_or(Err(AttemptError::Timeout(ATTEMPT_TIMEOUT))).map_err(|error| error.to_string())
+        result.unwrap_or(Err(NodeRequestError::Timeout(ATTEMPT_TIMEOUT))).map_err(|error| error.to_string())
     }
 
     /// Returns each node's address and a description of its most recent log entries. Queries the same nodes as
@@ -200,22 +204,22 @@ impl Cluster {
         reports.into_iter().map(|report| report.address).zip(tails).collect()
     }
 
-    async fn log_tail(&self, report: &NodeReport, limit: usize, include_all: bool) -> Result<LogTail, String> {
+    async fn log_tail(&self, report: &NodeStatusResult, limit: usize, include_all: bool) -> Result<LogTail, String> {
         report.result.as_ref().map_err(String::clone)?;
         let url = format!("{}{}?last={limit}&all={include_all}", report.address, job_route::LOG);
         let result = timeout(ATTEMPT_TIMEOUT, http::send_for_json(self.unsigned_request(Method::GET, &url))).await;
-        result.unwrap_or(Err(AttemptError::Timeout(ATTEMPT_TIMEOUT))).map_err(|error| error.to_string())
+        result.unwrap_or(Err(NodeRequestError::Timeout(ATTEMPT_TIMEOUT))).map_err(|error| error.to_string())
     }
 }
 
-fn stale_query(consistency: Consistency, separator: char) -> String {
+fn stale_query(consistency: ReadConsistency, separator: char) -> String {
     match consistency {
-        Consistency::Linearizable => String::new(),
-        Consistency::Stale => format!("{separator}stale=true"),
+        ReadConsistency::Linearizable => String::new(),
+        ReadConsistency::Stale => format!("{separator}stale=true"),
     }
 }
 
-async fn parse_value(response: Response) -> Result<VersionedValue, AttemptError> {
+async fn parse_value(response: Response) -> Result<VersionedValue, NodeRequestError> {
     let headers = response.headers().clone();
     let bytes = http::read_body(response, MAX_VALUE_BYTES as u64).await?;
     Ok(VersionedValue {
@@ -233,7 +237,7 @@ async fn parse_value(response: Response) -> Result<VersionedValue, AttemptError>
     })
 }
 
-fn parse_u64_header(headers: &HeaderMap, name: &str) -> Result<u64, AttemptError> {
+fn parse_u64_header(headers: &HeaderMap, name: &str) -> Result<u64, NodeRequestError> {
     let value = headers.get(name).and_then(|value| value.to_str().ok()?.parse().ok());
-    value.ok_or_else(|| AttemptError::BadAnswer(format!("the {name} header is missing")))
+    value.ok_or_else(|| NodeRequestError::BadAnswer(format!("the {name} header is missing")))
 }

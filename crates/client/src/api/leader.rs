@@ -10,9 +10,9 @@ use reqwest::{RequestBuilder, Response};
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
-use super::error::{AttemptError, ClientError};
+use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::leader_search::{AttemptTimeouts, LeaderSearch, SearchFailure};
+use super::leader_search::{AttemptTimeouts, LeaderSearch, LeaderSearchFailure};
 
 /// Timeout for one attempt. A leader returns a result or an error within a second.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ impl Cluster {
     pub(super) async fn call_leader<T>(
         &self,
         build: impl Fn(&str) -> RequestBuilder,
-        read: impl AsyncFn(Response) -> Result<T, AttemptError>,
+        read: impl AsyncFn(Response) -> Result<T, NodeRequestError>,
     ) -> Result<T, ClientError> {
         self.call_leader_with_timeouts(DEFAULT_TIMEOUTS, build, read).await.map_err(|failure| failure.error)
     }
@@ -52,7 +52,7 @@ impl Cluster {
         &self,
         timeouts: AttemptTimeouts,
         build: impl Fn(&str) -> RequestBuilder,
-        read: impl AsyncFn(Response) -> Result<T, AttemptError>,
+        read: impl AsyncFn(Response) -> Result<T, NodeRequestError>,
     ) -> Result<T, RetriesExhausted> {
         let shared = &self.shared;
         let index_of = |url: &str| shared.nodes.iter().position(|node| node.url == url);
@@ -70,49 +70,53 @@ impl Cluster {
                 let leader_url = leader.filter(|leader| index_of(leader).is_some()).unwrap_or(&address).to_owned();
                 Ok((leader_url, read(response).await?))
             };
-            let mut error =
-                match timeout(attempt_timeout, attempt).await.unwrap_or(Err(AttemptError::Timeout(attempt_timeout))) {
-                    Ok((leader_url, value)) => {
-                        self.set_leader_hint(Some(leader_url));
-                        return Ok(value);
-                    }
-                    Err(error) => error,
-                };
+            let mut error = match timeout(attempt_timeout, attempt)
+                .await
+                .unwrap_or(Err(NodeRequestError::Timeout(attempt_timeout)))
+            {
+                Ok((leader_url, value)) => {
+                    self.set_leader_hint(Some(leader_url));
+                    return Ok(value);
+                }
+                Err(error) => error,
+            };
             verbose!("{address}: {error}");
             outcome_unknown |= error.is_outcome_unknown();
-            let mut action = RetryAction::for_error(&error, &address);
-            if let RetryAction::Redirect(leader) = &action
+            let mut action = LeaderRetryAction::for_error(&error, &address);
+            if let LeaderRetryAction::Redirect(leader) = &action
                 && scheme(leader) != scheme(&address)
             {
                 // Requests carry credentials, so a node must not be able to redirect the client from TLS to plain HTTP.
                 let message =
                     format!("not following the redirect to {leader}, which does not use {}", scheme(&address));
-                (action, error) = (RetryAction::Fail, AttemptError::BadAnswer(message));
+                (action, error) = (LeaderRetryAction::Fail, NodeRequestError::BadAnswer(message));
             }
-            if let RetryAction::Redirect(leader) = &action
+            if let LeaderRetryAction::Redirect(leader) = &action
                 && let Some(rejection) = index_of(leader).and_then(|index| search.on_redirect(index))
             {
-                (action, error) = (RetryAction::TryNextNode, rejection);
+                (action, error) = (LeaderRetryAction::TryNextNode, rejection);
             }
             match (&action, &error) {
-                (RetryAction::Redirect(leader), _) => self.set_leader_hint(Some(leader.clone())),
+                (LeaderRetryAction::Redirect(leader), _) => self.set_leader_hint(Some(leader.clone())),
                 // A non-retryable error does not indicate a leader change.
-                (RetryAction::Fail, AttemptError::Refused(_)) => {}
+                (LeaderRetryAction::Fail, NodeRequestError::Refused(_)) => {}
                 _ => self.clear_leader_hint(&address),
             }
             if let Some(index) = index_of(&address) {
-                search.record_result(index, matches!(action, RetryAction::TryNextNode).then(|| error.clone()));
+                search.record_result(index, matches!(action, LeaderRetryAction::TryNextNode).then(|| error.clone()));
             }
             let give_up = |address: &str, source| {
                 let error = ClientError::Exchange { address: address.to_owned(), source };
                 RetriesExhausted { error, outcome_unknown }
             };
-            if matches!(action, RetryAction::Fail) {
+            if matches!(action, LeaderRetryAction::Fail) {
                 return Err(give_up(&address, error));
             }
             match search.check_exhausted() {
-                Some(SearchFailure::Rejected(index, source)) => return Err(give_up(&shared.nodes[index].url, source)),
-                Some(SearchFailure::NoResponse) => {
+                Some(LeaderSearchFailure::Rejected(index, source)) => {
+                    return Err(give_up(&shared.nodes[index].url, source));
+                }
+                Some(LeaderSearchFailure::NoResponse) => {
                     return Err(RetriesExhausted { error: self.unreachable_error(Some(&error)), outcome_unknown });
                 }
                 None => {}
@@ -120,21 +124,21 @@ impl Cluster {
             let elapsed = now().since(start);
             let backoff = (elapsed / 10).clamp(BACKOFF_BOUNDS.0, BACKOFF_BOUNDS.1);
             let (delay, min_attempt_time) = match action {
-                RetryAction::Backoff(retry_after) => {
+                LeaderRetryAction::Backoff(retry_after) => {
                     (retry_after.unwrap_or(backoff) + MAX_JITTER.mul_f64(shared.random()), MIN_ATTEMPT_TIME)
                 }
                 // A node that has not detected its leader's failure keeps redirecting to it, so only the first redirect
                 // is followed without backoff.
-                RetryAction::Redirect(_) => {
+                LeaderRetryAction::Redirect(_) => {
                     redirects += 1;
                     (if redirects == 1 { Duration::ZERO } else { backoff }, Duration::ZERO)
                 }
-                RetryAction::TryNextNode | RetryAction::Fail => (Duration::ZERO, Duration::ZERO),
+                LeaderRetryAction::TryNextNode | LeaderRetryAction::Fail => (Duration::ZERO, Duration::ZERO),
             };
             if elapsed + delay + min_attempt_time >= shared.settings.request_deadline {
                 return Err(give_up(&address, error));
             }
-            if matches!(action, RetryAction::Backoff(_)) && elapsed + delay >= WAIT_REPORT_DELAY {
+            if matches!(action, LeaderRetryAction::Backoff(_)) && elapsed + delay >= WAIT_REPORT_DELAY {
                 shared.report_wait_once(&error);
             }
             if !delay.is_zero() {
@@ -174,7 +178,7 @@ impl RetriesExhausted {
 }
 
 /// The action to take after a failed attempt.
-enum RetryAction {
+enum LeaderRetryAction {
     /// Follow a redirect to the leader at this address.
     Redirect(String),
     /// This node cannot serve the request, but another one might.
@@ -185,19 +189,19 @@ enum RetryAction {
     Fail,
 }
 
-impl RetryAction {
-    fn for_error(error: &AttemptError, address: &str) -> RetryAction {
-        let AttemptError::Refused(problem) = error else {
-            return if error.is_retryable() { RetryAction::TryNextNode } else { RetryAction::Fail };
+impl LeaderRetryAction {
+    fn for_error(error: &NodeRequestError, address: &str) -> LeaderRetryAction {
+        let NodeRequestError::Refused(problem) = error else {
+            return if error.is_retryable() { LeaderRetryAction::TryNextNode } else { LeaderRetryAction::Fail };
         };
         match (problem.code, &problem.leader) {
-            (ProblemCode::NotLeader, Some(leader)) if leader != address => RetryAction::Redirect(leader.clone()),
+            (ProblemCode::NotLeader, Some(leader)) if leader != address => LeaderRetryAction::Redirect(leader.clone()),
             // A retry delay means that the cluster is still bootstrapping. Without one, another node may have a quorum.
-            (ProblemCode::NoQuorum, _) if error.retry_after().is_none() => RetryAction::TryNextNode,
+            (ProblemCode::NoQuorum, _) if error.retry_after().is_none() => LeaderRetryAction::TryNextNode,
             // A node in standby does not know the leader.
-            (ProblemCode::NotActive, _) => RetryAction::TryNextNode,
-            (code, _) if code.is_retryable() => RetryAction::Backoff(error.retry_after()),
-            _ => RetryAction::Fail,
+            (ProblemCode::NotActive, _) => LeaderRetryAction::TryNextNode,
+            (code, _) if code.is_retryable() => LeaderRetryAction::Backoff(error.retry_after()),
+            _ => LeaderRetryAction::Fail,
         }
     }
 }

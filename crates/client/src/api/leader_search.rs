@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::error::AttemptError;
+use super::error::NodeRequestError;
 
 /// Per-attempt timeouts.
 #[derive(Clone, Copy, Debug)]
@@ -17,9 +17,9 @@ pub struct AttemptTimeouts {
 
 /// The outcome when every node has been excluded.
 #[derive(Clone, Debug)]
-pub enum SearchFailure {
+pub enum LeaderSearchFailure {
     /// The node at this index returned a specific error, which is more informative than a timeout.
-    Rejected(usize, AttemptError),
+    Rejected(usize, NodeRequestError),
     /// No node responded.
     NoResponse,
 }
@@ -30,7 +30,7 @@ pub struct LeaderSearch {
     timeouts: AttemptTimeouts,
     use_extended_timeout: bool,
     /// For each node, the error that excluded it, if any.
-    exclusions: Vec<Option<AttemptError>>,
+    exclusions: Vec<Option<NodeRequestError>>,
     next_index: usize,
 }
 
@@ -56,29 +56,29 @@ impl LeaderSearch {
 
     /// Handles a redirect to `leader`. If that node has already rejected the request, the redirect is stale and its
     /// error is returned. If it was unresponsive, switches to the extended timeout.
-    pub fn on_redirect(&mut self, leader: usize) -> Option<AttemptError> {
+    pub fn on_redirect(&mut self, leader: usize) -> Option<NodeRequestError> {
         let previous_error = self.exclusions[leader].clone()?;
         self.use_extended_timeout |= previous_error.problem_code().is_none();
         previous_error.problem_code().is_some().then_some(previous_error)
     }
 
     /// Records the result of an attempt. An error excludes the node.
-    pub fn record_result(&mut self, node: usize, error: Option<AttemptError>) {
+    pub fn record_result(&mut self, node: usize, error: Option<NodeRequestError>) {
         self.exclusions[node] = error;
     }
 
     /// Returns the failure once all nodes are excluded. If none returned a specific error and some merely exceeded the
     /// initial timeout, starts another round with the extended timeout instead.
-    pub fn check_exhausted(&mut self) -> Option<SearchFailure> {
+    pub fn check_exhausted(&mut self) -> Option<LeaderSearchFailure> {
         if self.exclusions.iter().any(Option::is_none) {
             return None;
         }
         let errors = || self.exclusions.iter().flatten();
         if let Some((node, rejection)) = errors().enumerate().find(|(_, error)| error.is_diagnostic()) {
-            return Some(SearchFailure::Rejected(node, rejection.clone()));
+            return Some(LeaderSearchFailure::Rejected(node, rejection.clone()));
         }
-        if self.use_extended_timeout || !errors().any(|error| matches!(error, AttemptError::Timeout(_))) {
-            return Some(SearchFailure::NoResponse);
+        if self.use_extended_timeout || !errors().any(|error| matches!(error, NodeRequestError::Timeout(_))) {
+            return Some(LeaderSearchFailure::NoResponse);
         }
         self.use_extended_timeout = true;
         self.exclusions.fill(None);
@@ -88,7 +88,7 @@ impl LeaderSearch {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+    use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 
     use super::*;
 
@@ -99,12 +99,12 @@ mod tests {
         LeaderSearch::new(3, AttemptTimeouts { initial: INITIAL_TIMEOUT, extended: EXTENDED_TIMEOUT })
     }
 
-    fn timeout_error() -> Option<AttemptError> {
-        Some(AttemptError::Timeout(INITIAL_TIMEOUT))
+    fn timeout_error() -> Option<NodeRequestError> {
+        Some(NodeRequestError::Timeout(INITIAL_TIMEOUT))
     }
 
-    fn no_quorum_error() -> Option<AttemptError> {
-        Some(AttemptError::Refused(Box::new(Problem::new(ProblemCode::NoQuorum, "no quorum"))))
+    fn no_quorum_error() -> Option<NodeRequestError> {
+        Some(NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::NoQuorum, "no quorum"))))
     }
 
     #[test]
@@ -144,7 +144,7 @@ mod tests {
         assert!(search.check_exhausted().is_none());
         assert_eq!(search.attempt_timeout(), EXTENDED_TIMEOUT);
         (0..3).for_each(|node| search.record_result(node, timeout_error()));
-        assert!(matches!(search.check_exhausted(), Some(SearchFailure::NoResponse)));
+        assert!(matches!(search.check_exhausted(), Some(LeaderSearchFailure::NoResponse)));
     }
 
     #[test]
@@ -154,13 +154,13 @@ mod tests {
         search.record_result(2, no_quorum_error());
         assert!(search.check_exhausted().is_none(), "node 1 is still eligible");
         search.record_result(1, timeout_error());
-        assert!(matches!(search.check_exhausted(), Some(SearchFailure::Rejected(2, _))));
+        assert!(matches!(search.check_exhausted(), Some(LeaderSearchFailure::Rejected(2, _))));
     }
 
     #[test]
     fn connection_errors_fail_without_second_round() {
         let mut search = three_node_search();
-        (0..3).for_each(|node| search.record_result(node, Some(AttemptError::Connection("refused".to_owned()))));
-        assert!(matches!(search.check_exhausted(), Some(SearchFailure::NoResponse)));
+        (0..3).for_each(|node| search.record_result(node, Some(NodeRequestError::Connection("refused".to_owned()))));
+        assert!(matches!(search.check_exhausted(), Some(LeaderSearchFailure::NoResponse)));
     }
 }

@@ -7,7 +7,7 @@ use image_cloud_base::protocol::problem::ProblemCode;
 use reqwest::Method;
 
 use super::cluster::Cluster;
-use super::error::{AttemptError, ClientError};
+use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::leader_search::AttemptTimeouts;
 
@@ -50,7 +50,7 @@ impl Cluster {
             Ok(changed) => return Ok(changed),
             Err(failure) => failure.error,
         };
-        let is_rejected = matches!(&error, ClientError::Exchange { source: AttemptError::Refused(problem), .. }
+        let is_rejected = matches!(&error, ClientError::Exchange { source: NodeRequestError::Refused(problem), .. }
             if matches!(problem.code, ProblemCode::Conflict | ProblemCode::NotFound));
         if is_rejected {
             let members = self.members().await?;

@@ -4,26 +4,27 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 
-use super::nodes::NodeReport;
+use super::nodes::NodeStatusResult;
 
 /// Link faults keyed by `(node, peer)`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct LinkFaults(BTreeMap<(NodeId, NodeId), LinkFault>);
+pub struct NetworkLinkFaults(BTreeMap<(NodeId, NodeId), NetworkLinkFault>);
 
-impl LinkFaults {
+impl NetworkLinkFaults {
     /// Collects the active faults from status reports, skipping nodes that did not respond.
-    pub fn from_reports(reports: &[NodeReport]) -> LinkFaults {
+    pub fn from_reports(reports: &[NodeStatusResult]) -> NetworkLinkFaults {
         let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
-        let by_link =
-            |node, faults: &[LinkFault]| faults.iter().map(|fault| ((node, fault.peer), *fault)).collect::<Vec<_>>();
-        LinkFaults(statuses.flat_map(|status| by_link(status.node, &status.faults)).collect())
+        let by_link = |node, faults: &[NetworkLinkFault]| {
+            faults.iter().map(|fault| ((node, fault.peer), *fault)).collect::<Vec<_>>()
+        };
+        NetworkLinkFaults(statuses.flat_map(|status| by_link(status.node, &status.faults)).collect())
     }
 
     /// Returns the entry for the link from `node` to `peer`, creating it if needed.
-    fn entry(&mut self, node: NodeId, peer: NodeId) -> &mut LinkFault {
-        self.0.entry((node, peer)).or_insert(LinkFault::none(peer))
+    fn entry(&mut self, node: NodeId, peer: NodeId) -> &mut NetworkLinkFault {
+        self.0.entry((node, peer)).or_insert(NetworkLinkFault::none(peer))
     }
 
     /// Removes all cuts, healing any partition. Delay and loss are unchanged.
@@ -40,13 +41,13 @@ impl LinkFaults {
 
     /// Sets delay, jitter and loss in one direction, leaving cuts unchanged. They are set only at the sender, so that
     /// they apply once per message.
-    pub fn slow(&mut self, from: NodeId, to: NodeId, fault: LinkFault) {
+    pub fn slow(&mut self, from: NodeId, to: NodeId, fault: NetworkLinkFault) {
         let entry = self.entry(from, to);
-        *entry = LinkFault { peer: to, cut_in: entry.cut_in, cut_out: entry.cut_out, ..fault };
+        *entry = NetworkLinkFault { peer: to, cut_in: entry.cut_in, cut_out: entry.cut_out, ..fault };
     }
 
     /// Returns the faults to send to `node`.
-    pub fn for_node(&self, node: NodeId) -> Vec<LinkFault> {
+    pub fn for_node(&self, node: NodeId) -> Vec<NetworkLinkFault> {
         self.0
             .iter()
             .filter(|((owner, _), fault)| *owner == node && !fault.is_none())

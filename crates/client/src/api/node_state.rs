@@ -8,7 +8,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::time::MonotonicTime;
 use parking_lot::Mutex;
 
-use super::error::AttemptError;
+use super::error::NodeRequestError;
 
 /// Maximum time for a placed job to appear in the node's reported load.
 const LOAD_REPORT_DELAY: Duration = Duration::from_millis(50);
@@ -20,7 +20,7 @@ const MAX_TRACKED_PLACEMENTS: usize = 4096;
 /// A node's responsiveness to announcements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum NodeHealth {
+pub(crate) enum NodeResponsiveness {
     /// The node responds within the announce timeout.
     Responsive = 0,
     /// The current announcement has exceeded the announce timeout.
@@ -29,23 +29,23 @@ pub(crate) enum NodeHealth {
     Unresponsive = 2,
 }
 
-pub(crate) struct KnownNode {
+pub(crate) struct TrackedNodeState {
     pub url: String,
     id: AtomicU64,
     health: AtomicU8,
     /// The error from the last query, or `None` if it succeeded.
-    pub last_error: Mutex<Option<AttemptError>>,
+    pub last_error: Mutex<Option<NodeRequestError>>,
     /// Times of this client's recent job placements on the node, oldest first.
     placements: Mutex<VecDeque<MonotonicTime>>,
 }
 
-impl KnownNode {
+impl TrackedNodeState {
     pub fn new(url: String, id: Option<NodeId>) -> Self {
         let id = AtomicU64::new(id.map_or(0, |id| u64::from(id.0)));
-        KnownNode {
+        TrackedNodeState {
             url,
             id,
-            health: AtomicU8::new(NodeHealth::Responsive as u8),
+            health: AtomicU8::new(NodeResponsiveness::Responsive as u8),
             last_error: Mutex::default(),
             placements: Mutex::default(),
         }
@@ -63,15 +63,15 @@ impl KnownNode {
         self.id.store(u64::from(id.0), Ordering::Relaxed);
     }
 
-    pub fn health(&self) -> NodeHealth {
+    pub fn health(&self) -> NodeResponsiveness {
         match self.health.load(Ordering::Relaxed) {
-            0 => NodeHealth::Responsive,
-            1 => NodeHealth::Slow,
-            _ => NodeHealth::Unresponsive,
+            0 => NodeResponsiveness::Responsive,
+            1 => NodeResponsiveness::Slow,
+            _ => NodeResponsiveness::Unresponsive,
         }
     }
 
-    pub fn set_health(&self, health: NodeHealth) {
+    pub fn set_health(&self, health: NodeResponsiveness) {
         self.health.store(health as u8, Ordering::Relaxed);
     }
 
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn jobs_are_counted_until_reported_in_load() {
-        let node = KnownNode::new("http://127.0.0.1:1".into(), None);
+        let node = TrackedNodeState::new("http://127.0.0.1:1".into(), None);
         for milliseconds in [1000, 1090, 1100, 1200] {
             node.record_placement(MonotonicTime::from_millis(milliseconds));
         }
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn old_placements_are_evicted() {
-        let node = KnownNode::new("http://127.0.0.1:1".into(), None);
+        let node = TrackedNodeState::new("http://127.0.0.1:1".into(), None);
         (0..100_000).for_each(|_| node.record_placement(MonotonicTime::from_millis(5)));
         assert_eq!(node.unreported_jobs(MonotonicTime::default()), MAX_TRACKED_PLACEMENTS as u64);
         node.record_placement(MonotonicTime::from_millis(60_000));

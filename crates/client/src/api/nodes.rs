@@ -10,26 +10,26 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::Event;
+use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::state_sync::FailCommand;
-use image_cloud_base::protocol::status::{Leadership, NodeStatus};
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
 use reqwest::{Method, RequestBuilder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
-use super::error::{AttemptError, ClientError};
+use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::node_state::KnownNode;
+use super::node_state::TrackedNodeState;
 use super::settings::{ClientSettings, NodeAddress};
 
 /// The result of a status query to one address.
 #[derive(Clone, Debug)]
-pub struct NodeReport {
+pub struct NodeStatusResult {
     /// The node's URL.
     pub address: String,
     /// The node's ID, if configured or discovered.
@@ -40,35 +40,38 @@ pub struct NodeReport {
 
 /// The target of a simulated failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FailTarget {
+pub enum SimulatedFailureTarget {
     Node(NodeId),
     /// The confirmed coordinator at the time the command is sent.
     Coordinator,
 }
 
-impl FromStr for FailTarget {
+impl FromStr for SimulatedFailureTarget {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
-            "coordinator" | "leader" => Ok(FailTarget::Coordinator),
-            _ => text.parse().map(FailTarget::Node).map_err(|error: String| format!("{error}, or \"coordinator\"")),
+            "coordinator" | "leader" => Ok(SimulatedFailureTarget::Coordinator),
+            _ => text
+                .parse()
+                .map(SimulatedFailureTarget::Node)
+                .map_err(|error: String| format!("{error}, or \"coordinator\"")),
         }
     }
 }
 
-impl fmt::Display for FailTarget {
+impl fmt::Display for SimulatedFailureTarget {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            FailTarget::Node(node) => write!(formatter, "node {node}"),
-            FailTarget::Coordinator => formatter.write_str("the coordinator"),
+            SimulatedFailureTarget::Node(node) => write!(formatter, "node {node}"),
+            SimulatedFailureTarget::Coordinator => formatter.write_str("the coordinator"),
         }
     }
 }
 
 /// Returns the coordinator with the highest term reported by any node. Returns `None` if that coordinator itself
 /// reports that it has lost its quorum, which its remaining followers cannot detect.
-pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<Leadership> {
+pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<ElectedCoordinator> {
     let coordinator = statuses.iter().filter_map(|status| status.coordinator).max()?;
     let has_lost_quorum = |status: &&NodeStatus| status.node == coordinator.node && status.without_quorum_ms.is_some();
     (!statuses.iter().any(has_lost_quorum)).then_some(coordinator)
@@ -77,7 +80,7 @@ pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<Leadership> {
 impl Cluster {
     /// Queries the status of the configured nodes concurrently, and then of any further peers they report. The reports
     /// are returned in that order.
-    pub async fn status(&self) -> Vec<NodeReport> {
+    pub async fn status(&self) -> Vec<NodeStatusResult> {
         let mut reports = self.query_configured_nodes().await;
         let mut advertised = BTreeMap::new();
         // A node that does not respond at its configured address may have moved, so retry at the address that its peers
@@ -104,14 +107,14 @@ impl Cluster {
         }
         let query = async |(node, address): (NodeId, String)| {
             let result = self.get::<NodeStatus>(&address, route::STATUS).await.map_err(|error| error.to_string());
-            NodeReport { address, node: Some(node), result }
+            NodeStatusResult { address, node: Some(node), result }
         };
         let tried: BTreeSet<String> = reports.iter().map(|report| report.address.clone()).collect();
         let advertised = advertised.into_iter().filter(|(_, address)| !tried.contains(address));
         let extra_reports = join_all(advertised.map(query)).await;
         // If a node is unresponsive at its configured address, keep only the report for its peer-reported address, even
         // if that query failed too.
-        let has_moved = |report: &NodeReport| {
+        let has_moved = |report: &NodeStatusResult| {
             report.result.is_err()
                 && report.node.is_some()
                 && extra_reports.iter().any(|other| other.node == report.node)
@@ -126,13 +129,17 @@ impl Cluster {
         reports
     }
 
-    async fn query_configured_nodes(&self) -> Vec<NodeReport> {
-        let query = async |node: &KnownNode| {
+    async fn query_configured_nodes(&self) -> Vec<NodeStatusResult> {
+        let query = async |node: &TrackedNodeState| {
             let result = self.get::<NodeStatus>(&node.url, route::STATUS).await;
             if let Ok(status) = &result {
                 node.set_id(status.node);
             }
-            NodeReport { address: node.url.clone(), node: node.id(), result: result.map_err(|error| error.to_string()) }
+            NodeStatusResult {
+                address: node.url.clone(),
+                node: node.id(),
+                result: result.map_err(|error| error.to_string()),
+            }
         };
         join_all(self.shared.nodes.iter().map(|node| query(node))).await
     }
@@ -145,7 +152,7 @@ impl Cluster {
         let mut requests: FuturesUnordered<_> =
             self.shared.nodes.iter().map(|node| self.get::<NodeStatus>(&node.url, route::STATUS)).collect();
         while let Some(result) = requests.next().await {
-            if matches!(result, Ok(_) | Err(AttemptError::Refused(_))) {
+            if matches!(result, Ok(_) | Err(NodeRequestError::Refused(_))) {
                 return Ok(());
             }
         }
@@ -180,10 +187,10 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the target is the coordinator and there is none.
-    pub async fn resolve_target(&self, target: FailTarget) -> Result<NodeId, ClientError> {
+    pub async fn resolve_target(&self, target: SimulatedFailureTarget) -> Result<NodeId, ClientError> {
         match target {
-            FailTarget::Node(node) => Ok(node),
-            FailTarget::Coordinator => Ok(self.coordinator().await?.node),
+            SimulatedFailureTarget::Node(node) => Ok(node),
+            SimulatedFailureTarget::Coordinator => Ok(self.coordinator().await?.node),
         }
     }
 
@@ -205,9 +212,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the target cannot be resolved, does not respond or rejects the command.
-    pub async fn fail(&self, target: FailTarget, duration: Duration) -> Result<NodeId, ClientError> {
+    pub async fn fail(&self, target: SimulatedFailureTarget, duration: Duration) -> Result<NodeId, ClientError> {
         let node = self.resolve_target(target).await?;
-        let command = FailCommand { duration_ms: duration.as_millis() as u64 };
+        let command = SimulateFailureRequest { duration_ms: duration.as_millis() as u64 };
         self.post_command(node, route::FAIL, &command).await?;
         Ok(node)
     }
@@ -216,7 +223,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the node is unknown, does not respond or rejects the command.
-    pub async fn set_faults(&self, node: NodeId, faults: &[LinkFault]) -> Result<(), ClientError> {
+    pub async fn set_faults(&self, node: NodeId, faults: &[NetworkLinkFault]) -> Result<(), ClientError> {
         self.post_command(node, route::FAULTS, faults).await
     }
 
@@ -240,11 +247,11 @@ impl Cluster {
     /// retries there.
     pub(super) async fn call_node<T, F>(&self, node: NodeId, call: impl Fn(String) -> F) -> Result<T, ClientError>
     where
-        F: Future<Output = Result<T, AttemptError>>,
+        F: Future<Output = Result<T, NodeRequestError>>,
     {
         let mut address = self.node_url(node).await?;
         let mut result = call(address.clone()).await;
-        if matches!(result, Err(AttemptError::Connection(_))) {
+        if matches!(result, Err(NodeRequestError::Connection(_))) {
             self.status().await;
             let new_address = self.node_url(node).await?;
             if new_address != address {
@@ -260,7 +267,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the node is unknown, does not respond or rejects the request.
-    pub async fn events(&self, node: NodeId, since: u64) -> Result<Vec<Event>, ClientError> {
+    pub async fn events(&self, node: NodeId, since: u64) -> Result<Vec<NodeEvent>, ClientError> {
         self.call_node(node, |url| async move { self.events_at(&url, since).await }).await
     }
 
@@ -268,7 +275,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if no node responds or there is no coordinator.
-    pub async fn coordinator(&self) -> Result<Leadership, ClientError> {
+    pub async fn coordinator(&self) -> Result<ElectedCoordinator, ClientError> {
         let reports = self.status().await;
         if reports.iter().all(|report| report.result.is_err()) {
             return Err(self.unavailable_error());
@@ -279,7 +286,7 @@ impl Cluster {
 
     /// Returns the coordinator with the highest term reported by the configured nodes. Does not query other nodes or
     /// check that the coordinator still has a quorum.
-    pub async fn reported_coordinator(&self) -> Option<Leadership> {
+    pub async fn reported_coordinator(&self) -> Option<ElectedCoordinator> {
         let reports = self.query_configured_nodes().await;
         reports.iter().filter_map(|report| report.result.as_ref().ok()?.coordinator).max()
     }
@@ -305,12 +312,16 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the node does not respond or rejects the request.
-    pub async fn events_at(&self, address: &str, since: u64) -> Result<Vec<Event>, AttemptError> {
+    pub async fn events_at(&self, address: &str, since: u64) -> Result<Vec<NodeEvent>, NodeRequestError> {
         self.get_list_lenient(address, &format!("{}?since={since}", route::EVENTS)).await
     }
 
     /// Fetches a list, skipping items that this release cannot parse, since newer nodes may send new variants.
-    async fn get_list_lenient<T: DeserializeOwned>(&self, address: &str, path: &str) -> Result<Vec<T>, AttemptError> {
+    async fn get_list_lenient<T: DeserializeOwned>(
+        &self,
+        address: &str,
+        path: &str,
+    ) -> Result<Vec<T>, NodeRequestError> {
         let items: Vec<serde_json::Value> = self.get(address, path).await?;
         Ok(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect())
     }
@@ -318,7 +329,8 @@ impl Cluster {
     /// Returns the best error for a query that no node served: a [non-retryable error](Self::non_retryable_error) if there is one,
     /// then the response of an inactive node, and otherwise an error that lists all addresses.
     pub fn unavailable_error(&self) -> ClientError {
-        let is_not_active = |(_, error): &(String, AttemptError)| error.problem_code() == Some(ProblemCode::NotActive);
+        let is_not_active =
+            |(_, error): &(String, NodeRequestError)| error.problem_code() == Some(ProblemCode::NotActive);
         let not_active = || {
             Some(self.last_errors().find(is_not_active)?)
                 .map(|(address, source)| ClientError::Exchange { address, source })
@@ -330,8 +342,8 @@ impl Cluster {
     /// Returns the first non-retryable error among the nodes' last errors. Such a node is running but does not serve
     /// this client.
     pub fn non_retryable_error(&self) -> Option<ClientError> {
-        let is_final = |error: &AttemptError| match error {
-            AttemptError::Refused(problem) => !problem.code.is_retryable(),
+        let is_final = |error: &NodeRequestError| match error {
+            NodeRequestError::Refused(problem) => !problem.code.is_retryable(),
             error => error.is_diagnostic(),
         };
         let (address, source) = self.last_errors().find(|(_, error)| is_final(error))?;
@@ -339,7 +351,7 @@ impl Cluster {
     }
 
     /// Returns the URL and error of each node whose last query failed.
-    fn last_errors(&self) -> impl Iterator<Item = (String, AttemptError)> {
+    fn last_errors(&self) -> impl Iterator<Item = (String, NodeRequestError)> {
         self.shared.nodes.iter().filter_map(|node| {
             let error = node.last_error.lock().clone()?;
             Some((node.url.clone(), error))
@@ -347,7 +359,7 @@ impl Cluster {
     }
 
     /// Builds the error that lists all node addresses and one underlying cause.
-    pub(super) fn unreachable_error(&self, cause: Option<&AttemptError>) -> ClientError {
+    pub(super) fn unreachable_error(&self, cause: Option<&NodeRequestError>) -> ClientError {
         let addresses: Vec<&str> = self.shared.nodes.iter().map(|node| node.url.as_str()).collect();
         let advice = match self.shared.settings.nodes.iter().all(NodeAddress::is_local) {
             true => {
@@ -396,7 +408,7 @@ impl Cluster {
         self.shared.settings.credentials.apply(url, self.shared.http.request(method, url))
     }
 
-    pub(super) async fn get<T: DeserializeOwned>(&self, url: &str, route: &str) -> Result<T, AttemptError> {
+    pub(super) async fn get<T: DeserializeOwned>(&self, url: &str, route: &str) -> Result<T, NodeRequestError> {
         let request = self.unsigned_request(Method::GET, &format!("{url}{route}"));
         let result = self.with_query_timeout(http::send_for_json(request)).await;
         if let Some(node) = self.shared.nodes.iter().find(|node| node.url == url) {
@@ -407,9 +419,9 @@ impl Cluster {
 
     pub(super) async fn with_query_timeout<T>(
         &self,
-        request: impl Future<Output = Result<T, AttemptError>>,
-    ) -> Result<T, AttemptError> {
+        request: impl Future<Output = Result<T, NodeRequestError>>,
+    ) -> Result<T, NodeRequestError> {
         let query_timeout = self.shared.settings.query_timeout;
-        timeout(query_timeout, request).await.unwrap_or(Err(AttemptError::Timeout(query_timeout)))
+        timeout(query_timeout, request).await.unwrap_or(Err(NodeRequestError::Timeout(query_timeout)))
     }
 }

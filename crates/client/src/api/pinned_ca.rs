@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::invitation::{Fingerprint, InvitationCode};
+use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::protocol::invitation::{CertificateFingerprint, InvitationCode};
 use image_cloud_base::protocol::job::route::LIVEZ;
 use parking_lot::Mutex;
 use reqwest::Client;
@@ -16,7 +16,7 @@ use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
-use super::error::{AttemptError, ClientError};
+use super::error::{ClientError, NodeRequestError};
 use super::settings::{ClientCredentials, ClientSettings, NodeAddress};
 
 /// Timeout for each node. All nodes are contacted concurrently.
@@ -36,13 +36,16 @@ impl ClientSettings {
     }
 }
 
-fn https_url(address: &Address) -> String {
+fn https_url(address: &HostAndPort) -> String {
     format!("https://{address}")
 }
 
 /// Returns the CA certificate with the given fingerprint from the first node that presents it.
-async fn find_ca(nodes: &[Address], fingerprint: Fingerprint) -> Result<CertificateDer<'static>, ClientError> {
-    let fetch = async |address: &Address| (https_url(address), fetch_ca(&https_url(address), fingerprint).await);
+async fn find_ca(
+    nodes: &[HostAndPort],
+    fingerprint: CertificateFingerprint,
+) -> Result<CertificateDer<'static>, ClientError> {
+    let fetch = async |address: &HostAndPort| (https_url(address), fetch_ca(&https_url(address), fingerprint).await);
     let mut requests: FuturesUnordered<_> = nodes.iter().map(fetch).collect();
     let mut failures = Vec::new();
     while let Some((address, result)) = requests.next().await {
@@ -52,7 +55,7 @@ async fn find_ca(nodes: &[Address], fingerprint: Fingerprint) -> Result<Certific
         }
     }
     // A certificate error is more informative than a connection error.
-    let mismatch = failures.iter().position(|(_, error)| matches!(error, AttemptError::Certificate(_)));
+    let mismatch = failures.iter().position(|(_, error)| matches!(error, NodeRequestError::Certificate(_)));
     if let Some(index) = mismatch {
         let (address, source) = failures.swap_remove(index);
         return Err(ClientError::Exchange { address, source });
@@ -65,11 +68,11 @@ async fn find_ca(nodes: &[Address], fingerprint: Fingerprint) -> Result<Certific
     Err(ClientError::NobodyAnswers { addresses, why, advice })
 }
 
-async fn fetch_ca(url: &str, fingerprint: Fingerprint) -> Result<CertificateDer<'static>, AttemptError> {
+async fn fetch_ca(url: &str, fingerprint: CertificateFingerprint) -> Result<CertificateDer<'static>, NodeRequestError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let schemes = provider.signature_verification_algorithms.supported_schemes();
     let verifier = Arc::new(PinnedCaVerifier { fingerprint, schemes, matched_ca: Mutex::default() });
-    let connection_error = |error: &dyn std::fmt::Display| AttemptError::Connection(error.to_string());
+    let connection_error = |error: &dyn std::fmt::Display| NodeRequestError::Connection(error.to_string());
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| connection_error(&error))?
@@ -83,9 +86,9 @@ async fn fetch_ca(url: &str, fingerprint: Fingerprint) -> Result<CertificateDer<
         (Some(None), _) => {
             let message = "this node belongs to a different cluster than the invitation, so no data was sent; hint: ask for a \
                  new invitation";
-            Err(AttemptError::Certificate(message.to_owned()))
+            Err(NodeRequestError::Certificate(message.to_owned()))
         }
-        (None, Err(error)) => Err(AttemptError::from_transport(&error)),
+        (None, Err(error)) => Err(NodeRequestError::from_transport(&error)),
         (None, Ok(_)) => Err(connection_error(&"the server presented no certificate")),
     }
 }
@@ -94,7 +97,7 @@ async fn fetch_ca(url: &str, fingerprint: Fingerprint) -> Result<CertificateDer<
 /// certificate regardless of which server presents it. Later connections verify each node against that CA.
 #[derive(Debug)]
 struct PinnedCaVerifier {
-    fingerprint: Fingerprint,
+    fingerprint: CertificateFingerprint,
     schemes: Vec<SignatureScheme>,
     /// `None` until a chain is received, then the pinned CA if the chain contained it.
     matched_ca: Mutex<Option<Option<CertificateDer<'static>>>>,
@@ -113,8 +116,9 @@ impl ServerCertVerifier for PinnedCaVerifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let ca_cert =
-            intermediates.iter().find(|certificate| Fingerprint::from_certificate(certificate) == self.fingerprint);
+        let ca_cert = intermediates
+            .iter()
+            .find(|certificate| CertificateFingerprint::from_certificate(certificate) == self.fingerprint);
         *self.matched_ca.lock() = Some(ca_cert.map(|ca_cert| ca_cert.clone().into_owned()));
         abort_handshake()
     }

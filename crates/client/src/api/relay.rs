@@ -13,9 +13,9 @@ use reqwest::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGR
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
-use super::error::{AttemptError, ClientError};
+use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::signer::{Signer, new_request_id};
+use super::signer::{UserRequestSigner, new_request_id};
 
 /// Timeout for opening a relay. The node waits a few seconds for the other party.
 const RELAY_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -23,7 +23,7 @@ const RELAY_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 impl Cluster {
     /// Picks a node on which the signer can wait for relayed connections: the first configured node that responds,
     /// starting from a random one.
-    pub async fn pick_relay_node(&self, signer: &Signer) -> Option<NodeId> {
+    pub async fn pick_relay_node(&self, signer: &UserRequestSigner) -> Option<NodeId> {
         let nodes = &self.shared.nodes;
         let start = rand::random_range(..nodes.len());
         for known_node in nodes.iter().cycle().skip(start).take(nodes.len()) {
@@ -41,7 +41,7 @@ impl Cluster {
     /// other party sends some.
     pub async fn open_relay(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         node: NodeId,
         item_number: Option<u64>,
     ) -> Result<Upgraded, ClientError> {
@@ -63,9 +63,9 @@ impl Cluster {
     async fn open_relay_at(
         &self,
         address: &str,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         item_number: Option<u64>,
-    ) -> Result<(NodeId, Upgraded), AttemptError> {
+    ) -> Result<(NodeId, Upgraded), NodeRequestError> {
         let query = item_number.map_or_else(String::new, |item_number| format!("?letter={item_number}"));
         let (path, id) = (format!("{}{query}", route::RELAY), new_request_id());
         let request = self.shared.http.get(format!("{address}{path}"));
@@ -80,10 +80,10 @@ impl Cluster {
         let upgrade = async {
             let response = http::send(request).await?;
             let node = response.headers().get(NODE).and_then(|node| node.to_str().ok()?.parse().ok());
-            let node = node.ok_or_else(|| AttemptError::BadAnswer("the node ID header is missing".to_owned()))?;
-            let stream = response.upgrade().await.map_err(|error| AttemptError::from_transport(&error))?;
+            let node = node.ok_or_else(|| NodeRequestError::BadAnswer("the node ID header is missing".to_owned()))?;
+            let stream = response.upgrade().await.map_err(|error| NodeRequestError::from_transport(&error))?;
             Ok((node, stream))
         };
-        timeout(RELAY_OPEN_TIMEOUT, upgrade).await.unwrap_or(Err(AttemptError::Timeout(RELAY_OPEN_TIMEOUT)))
+        timeout(RELAY_OPEN_TIMEOUT, upgrade).await.unwrap_or(Err(NodeRequestError::Timeout(RELAY_OPEN_TIMEOUT)))
     }
 }

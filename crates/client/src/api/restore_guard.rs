@@ -7,11 +7,11 @@ use futures::future::join_all;
 use image_cloud_base::id::{ClusterId, MemberId, NodeId};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::sharing::{self, ClusterIdentity};
+use image_cloud_base::protocol::sharing::{self, ClusterIdentityResponse};
 use image_cloud_base::protocol::status::NodeStatus;
 
 use super::cluster::Cluster;
-use super::error::AttemptError;
+use super::error::NodeRequestError;
 
 /// A responding node that holds the cluster's data.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,10 +33,10 @@ impl Cluster {
                     let is_same_cluster = status.cluster_id == Some(cluster.to_string());
                     (is_member || is_same_cluster).then_some(Some(status.node))
                 }
-                Err(AttemptError::Connection(_) | AttemptError::Timeout(_)) => None,
+                Err(NodeRequestError::Connection(_) | NodeRequestError::Timeout(_)) => None,
                 // The cluster ID is available even without the admin token, or when this client cannot parse the node's
                 // status format.
-                Err(_) => match self.get::<ClusterIdentity>(address, sharing::route::IDENTITY).await {
+                Err(_) => match self.get::<ClusterIdentityResponse>(address, sharing::route::IDENTITY).await {
                     Ok(identity) => (identity.cluster_id == cluster).then_some(None),
                     // A node that also rejects this request, e.g. because it is busy, may belong to the cluster.
                     Err(error) => {

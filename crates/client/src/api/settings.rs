@@ -11,7 +11,7 @@ use image_cloud_base::config::secrets::{
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::route::CLUSTER;
-use image_cloud_image::Limits;
+use image_cloud_image::ImageSizeLimits;
 use reqwest::{RequestBuilder, Url};
 use rustls::pki_types::CertificateDer;
 
@@ -192,7 +192,7 @@ impl ClientSettings {
             back_off_base: Duration::from_millis(20),
             back_off_cap: Duration::from_millis(500),
             upload_limit: 256,
-            answer_limit: Limits::default().max_file_bytes(),
+            answer_limit: ImageSizeLimits::default().max_file_bytes(),
             query_timeout: Duration::from_secs(1),
             seed,
             credentials: ClientCredentials::default(),

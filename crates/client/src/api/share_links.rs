@@ -7,13 +7,13 @@ use reqwest::Method;
 
 use super::cluster::Cluster;
 use super::error::ClientError;
-use super::signer::{Signer, new_request_id};
+use super::signer::{UserRequestSigner, new_request_id};
 
 impl Cluster {
     /// Creates a share link for images owned by the signer.
     pub async fn create_share_link(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
         request: &CreateShareLinkRequest,
     ) -> Result<CreateShareLinkResponse, ClientError> {
@@ -21,7 +21,7 @@ impl Cluster {
     }
 
     /// Returns the signer's share links.
-    pub async fn list_share_links(&self, signer: &Signer) -> Result<ShareLinkList, ClientError> {
+    pub async fn list_share_links(&self, signer: &UserRequestSigner) -> Result<ShareLinkList, ClientError> {
         self.send_signed(signer, new_request_id(), Method::GET, route::SHARE_LINKS, Vec::new()).await
     }
 
@@ -30,7 +30,11 @@ impl Cluster {
     /// # Errors
     /// Fails with [`ProblemCode::NotFound`](image_cloud_base::protocol::problem::ProblemCode::NotFound) if there is no
     /// link with this number.
-    pub async fn revoke_share_link(&self, signer: &Signer, number: u64) -> Result<InboxResponse, ClientError> {
+    pub async fn revoke_share_link(
+        &self,
+        signer: &UserRequestSigner,
+        number: u64,
+    ) -> Result<InboxResponse, ClientError> {
         self.send_signed(
             signer,
             new_request_id(),

@@ -4,10 +4,11 @@ use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::sharing::{
-    ClusterIdentity, HeaderRequest, HeaderResponse, ImageList, Invitation, InvitationRequest, KeyRotation, OwnedImage,
-    Registration, RightsInfo, RightsInfoRequest, RightsRequest, RightsResponse, UserChangeResponse, UserList, route,
+    ClusterIdentityResponse, ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
+    InvitationRequest, InvitationResponse, OwnedImage, OwnedImageList, RegisterUserRequest, RightsInfo,
+    RotateUserKeysRequest, SealedImageHeaderRequest, SealedImageHeaderResponse, UserChangeResponse, UserList, route,
 };
-use image_cloud_base::protocol::user::{BodyHash, User, UserKeys};
+use image_cloud_base::protocol::user::{BodyHash, User, UserPublicKeys};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, RequestBuilder};
@@ -17,17 +18,17 @@ use serde::de::DeserializeOwned;
 use super::cluster::Cluster;
 use super::error::ClientError;
 use super::http::{self, to_json};
-use super::signer::Signer;
+use super::signer::UserRequestSigner;
 
 impl Cluster {
     /// Returns the cluster's identity, which a client needs before it can sign requests.
-    pub async fn identity(&self) -> Result<ClusterIdentity, ClientError> {
+    pub async fn identity(&self) -> Result<ClusterIdentityResponse, ClientError> {
         let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{}", route::IDENTITY));
         self.call_leader(build, http::read_json).await
     }
 
     /// Returns all users, ordered by ID.
-    pub async fn users(&self, signer: Option<&Signer>, id: RequestId) -> Result<Vec<User>, ClientError> {
+    pub async fn users(&self, signer: Option<&UserRequestSigner>, id: RequestId) -> Result<Vec<User>, ClientError> {
         let mut users: Vec<User> = Vec::new();
         loop {
             let after = users.last().map_or(String::new(), |last| format!("?after={}", last.id));
@@ -43,7 +44,7 @@ impl Cluster {
     /// Looks up a user by name or ID.
     pub async fn user(
         &self,
-        signer: Option<&Signer>,
+        signer: Option<&UserRequestSigner>,
         id: RequestId,
         name_or_id: &str,
     ) -> Result<Option<User>, ClientError> {
@@ -58,7 +59,12 @@ impl Cluster {
         }
     }
 
-    async fn users_page(&self, signer: Option<&Signer>, id: RequestId, query: &str) -> Result<UserList, ClientError> {
+    async fn users_page(
+        &self,
+        signer: Option<&UserRequestSigner>,
+        id: RequestId,
+        query: &str,
+    ) -> Result<UserList, ClientError> {
         let path = format!("{}{query}", route::USERS);
         match signer {
             Some(signer) => self.send_signed(signer, id, Method::GET, &path, Vec::new()).await,
@@ -75,9 +81,9 @@ impl Cluster {
     /// Fails with [`ProblemCode::Conflict`] if the name is taken.
     pub async fn register(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
-        registration: &Registration,
+        registration: &RegisterUserRequest,
     ) -> Result<UserChangeResponse, ClientError> {
         self.post_signed(signer, id, route::USERS, registration).await
     }
@@ -85,11 +91,11 @@ impl Cluster {
     /// Replaces the signer's keys.
     pub async fn rotate_keys(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
-        new_keys: UserKeys,
+        new_keys: UserPublicKeys,
     ) -> Result<UserChangeResponse, ClientError> {
-        self.post_signed(signer, id, route::KEYS, &KeyRotation { to: new_keys }).await
+        self.post_signed(signer, id, route::KEYS, &RotateUserKeysRequest { to: new_keys }).await
     }
 
     /// Creates an invitation that is valid for `ttl_ms` milliseconds and optionally restricted to one name. Requires
@@ -97,7 +103,12 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails with [`ProblemCode::Conflict`] if the name is taken.
-    pub async fn invite(&self, id: RequestId, ttl_ms: u64, name: Option<&str>) -> Result<Invitation, ClientError> {
+    pub async fn invite(
+        &self,
+        id: RequestId,
+        ttl_ms: u64,
+        name: Option<&str>,
+    ) -> Result<InvitationResponse, ClientError> {
         let body = to_json(&InvitationRequest { for_ms: ttl_ms, name: name.map(str::to_owned) })?;
         let build = |base: &str| {
             let request = self.unsigned_request(Method::POST, &format!("{base}{}", route::INVITATIONS));
@@ -130,10 +141,10 @@ impl Cluster {
     /// Fails with [`ProblemCode::Denied`] if the signer lacks permission.
     pub async fn apply_rights_action(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
-        request: &RightsRequest,
-    ) -> Result<RightsResponse, ClientError> {
+        request: &ImageRightsActionRequest,
+    ) -> Result<ImageRightsActionResponse, ClientError> {
         self.post_signed(signer, id, route::RIGHTS, request).await
     }
 
@@ -141,10 +152,10 @@ impl Cluster {
     /// earlier ones redirected or failed. Nodes with an unknown ID appear as `None`.
     pub async fn apply_rights_action_traced(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
-        request: &RightsRequest,
-    ) -> (Vec<Option<NodeId>>, Result<RightsResponse, ClientError>) {
+        request: &ImageRightsActionRequest,
+    ) -> (Vec<Option<NodeId>>, Result<ImageRightsActionResponse, ClientError>) {
         let attempted_urls = Mutex::new(Vec::new());
         let body = match to_json(request) {
             Ok(body) => body,
@@ -163,21 +174,21 @@ impl Cluster {
     /// Fails with [`ProblemCode::Denied`] if the signer has no rights to the image.
     pub async fn query_rights(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
-        request: &RightsInfoRequest,
+        request: &ImageRightsLookupRequest,
     ) -> Result<RightsInfo, ClientError> {
         self.post_signed(signer, id, route::RIGHTS_INFO, request).await
     }
 
     /// Returns the signer's images that have a record in the ledger.
-    pub async fn images(&self, signer: &Signer, id: RequestId) -> Result<Vec<OwnedImage>, ClientError> {
+    pub async fn images(&self, signer: &UserRequestSigner, id: RequestId) -> Result<Vec<OwnedImage>, ClientError> {
         let mut images: Vec<OwnedImage> = Vec::new();
         loop {
             let after = images.last().map(|last| last.image);
             let after = after.map_or(String::new(), |after: ImageId| format!("?after={after}"));
             let path = format!("{}{after}", route::IMAGES);
-            let page: ImageList = self.send_signed(signer, id, Method::GET, &path, Vec::new()).await?;
+            let page: OwnedImageList = self.send_signed(signer, id, Method::GET, &path, Vec::new()).await?;
             let is_last = !page.more || page.images.is_empty();
             images.extend(page.images);
             if is_last {
@@ -189,16 +200,16 @@ impl Cluster {
     /// Requests the header for an image that the client seals locally.
     pub async fn header(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
-        request: &HeaderRequest,
-    ) -> Result<HeaderResponse, ClientError> {
+        request: &SealedImageHeaderRequest,
+    ) -> Result<SealedImageHeaderResponse, ClientError> {
         self.post_signed(signer, id, route::HEADER, request).await
     }
 
     pub(super) async fn post_signed<T: DeserializeOwned>(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
         path: &str,
         body: &impl Serialize,
@@ -209,7 +220,7 @@ impl Cluster {
     /// Sends a signed request. Retries reuse the request ID but get a fresh signature.
     pub(super) async fn send_signed<T: DeserializeOwned>(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
         method: Method,
         path: &str,
@@ -221,7 +232,7 @@ impl Cluster {
     /// Like [`send_signed`](Self::send_signed), but calls `trace` with the address of each node that is tried.
     async fn send_signed_traced<T: DeserializeOwned>(
         &self,
-        signer: &Signer,
+        signer: &UserRequestSigner,
         id: RequestId,
         (method, path): (Method, &str),
         body: Vec<u8>,

@@ -2,8 +2,8 @@
 
 use image_cloud_base::config::secrets::{SecretsError, random_bytes};
 use image_cloud_base::id::{ClusterId, RequestId, UserId};
-use image_cloud_base::identity::{SignedRequest, UserSecret};
-use image_cloud_base::protocol::user::{BodyHash, UnixMillis, UserKeys};
+use image_cloud_base::identity::{SignedRequestFields, UserPrivateKeys};
+use image_cloud_base::protocol::user::{BodyHash, UnixMillis, UserPublicKeys};
 use image_cloud_base::time::unix_millis;
 
 /// Generates a random request ID.
@@ -13,42 +13,42 @@ pub fn new_request_id() -> RequestId {
 
 /// A user's identity and secret keys for one cluster. The `Debug` output omits the keys.
 #[derive(Clone, Debug)]
-pub struct Signer {
+pub struct UserRequestSigner {
     pub cluster: ClusterId,
     pub user: UserId,
-    secret: UserSecret,
+    secret: UserPrivateKeys,
 }
 
-impl Signer {
-    pub fn new(cluster: ClusterId, user: UserId, secret: UserSecret) -> Signer {
-        Signer { cluster, user, secret }
+impl UserRequestSigner {
+    pub fn new(cluster: ClusterId, user: UserId, secret: UserPrivateKeys) -> UserRequestSigner {
+        UserRequestSigner { cluster, user, secret }
     }
 
     /// Generates a new user with in-memory keys.
     ///
     /// # Errors
     /// Fails if the system's random number generator is unavailable.
-    pub fn generate(cluster: ClusterId) -> Result<Signer, SecretsError> {
-        let secret = UserSecret::from_bytes(&random_bytes()?);
-        Ok(Signer::new(cluster, secret.public().user(), secret))
+    pub fn generate(cluster: ClusterId) -> Result<UserRequestSigner, SecretsError> {
+        let secret = UserPrivateKeys::from_bytes(&random_bytes()?);
+        Ok(UserRequestSigner::new(cluster, secret.public().user(), secret))
     }
 
     /// Returns the user's public keys.
-    pub fn keys(&self) -> UserKeys {
+    pub fn keys(&self) -> UserPublicKeys {
         self.secret.public()
     }
 
     /// Returns the user's secret keys.
-    pub fn secret(&self) -> &UserSecret {
+    pub fn secret(&self) -> &UserPrivateKeys {
         &self.secret
     }
 
-    /// Signs a request with the current time and returns the `Authorization` header value. `path` includes the query
+    /// Signs a request with the current time and returns the `AuthorizationHeader` header value. `path` includes the query
     /// string, encoded as it is sent.
     pub fn authorization(&self, method: &str, path: &str, body: BodyHash, id: RequestId) -> String {
-        let Signer { cluster, user, secret } = self;
+        let UserRequestSigner { cluster, user, secret } = self;
         let (key, at) = (secret.public().id(), UnixMillis(unix_millis()));
-        let request = SignedRequest { cluster: *cluster, user: *user, key, method, path, body, at, id };
+        let request = SignedRequestFields { cluster: *cluster, user: *user, key, method, path, body, at, id };
         request.sign(secret).to_string()
     }
 }

@@ -7,7 +7,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::membership::{MemberRole, majority};
 use image_cloud_base::protocol::network_faults;
-use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus, StandbyResponse};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeControlResponse, NodeState, NodeStatus};
 use image_cloud_base::time::now;
 use reqwest::Method;
 use tokio::time::sleep;
@@ -37,7 +37,7 @@ pub struct RemainingVoters {
 
 /// The result of returning a node to service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RestartOutcome {
+pub struct NodeRestartOutcome {
     /// Whether the node was in standby.
     pub stood_by: bool,
     /// Whether there is a coordinator and the node has caught up with it.
@@ -93,7 +93,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if no other coordinator is elected in time.
-    pub async fn wait_for_new_coordinator(&self, node: NodeId) -> Result<Leadership, ClientError> {
+    pub async fn wait_for_new_coordinator(&self, node: NodeId) -> Result<ElectedCoordinator, ClientError> {
         let deadline = now() + ELECTION_WAIT_TIMEOUT;
         loop {
             match self.coordinator().await {
@@ -118,14 +118,14 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`shut_down`](Self::shut_down).
-    pub async fn restart(&self, node: NodeId) -> Result<RestartOutcome, ClientError> {
-        let StandbyResponse { stood_by, .. } = self.send_standby_command(node, route::RESTART).await?;
+    pub async fn restart(&self, node: NodeId) -> Result<NodeRestartOutcome, ClientError> {
+        let NodeControlResponse { stood_by, .. } = self.send_standby_command(node, route::RESTART).await?;
         let status = self.wait_until(node, |status| status.state == NodeState::Active && !status.stands_by).await?;
         // A node is active and accepts jobs even without a coordinator.
-        Ok(RestartOutcome { stood_by, has_caught_up: status.coordinator.is_some() })
+        Ok(NodeRestartOutcome { stood_by, has_caught_up: status.coordinator.is_some() })
     }
 
-    async fn send_standby_command(&self, node: NodeId, route: &str) -> Result<StandbyResponse, ClientError> {
+    async fn send_standby_command(&self, node: NodeId, route: &str) -> Result<NodeControlResponse, ClientError> {
         let post = |url: String| {
             let request = self.unsigned_request(Method::POST, &format!("{url}{route}"));
             self.with_query_timeout(http::send_for_json(request))

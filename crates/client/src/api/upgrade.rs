@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::status::UpgradeResponse;
+use image_cloud_base::protocol::status::ClusterUpgradeResponse;
 use reqwest::Method;
 
 use super::cluster::Cluster;
@@ -20,7 +20,7 @@ impl Cluster {
     /// # Errors
     /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem::ProblemCode::Conflict) while any
     /// member runs an older binary.
-    pub async fn finish_upgrade(&self) -> Result<UpgradeResponse, ClientError> {
+    pub async fn finish_upgrade(&self) -> Result<ClusterUpgradeResponse, ClientError> {
         let build = |base: &str| self.unsigned_request(Method::POST, &format!("{base}{}", route::UPGRADE));
         let timeouts = AttemptTimeouts { initial: UPGRADE_TIMEOUT, extended: UPGRADE_TIMEOUT };
         self.call_leader_with_timeouts(timeouts, build, http::read_json).await.map_err(|failure| failure.error)

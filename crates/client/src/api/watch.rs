@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use image_cloud_base::protocol::kv::{WatchEvent, route};
+use image_cloud_base::protocol::kv::{KvWatchEvent, route};
 use image_cloud_base::time::{MonotonicTime, now};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, Response};
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
-use super::error::{AttemptError, ClientError};
+use super::error::{ClientError, NodeRequestError};
 use super::http;
 
 /// A node is considered lost if it sends nothing for this long. Nodes send more than two keepalives in this time.
@@ -23,7 +23,7 @@ const MIN_RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_EVENT_BYTES: usize = 4 << 20;
 
 /// A stream of changes to the keys with a given prefix.
-pub struct Watch {
+pub struct KvWatchStream {
     cluster: Cluster,
     prefix: String,
     /// The last fully received revision.
@@ -39,17 +39,17 @@ pub struct Watch {
     buffer: Vec<u8>,
     /// Changes of a revision that may be incomplete. They are released together, so that a reconnect neither drops nor
     /// duplicates any.
-    pending: Vec<WatchEvent>,
-    ready: VecDeque<WatchEvent>,
+    pending: Vec<KvWatchEvent>,
+    ready: VecDeque<KvWatchEvent>,
 }
 
 impl Cluster {
     /// Watches the keys that start with `prefix`, beginning after the revision `after`, or from the current revision if
     /// it is `None`.
-    pub fn watch(&self, prefix: &str, after: Option<u64>) -> Watch {
+    pub fn watch(&self, prefix: &str, after: Option<u64>) -> KvWatchStream {
         let prefix = prefix.to_owned();
         let (cluster, buffer, pending, ready) = (self.clone(), Vec::new(), Vec::new(), VecDeque::new());
-        Watch {
+        KvWatchStream {
             cluster,
             prefix,
             last_revision: after,
@@ -64,14 +64,14 @@ impl Cluster {
     }
 }
 
-impl Watch {
+impl KvWatchStream {
     /// Waits indefinitely for the next change.
     ///
     /// # Errors
     /// Fails if no node responds to the initial request, if the requested revision has been compacted
     /// ([`Forgotten`](image_cloud_base::protocol::problem::ProblemCode::Forgotten)), or if a change is invalid or too
     /// large, which failing over would not fix.
-    pub async fn next(&mut self) -> Result<WatchEvent, ClientError> {
+    pub async fn next(&mut self) -> Result<KvWatchEvent, ClientError> {
         loop {
             if let Some(change) = self.ready.pop_front() {
                 return Ok(change);
@@ -155,7 +155,7 @@ impl Watch {
 
     /// Parses complete events from the buffer. The first `scanned` bytes are known to contain no terminator, which
     /// avoids rescanning a long event for every chunk.
-    fn parse_events(&mut self, mut scanned: usize) -> Result<(), AttemptError> {
+    fn parse_events(&mut self, mut scanned: usize) -> Result<(), NodeRequestError> {
         while let Some(end) = self.buffer[scanned..].windows(2).position(|pair| pair == b"\n\n") {
             let event: Vec<u8> = self.buffer.drain(..scanned + end + 2).collect();
             scanned = 0;
@@ -163,8 +163,9 @@ impl Watch {
             let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
             if let Some(data) = field("data: ") {
                 let change = serde_json::from_str(data);
-                self.pending
-                    .push(change.map_err(|error| AttemptError::BadAnswer(format!("invalid change event: {error}")))?);
+                self.pending.push(
+                    change.map_err(|error| NodeRequestError::BadAnswer(format!("invalid change event: {error}")))?,
+                );
             }
             // Everything up to this revision has been received.
             if let Some(revision) = field("id: ").and_then(|id| id.parse().ok()) {
@@ -173,6 +174,6 @@ impl Watch {
             }
         }
         let (have, limit) = (self.buffer.len() as u64, MAX_EVENT_BYTES as u64);
-        if have > limit { Err(AttemptError::AnswerTooLarge { have, limit }) } else { Ok(()) }
+        if have > limit { Err(NodeRequestError::AnswerTooLarge { have, limit }) } else { Ok(()) }
     }
 }

@@ -8,16 +8,16 @@ use image_cloud_base::protocol::job::EncryptionResponse;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 
-use crate::api::AttemptError;
-use crate::api::announcer::{AnnounceEvent, NodeIndex};
+use crate::api::NodeRequestError;
+use crate::api::announcer::{JobAnnouncerUpdate, NodeIndex};
 
 /// The state of one node's response.
 #[derive(Clone, Debug)]
-enum ResponseState {
+enum AnnounceResponseState {
     Pending,
     Late,
     NoResponse,
-    Rejected(AttemptError),
+    Rejected(NodeRequestError),
     Responded { response: EncryptionResponse, sent_at: MonotonicTime },
 }
 
@@ -27,7 +27,7 @@ pub(super) enum PlacementDecision {
     /// Upload to the node assigned by the coordinator.
     Placed(NodeIndex),
     /// Stop waiting and pick one of these nodes.
-    Choose(Vec<Candidate>),
+    Choose(Vec<PlacementCandidate>),
     /// Wait for more responses.
     Wait,
     /// No node is accepting jobs.
@@ -36,7 +36,7 @@ pub(super) enum PlacementDecision {
 
 /// An active node that is eligible for load-based placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Candidate {
+pub(super) struct PlacementCandidate {
     pub index: NodeIndex,
     /// The reported load, in hundredths of a job per worker.
     pub load: u64,
@@ -45,7 +45,7 @@ pub(super) struct Candidate {
 }
 
 /// Client-side node state that is independent of the current round.
-pub(super) trait NodeView {
+pub(super) trait ClientNodeLookup {
     /// Returns the node's index in the client settings.
     fn index_of(&self, node: NodeId) -> Option<NodeIndex>;
     /// Whether the node should be used only as a last resort.
@@ -53,40 +53,42 @@ pub(super) trait NodeView {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct AnnounceRound {
-    entries: Vec<ResponseState>,
+pub(super) struct JobAnnounceRound {
+    entries: Vec<AnnounceResponseState>,
 }
 
-impl AnnounceRound {
+impl JobAnnounceRound {
     /// Creates a round with every response pending.
     pub fn new(node_count: usize) -> Self {
-        AnnounceRound { entries: vec![ResponseState::Pending; node_count] }
+        JobAnnounceRound { entries: vec![AnnounceResponseState::Pending; node_count] }
     }
 
     /// Records an update from a node's announcer.
-    pub fn record(&mut self, index: NodeIndex, update: AnnounceEvent) {
+    pub fn record(&mut self, index: NodeIndex, update: JobAnnouncerUpdate) {
         self.entries[index] = match update {
-            AnnounceEvent::Late => ResponseState::Late,
-            AnnounceEvent::NoResponse => ResponseState::NoResponse,
-            AnnounceEvent::Rejected(error) => ResponseState::Rejected(error),
-            AnnounceEvent::Response { response, sent_at } => ResponseState::Responded { response, sent_at },
+            JobAnnouncerUpdate::Late => AnnounceResponseState::Late,
+            JobAnnouncerUpdate::NoResponse => AnnounceResponseState::NoResponse,
+            JobAnnouncerUpdate::Rejected(error) => AnnounceResponseState::Rejected(error),
+            JobAnnouncerUpdate::Response { response, sent_at } => {
+                AnnounceResponseState::Responded { response, sent_at }
+            }
         };
     }
 
     /// Ends the round, marking outstanding nodes as unresponsive.
     pub fn close(&mut self) {
         for entry in &mut self.entries {
-            if matches!(entry, ResponseState::Pending | ResponseState::Late) {
-                *entry = ResponseState::NoResponse;
+            if matches!(entry, AnnounceResponseState::Pending | AnnounceResponseState::Late) {
+                *entry = AnnounceResponseState::NoResponse;
             }
         }
     }
 
     /// Returns a permanent rejection, if any. It applies only if no other node accepts the request.
-    pub fn rejection(&self) -> Option<&AttemptError> {
+    pub fn rejection(&self) -> Option<&NodeRequestError> {
         self.entries
             .iter()
-            .find_map(|entry| if let ResponseState::Rejected(error) = entry { Some(error) } else { None })
+            .find_map(|entry| if let AnnounceResponseState::Rejected(error) = entry { Some(error) } else { None })
     }
 
     /// Whether an active node has responded. If so, the announce timeout bounds the round.
@@ -95,21 +97,23 @@ impl AnnounceRound {
     }
 
     /// Decides the next step from the responses so far and the round timer.
-    pub fn decide(&self, view: &dyn NodeView, timer: RoundTimer) -> PlacementDecision {
+    pub fn decide(&self, view: &dyn ClientNodeLookup, timer: AnnounceTimeoutState) -> PlacementDecision {
         let placed = self.placement().and_then(|node| view.index_of(node));
         if let Some(index) = placed
             && !view.is_suspect(index)
         {
             return PlacementDecision::Placed(index);
         }
-        let candidates: Vec<Candidate> = self.candidates().collect();
-        let has_pending = self.entries.iter().any(|entry| matches!(entry, ResponseState::Pending));
+        let candidates: Vec<PlacementCandidate> = self.candidates().collect();
+        let has_pending = self.entries.iter().any(|entry| matches!(entry, AnnounceResponseState::Pending));
         let has_late =
-            self.rejection().is_none() && self.entries.iter().any(|entry| matches!(entry, ResponseState::Late));
-        if timer == RoundTimer::Running && (has_pending || (has_late && candidates.is_empty() && placed.is_none())) {
+            self.rejection().is_none() && self.entries.iter().any(|entry| matches!(entry, AnnounceResponseState::Late));
+        if timer == AnnounceTimeoutState::Running
+            && (has_pending || (has_late && candidates.is_empty() && placed.is_none()))
+        {
             return PlacementDecision::Wait;
         }
-        let healthy: Vec<Candidate> =
+        let healthy: Vec<PlacementCandidate> =
             candidates.iter().copied().filter(|candidate| !view.is_suspect(candidate.index)).collect();
         match (healthy.is_empty(), placed, candidates.is_empty()) {
             (false, ..) => PlacementDecision::Choose(healthy),
@@ -128,15 +132,19 @@ impl AnnounceRound {
             .and_then(|(_, response, _)| response.placement)
     }
 
-    fn candidates(&self) -> impl Iterator<Item = Candidate> {
-        self.responses()
-            .filter(|(_, response, _)| response.state == NodeState::Active)
-            .map(|(index, response, sent_at)| Candidate { index, load: u64::from(response.load.hundredths()), sent_at })
+    fn candidates(&self) -> impl Iterator<Item = PlacementCandidate> {
+        self.responses().filter(|(_, response, _)| response.state == NodeState::Active).map(
+            |(index, response, sent_at)| PlacementCandidate {
+                index,
+                load: u64::from(response.load.hundredths()),
+                sent_at,
+            },
+        )
     }
 
     fn responses(&self) -> impl Iterator<Item = (NodeIndex, &EncryptionResponse, MonotonicTime)> {
         self.entries.iter().enumerate().filter_map(|(index, entry)| match entry {
-            ResponseState::Responded { response, sent_at } => Some((index, response, *sent_at)),
+            AnnounceResponseState::Responded { response, sent_at } => Some((index, response, *sent_at)),
             _ => None,
         })
     }
@@ -144,15 +152,18 @@ impl AnnounceRound {
 
 /// Whether the round has timed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RoundTimer {
+pub(super) enum AnnounceTimeoutState {
     Running,
     Expired,
 }
 
 /// Returns the least-loaded candidates, counting this client's jobs that are not yet reflected in the reported load
 /// (`unreported_jobs`).
-pub(super) fn least_loaded(candidates: &[Candidate], unreported_jobs: impl Fn(&Candidate) -> u64) -> Vec<NodeIndex> {
-    let expected_load = |candidate: &Candidate| candidate.load + 100 * unreported_jobs(candidate);
+pub(super) fn least_loaded(
+    candidates: &[PlacementCandidate],
+    unreported_jobs: impl Fn(&PlacementCandidate) -> u64,
+) -> Vec<NodeIndex> {
+    let expected_load = |candidate: &PlacementCandidate| candidate.load + 100 * unreported_jobs(candidate);
     let min_load = candidates.iter().map(expected_load).min();
     candidates
         .iter()

@@ -28,7 +28,7 @@ mod backoff;
 mod run;
 mod upload;
 
-pub use upload::Ownership;
+pub use upload::ImageOwnershipTerms;
 
 use std::fmt;
 use std::sync::Arc;
@@ -36,9 +36,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::job::{Label, Operation, SealFormat};
+use image_cloud_base::protocol::job::{ImageJobKind, ImageLabel, SealedImageEncoding};
 
-use crate::api::{AttemptError, Signer};
+use crate::api::{NodeRequestError, UserRequestSigner};
 
 /// A logical request, which may take several attempts.
 #[derive(Clone, Debug)]
@@ -56,28 +56,28 @@ pub struct Job {
 #[derive(Clone, Debug)]
 pub enum JobSpec {
     /// Seals the image in the given form.
-    Seal(SealFormat),
+    Seal(SealedImageEncoding),
     /// Seals the image for an owner and the owner's recipients.
-    SealOwned(SealFormat, Ownership),
+    SealOwned(SealedImageEncoding, ImageOwnershipTerms),
     /// Labels the image with user names and a quota.
-    Label(Label),
+    Label(ImageLabel),
     /// Labels the image with a signed request, for nodes that serve only registered users.
-    SignedLabel(Label, Arc<Signer>),
+    SignedLabel(ImageLabel, Arc<UserRequestSigner>),
 }
 
 impl JobSpec {
     /// The operation to announce.
-    pub const fn operation(&self) -> Operation {
+    pub const fn operation(&self) -> ImageJobKind {
         match self {
-            JobSpec::Seal(_) | JobSpec::SealOwned(..) => Operation::Seal,
-            JobSpec::Label(_) | JobSpec::SignedLabel(..) => Operation::Label,
+            JobSpec::Seal(_) | JobSpec::SealOwned(..) => ImageJobKind::Seal,
+            JobSpec::Label(_) | JobSpec::SignedLabel(..) => ImageJobKind::Label,
         }
     }
 
     /// The request signer, if any.
-    fn signer(&self) -> Option<&Arc<Signer>> {
+    fn signer(&self) -> Option<&Arc<UserRequestSigner>> {
         match self {
-            JobSpec::SealOwned(_, Ownership { signer, .. }) | JobSpec::SignedLabel(_, signer) => Some(signer),
+            JobSpec::SealOwned(_, ImageOwnershipTerms { signer, .. }) | JobSpec::SignedLabel(_, signer) => Some(signer),
             JobSpec::Seal(_) | JobSpec::Label(_) => None,
         }
     }
@@ -86,29 +86,29 @@ impl JobSpec {
 /// The source of a placement decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PlacedBy {
+pub enum JobPlacementSource {
     /// The coordinator assigned the node.
     Coordinator,
     /// The client picked the least-loaded node because no coordinator responded within 100 ms.
     Client,
 }
 
-impl PlacedBy {
+impl JobPlacementSource {
     /// The name used in headers and reports.
     pub const fn as_str(self) -> &'static str {
         match self {
-            PlacedBy::Coordinator => "coordinator",
-            PlacedBy::Client => "client",
+            JobPlacementSource::Coordinator => "coordinator",
+            JobPlacementSource::Client => "client",
         }
     }
 }
 
 /// The record of a single attempt, for reporting.
 #[derive(Clone, Debug)]
-pub struct Attempt {
+pub struct JobAttempt {
     /// The target node, or `None` if no node responded to the announcement.
     pub node: Option<NodeId>,
-    pub placed_by: PlacedBy,
+    pub placed_by: JobPlacementSource,
     /// Total duration, including the announcement.
     pub took: Duration,
     /// The portion of `took` spent choosing a node.
@@ -129,7 +129,7 @@ pub struct JobOutput {
     /// Whether the response came from the node's idempotency cache.
     pub repeated: bool,
     /// All attempts, ending with the successful one.
-    pub attempts: Vec<Attempt>,
+    pub attempts: Vec<JobAttempt>,
 }
 
 /// A job that was permanently rejected or exceeded its deadline.
@@ -137,9 +137,9 @@ pub struct JobOutput {
 pub struct JobError {
     pub id: RequestId,
     /// All attempts, in order. Empty if the job failed validation.
-    pub attempts: Vec<Attempt>,
+    pub attempts: Vec<JobAttempt>,
     /// The error from the last attempt.
-    pub last: AttemptError,
+    pub last: NodeRequestError,
     /// Time from the first announcement to the final failure.
     pub took: Duration,
 }

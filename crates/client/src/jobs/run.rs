@@ -10,29 +10,31 @@ use rand::seq::IndexedRandom;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::announce_round::{AnnounceRound, Candidate, NodeView, PlacementDecision, RoundTimer, least_loaded};
+use super::announce_round::{
+    AnnounceTimeoutState, ClientNodeLookup, JobAnnounceRound, PlacementCandidate, PlacementDecision, least_loaded,
+};
 use super::backoff::backoff_delay;
-use super::upload::{self, UploadResponse};
-use super::{Attempt, Job, JobError, JobOutput, PlacedBy};
-use crate::api::announcer::{AnnounceEvent, NodeIndex, PendingAnnouncement};
-use crate::api::cluster::ClientState;
-use crate::api::node_state::{KnownNode, NodeHealth};
-use crate::api::{AttemptError, Cluster};
+use super::upload::{self, JobUploadResponse};
+use super::{Job, JobAttempt, JobError, JobOutput, JobPlacementSource};
+use crate::api::announcer::{JobAnnouncerUpdate, NodeIndex, PendingJobAnnouncement};
+use crate::api::cluster::ClusterClientState;
+use crate::api::node_state::{NodeResponsiveness, TrackedNodeState};
+use crate::api::{Cluster, NodeRequestError};
 
 /// The client's view of the nodes during one attempt.
-struct AttemptNodeView<'a> {
-    shared: &'a ClientState,
+struct AttemptNodeLookup<'a> {
+    shared: &'a ClusterClientState,
     /// The node on which the previous attempt failed.
     last_failed: Option<NodeIndex>,
 }
 
-impl NodeView for AttemptNodeView<'_> {
+impl ClientNodeLookup for AttemptNodeLookup<'_> {
     fn index_of(&self, node: NodeId) -> Option<NodeIndex> {
         self.shared.nodes.iter().position(|known_node| known_node.id() == Some(node))
     }
 
     fn is_suspect(&self, index: NodeIndex) -> bool {
-        self.last_failed == Some(index) || self.shared.nodes[index].health() == NodeHealth::Unresponsive
+        self.last_failed == Some(index) || self.shared.nodes[index].health() == NodeResponsiveness::Unresponsive
     }
 }
 
@@ -44,7 +46,7 @@ impl Cluster {
     pub async fn run(&self, job: Job) -> Result<JobOutput, JobError> {
         let settings = &*self.shared.settings;
         let start = now();
-        let mut attempts: Vec<Attempt> = Vec::new();
+        let mut attempts: Vec<JobAttempt> = Vec::new();
         let job_error = |attempts, last| JobError { id: job.id, attempts, last, took: now().since(start) };
         upload::validate_usernames(&job.work).map_err(|error| job_error(Vec::new(), error))?;
         let mut failed_node = None;
@@ -53,13 +55,14 @@ impl Cluster {
             let deadline = settings.request_deadline.saturating_sub(attempt_start.since(start));
             let placement = self.announce(&job, failed_node, deadline).await;
             let announce_time = now().since(attempt_start);
-            let (target, placed_by) =
-                placement.as_ref().map_or((None, PlacedBy::Client), |(index, source)| (Some(*index), *source));
+            let (target, placed_by) = placement
+                .as_ref()
+                .map_or((None, JobPlacementSource::Client), |(index, source)| (Some(*index), *source));
             let outcome = match placement {
                 Ok((index, _)) => self.try_upload(&job, index, deadline.saturating_sub(announce_time)).await,
                 Err(error) => Err(error),
             };
-            let mut attempt = Attempt {
+            let mut attempt = JobAttempt {
                 node: target.and_then(|index| self.shared.nodes[index].id()),
                 placed_by,
                 took: now().since(attempt_start),
@@ -71,7 +74,7 @@ impl Cluster {
                     let node = response.node.or(attempt.node).unwrap_or_default();
                     attempt.node = Some(node);
                     attempts.push(attempt);
-                    let UploadResponse { image, job_time, repeated, .. } = response;
+                    let JobUploadResponse { image, job_time, repeated, .. } = response;
                     return Ok(JobOutput { image, node, job_time, repeated, attempts });
                 }
                 Err(error) => error,
@@ -98,9 +101,9 @@ impl Cluster {
         job: &Job,
         failed_node: Option<NodeIndex>,
         deadline: Duration,
-    ) -> Result<(NodeIndex, PlacedBy), AttemptError> {
+    ) -> Result<(NodeIndex, JobPlacementSource), NodeRequestError> {
         let shared = &*self.shared;
-        let mut round = AnnounceRound::new(shared.nodes.len());
+        let mut round = JobAnnounceRound::new(shared.nodes.len());
         let request = EncryptionRequest {
             request_id: job.id,
             operation: job.work.operation(),
@@ -109,25 +112,25 @@ impl Cluster {
         // Each announcer sends at most two updates: a late notice, then the response.
         let (update_tx, mut update_rx) = mpsc::channel(2 * shared.nodes.len());
         for (index, announcer) in self.announcers.iter().enumerate() {
-            if shared.nodes[index].health() != NodeHealth::Responsive {
-                round.record(index, AnnounceEvent::Late);
+            if shared.nodes[index].health() != NodeResponsiveness::Responsive {
+                round.record(index, JobAnnouncerUpdate::Late);
             }
             let signer = job.work.signer().cloned();
             if announcer
-                .try_send(PendingAnnouncement { request: request.clone(), signer, events: update_tx.clone() })
+                .try_send(PendingJobAnnouncement { request: request.clone(), signer, events: update_tx.clone() })
                 .is_err()
             {
-                round.record(index, AnnounceEvent::NoResponse);
+                round.record(index, JobAnnouncerUpdate::NoResponse);
             }
         }
         drop(update_tx);
-        let view = AttemptNodeView { shared, last_failed: failed_node };
+        let view = AttemptNodeLookup { shared, last_failed: failed_node };
         let start = now();
         loop {
             let limit =
                 if round.has_candidate() { shared.settings.announce_timeout } else { shared.settings.attempt_timeout };
             let remaining = limit.min(deadline).saturating_sub(now().since(start));
-            let timer = if remaining.is_zero() { RoundTimer::Expired } else { RoundTimer::Running };
+            let timer = if remaining.is_zero() { AnnounceTimeoutState::Expired } else { AnnounceTimeoutState::Running };
             match round.decide(&view, timer) {
                 PlacementDecision::Wait => match timeout(remaining, update_rx.recv()).await {
                     Ok(Some((index, update))) => round.record(index, update),
@@ -135,16 +138,18 @@ impl Cluster {
                     Ok(None) => round.close(),
                     Err(_) => {}
                 },
-                PlacementDecision::NoNode => return Err(round.rejection().cloned().unwrap_or(AttemptError::NoNode)),
+                PlacementDecision::NoNode => {
+                    return Err(round.rejection().cloned().unwrap_or(NodeRequestError::NoNode));
+                }
                 PlacementDecision::Choose(candidates) => {
                     return shared
                         .choose(&candidates)
-                        .map(|index| (index, PlacedBy::Client))
-                        .ok_or(AttemptError::NoNode);
+                        .map(|index| (index, JobPlacementSource::Client))
+                        .ok_or(NodeRequestError::NoNode);
                 }
                 PlacementDecision::Placed(index) => {
                     shared.record_placement(index);
-                    return Ok((index, PlacedBy::Coordinator));
+                    return Ok((index, JobPlacementSource::Coordinator));
                 }
             }
         }
@@ -156,24 +161,24 @@ impl Cluster {
         job: &Job,
         index: NodeIndex,
         deadline: Duration,
-    ) -> Result<UploadResponse, AttemptError> {
+    ) -> Result<JobUploadResponse, NodeRequestError> {
         let shared = &*self.shared;
         let start = now();
         let permit = timeout(deadline, shared.upload_permits.acquire()).await;
-        let Ok(Ok(_permit)) = permit else { return Err(AttemptError::Timeout(deadline)) };
+        let Ok(Ok(_permit)) = permit else { return Err(NodeRequestError::Timeout(deadline)) };
         // Allow one extra second per MiB: on a home connection, the upload takes longer than the job.
         let upload_allowance = Duration::from_secs(job.image.len() as u64 >> 20);
         let limit = (shared.attempt_timeout() + upload_allowance).min(deadline.saturating_sub(now().since(start)));
         let node = &shared.nodes[index];
         let attempt_start = now();
         let upload = upload::upload(&shared.http, &node.url, job, &shared.settings);
-        let result = timeout(limit, upload).await.unwrap_or(Err(AttemptError::Timeout(limit)));
+        let result = timeout(limit, upload).await.unwrap_or(Err(NodeRequestError::Timeout(limit)));
         shared.record_latency(&result, node, attempt_start);
         result
     }
 }
 
-impl ClientState {
+impl ClusterClientState {
     /// Counts a job against the node before its reported load includes it.
     fn record_placement(&self, index: NodeIndex) {
         self.nodes[index].record_placement(now());
@@ -181,7 +186,7 @@ impl ClientState {
 
     /// Picks the least-loaded candidate, breaking ties randomly. The placement is recorded under the same lock, so
     /// concurrent callers account for each other.
-    fn choose(&self, candidates: &[Candidate]) -> Option<NodeIndex> {
+    fn choose(&self, candidates: &[PlacementCandidate]) -> Option<NodeIndex> {
         let mut rng = self.rng.lock();
         let choices =
             least_loaded(candidates, |candidate| self.nodes[candidate.index].unreported_jobs(candidate.sent_at));
@@ -202,11 +207,12 @@ impl ClientState {
     /// ignored.
     fn record_latency(
         &self,
-        result: &Result<UploadResponse, AttemptError>,
-        node: &KnownNode,
+        result: &Result<JobUploadResponse, NodeRequestError>,
+        node: &TrackedNodeState,
         attempt_start: MonotonicTime,
     ) {
-        let is_slow = matches!(result, Err(AttemptError::Timeout(_))) && node.health() == NodeHealth::Responsive;
+        let is_slow =
+            matches!(result, Err(NodeRequestError::Timeout(_))) && node.health() == NodeResponsiveness::Responsive;
         if result.is_ok() || is_slow {
             self.attempt_latencies.lock().record(now().since(attempt_start));
         }

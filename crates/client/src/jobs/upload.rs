@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::{Label, SealFormat, route};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use reqwest::header::HeaderMap;
 use reqwest::{Client, Url};
 
 use super::{Job, JobSpec};
-use crate::api::{AttemptError, ClientSettings, Signer, http};
+use crate::api::{ClientSettings, NodeRequestError, UserRequestSigner, http};
 
 /// The owner and access terms of a sealed image.
 #[derive(Clone, Debug)]
-pub struct Ownership {
+pub struct ImageOwnershipTerms {
     /// The owner's signer.
-    pub signer: Arc<Signer>,
+    pub signer: Arc<UserRequestSigner>,
     /// Recipients (by name or ID) and their view quotas. If empty, only the owner can open the image.
     pub to: Vec<(String, u64)>,
     /// When the rights expire.
@@ -30,7 +30,7 @@ pub struct Ownership {
 }
 
 /// A successful upload response.
-pub(super) struct UploadResponse {
+pub(super) struct JobUploadResponse {
     pub image: Bytes,
     /// The node that ran the job, if reported.
     pub node: Option<NodeId>,
@@ -44,7 +44,7 @@ pub(super) async fn upload(
     url: &str,
     job: &Job,
     settings: &ClientSettings,
-) -> Result<UploadResponse, AttemptError> {
+) -> Result<JobUploadResponse, NodeRequestError> {
     let url = job_url(url, job)?;
     let request = client.post(url.clone());
     let request = match signature(&url, job) {
@@ -61,13 +61,13 @@ pub(super) async fn upload(
     let micros = header(headers, route::JOB_MICROS).and_then(|text| text.parse().ok());
     let repeated = header(headers, route::REPEATED) == Some("true");
     let image = http::read_body(response, settings.answer_limit).await?;
-    Ok(UploadResponse { image, node, job_time: Duration::from_micros(micros.unwrap_or_default()), repeated })
+    Ok(JobUploadResponse { image, node, job_time: Duration::from_micros(micros.unwrap_or_default()), repeated })
 }
 
 /// Signs the upload if the job has a signer. Signatures expire after two minutes, so each attempt is signed separately.
 fn signature(url: &Url, job: &Job) -> Option<String> {
     let (signer, body) = match &job.work {
-        JobSpec::SealOwned(_, Ownership { signer, body, .. }) => (signer, *body),
+        JobSpec::SealOwned(_, ImageOwnershipTerms { signer, body, .. }) => (signer, *body),
         JobSpec::SignedLabel(_, signer) => (signer, BodyHash::from_body(&job.image)),
         JobSpec::Seal(_) | JobSpec::Label(_) => return None,
     };
@@ -79,10 +79,10 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-fn job_url(url: &str, job: &Job) -> Result<Url, AttemptError> {
+fn job_url(url: &str, job: &Job) -> Result<Url, NodeRequestError> {
     let (route, params) = match &job.work {
         JobSpec::Seal(form) => (route::SEAL, seal_params(*form, &job.name)),
-        JobSpec::SealOwned(form, Ownership { to, expires, leases_returnable, .. }) => {
+        JobSpec::SealOwned(form, ImageOwnershipTerms { to, expires, leases_returnable, .. }) => {
             let mut params = seal_params(*form, &job.name);
             if !to.is_empty() {
                 let rights: Vec<String> = to.iter().map(|(user, views)| format!("{user}={views}")).collect();
@@ -97,21 +97,22 @@ fn job_url(url: &str, job: &Job) -> Result<Url, AttemptError> {
         }
     };
     Url::parse_with_params(&format!("{url}{route}"), params)
-        .map_err(|error| AttemptError::BadAnswer(format!("invalid URL {url}: {error}")))
+        .map_err(|error| NodeRequestError::BadAnswer(format!("invalid URL {url}: {error}")))
 }
 
-fn seal_params(form: SealFormat, name: &str) -> Vec<(&'static str, String)> {
+fn seal_params(form: SealedImageEncoding, name: &str) -> Vec<(&'static str, String)> {
     let form = match form {
-        SealFormat::Compact => "compact",
-        SealFormat::Stored => "stored",
+        SealedImageEncoding::Compact => "compact",
+        SealedImageEncoding::Stored => "stored",
     };
     vec![("form", form.to_owned()), ("name", name.to_owned())]
 }
 
 /// Rejects user names that cannot be encoded. Label names are comma-separated, so a name containing a comma would be
 /// split in two.
-pub(super) fn validate_usernames(work: &JobSpec) -> Result<(), AttemptError> {
-    let (JobSpec::Label(Label { usernames, .. }) | JobSpec::SignedLabel(Label { usernames, .. }, _)) = work else {
+pub(super) fn validate_usernames(work: &JobSpec) -> Result<(), NodeRequestError> {
+    let (JobSpec::Label(ImageLabel { usernames, .. }) | JobSpec::SignedLabel(ImageLabel { usernames, .. }, _)) = work
+    else {
         return Ok(());
     };
     let is_invalid = |name: &&String| {
@@ -128,7 +129,7 @@ pub(super) fn validate_usernames(work: &JobSpec) -> Result<(), AttemptError> {
         None if usernames.is_empty() => "a label requires at least one user".into(),
         None => return Ok(()),
     };
-    Err(AttemptError::Refused(Box::new(Problem::new(ProblemCode::BadRequest, message))))
+    Err(NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::BadRequest, message))))
 }
 
 #[cfg(test)]
@@ -145,20 +146,22 @@ mod tests {
     fn url_encodes_operation_and_parameters() {
         let url = |work| job_url("http://127.0.0.1:8001", &job(work)).unwrap().to_string();
         assert_eq!(
-            url(JobSpec::Seal(SealFormat::Stored)),
+            url(JobSpec::Seal(SealedImageEncoding::Stored)),
             "http://127.0.0.1:8001/api/v1/images/seal?form=stored&name=my+cat+%26+dog.jpg"
         );
-        let secret = image_cloud_base::identity::UserSecret::from_bytes(&[1; 64]);
-        let signer = Arc::new(Signer::new(image_cloud_base::id::ClusterId([1; 32]), secret.public().user(), secret));
+        let secret = image_cloud_base::identity::UserPrivateKeys::from_bytes(&[1; 64]);
+        let signer =
+            Arc::new(UserRequestSigner::new(image_cloud_base::id::ClusterId([1; 32]), secret.public().user(), secret));
         let to = vec![("bob".to_owned(), 3), ("carol".to_owned(), 1)];
         let expires = Some(UnixMillis(1_700_000_000_000));
-        let ownership = Ownership { signer, to, expires, leases_returnable: true, body: BodyHash::from_body(b"") };
+        let ownership =
+            ImageOwnershipTerms { signer, to, expires, leases_returnable: true, body: BodyHash::from_body(b"") };
         assert_eq!(
-            url(JobSpec::SealOwned(SealFormat::Compact, ownership)),
+            url(JobSpec::SealOwned(SealedImageEncoding::Compact, ownership)),
             "http://127.0.0.1:8001/api/v1/images/seal?form=compact&name=my+cat+%26+dog.jpg&to=bob%3D3%2Ccarol%3D1\
              &expires=1700000000000&leases_returnable=true"
         );
-        let label = Label { usernames: vec!["alice".into(), "b&b".into()], quota: 5 };
+        let label = ImageLabel { usernames: vec!["alice".into(), "b&b".into()], quota: 5 };
         assert_eq!(url(JobSpec::Label(label)), "http://127.0.0.1:8001/api/v1/images/label?to=alice%2Cb%26b&quota=5");
     }
 
@@ -166,10 +169,10 @@ mod tests {
     fn invalid_usernames_are_rejected() {
         for names in [&["a,b"][..], &[""], &[" a"], &["a\n"], &[]] {
             let usernames = names.iter().map(|&name| name.to_owned()).collect();
-            let error = validate_usernames(&JobSpec::Label(Label { usernames, quota: 1 })).unwrap_err();
+            let error = validate_usernames(&JobSpec::Label(ImageLabel { usernames, quota: 1 })).unwrap_err();
             assert!(!error.is_retryable(), "{names:?}: {error}");
         }
         let usernames = vec!["José García".into()];
-        assert!(validate_usernames(&JobSpec::Label(Label { usernames, quota: 1 })).is_ok());
+        assert!(validate_usernames(&JobSpec::Label(ImageLabel { usernames, quota: 1 })).is_ok());
     }
 }

@@ -7,7 +7,7 @@ use image_cloud_base::config::secrets::{SecretDirectory, SecretsError, read_secr
 use image_cloud_base::id::{ImageId, UserId};
 use serde::{Deserialize, Serialize};
 
-use super::{Identity, KeyStore};
+use super::{KeyStore, UserIdentity};
 
 /// The subdirectory of the user's key directory that holds the catalog.
 const CATALOG_DIRECTORY: &str = "pictures";
@@ -27,7 +27,7 @@ pub struct CatalogEntry {
     pub header: String,
     /// The hash of the original, if known. Used to detect that an original is being shared again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub original: Option<OriginalHash>,
+    pub original: Option<OriginalImageHash>,
     /// The ID and recipient of the share link that the image was sealed for. Such an image has no sealed file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<(UserId, String)>,
@@ -35,15 +35,15 @@ pub struct CatalogEntry {
 
 /// The hash of an original image. It never leaves the owner's machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct OriginalHash(String);
+pub struct OriginalImageHash(String);
 
-impl OriginalHash {
-    pub fn from_bytes(original: &[u8]) -> OriginalHash {
-        OriginalHash(blake3::hash(original).to_string())
+impl OriginalImageHash {
+    pub fn from_bytes(original: &[u8]) -> OriginalImageHash {
+        OriginalImageHash(blake3::hash(original).to_string())
     }
 }
 
-impl Identity {
+impl UserIdentity {
     /// Durably saves a catalog entry, preserving any previously recorded hash of the original.
     pub fn save_catalog_entry(&self, entry: &CatalogEntry) -> Result<(), SecretsError> {
         let mut entry = entry.clone();

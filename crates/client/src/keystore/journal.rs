@@ -7,23 +7,23 @@ use std::io::{Read, Seek, Write};
 
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError};
 use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::protocol::rights::ImageAction;
+use image_cloud_base::protocol::rights::ImageRightsAction;
 use serde::{Deserialize, Serialize};
 
-use super::Identity;
+use super::UserIdentity;
 
 /// The maximum number of bytes read from an entry.
 const MAX_ENTRY_BYTES: u64 = 4096;
 
 /// A journal entry. Its file lock prevents the user's other processes from sending the same request.
 #[derive(Debug)]
-pub struct JournalEntry {
+pub struct RequestJournalEntry {
     directory: SecretDirectory,
     name: String,
     /// The request ID.
     pub id: RequestId,
     /// The requested action.
-    pub action: ImageAction,
+    pub action: ImageRightsAction,
     /// Whether the request may have been sent before.
     pub is_repeated: bool,
     /// Holds the file lock.
@@ -31,33 +31,33 @@ pub struct JournalEntry {
 }
 
 #[derive(Serialize, Deserialize)]
-struct JournalRecord {
+struct RequestJournalRecord {
     id: RequestId,
-    action: ImageAction,
+    action: ImageRightsAction,
 }
 
-impl JournalEntry {
+impl RequestJournalEntry {
     /// Locks and returns the pending entry for this action on `image`, or durably creates one with the ID `new_id`. A
     /// pending entry's action may have different parameters than `action`.
     pub fn acquire(
-        identity: &Identity,
+        identity: &UserIdentity,
         image: ImageId,
-        action: ImageAction,
+        action: ImageRightsAction,
         new_id: RequestId,
-    ) -> Result<JournalEntry, SecretsError> {
+    ) -> Result<RequestJournalEntry, SecretsError> {
         let directory = identity.directory.child("journal")?;
         let name = match action {
-            ImageAction::Lease { .. } => format!("{image}.lease"),
+            ImageRightsAction::Lease { .. } => format!("{image}.lease"),
             _ => image.to_string(),
         };
         let mut file = directory.open_locked(&name)?;
         let io_error = |source| SecretsError::Unusable { path: directory.path(&name), source };
         // Entries are written before the request is sent, so a torn entry was never used and can be overwritten.
-        if let Some(JournalRecord { id, action }) = read_record(&mut file).map_err(io_error)? {
-            return Ok(JournalEntry { directory, name, id, action, is_repeated: true, _file: file });
+        if let Some(RequestJournalRecord { id, action }) = read_record(&mut file).map_err(io_error)? {
+            return Ok(RequestJournalEntry { directory, name, id, action, is_repeated: true, _file: file });
         }
-        let mut line =
-            serde_json::to_vec(&JournalRecord { id: new_id, action }).expect("journal record should serialize to JSON");
+        let mut line = serde_json::to_vec(&RequestJournalRecord { id: new_id, action })
+            .expect("journal record should serialize to JSON");
         line.push(b'\n');
         let write = |file: &mut File| {
             file.set_len(0)?;
@@ -66,11 +66,11 @@ impl JournalEntry {
             file.sync_all()
         };
         write(&mut file).map_err(io_error)?;
-        Ok(JournalEntry { directory, name, id: new_id, action, is_repeated: false, _file: file })
+        Ok(RequestJournalEntry { directory, name, id: new_id, action, is_repeated: false, _file: file })
     }
 
     /// Whether a view of `image` was requested but the image has not been displayed or saved yet.
-    pub fn has_pending_view(identity: &Identity, image: ImageId) -> Result<bool, SecretsError> {
+    pub fn has_pending_view(identity: &UserIdentity, image: ImageId) -> Result<bool, SecretsError> {
         let directory = identity.directory.child("journal")?;
         Ok(std::fs::metadata(directory.path(&image.to_string())).is_ok_and(|metadata| metadata.len() > 0))
     }
@@ -81,7 +81,7 @@ impl JournalEntry {
     }
 }
 
-fn read_record(file: &mut File) -> std::io::Result<Option<JournalRecord>> {
+fn read_record(file: &mut File) -> std::io::Result<Option<RequestJournalRecord>> {
     let mut bytes = Vec::new();
     file.take(MAX_ENTRY_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes.strip_suffix(b"\n").and_then(|line| serde_json::from_slice(line).ok()))

@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError, read_secret};
 use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::identity::{SealContext, UserSecret, ViewKey, open, seal};
+use image_cloud_base::identity::{HpkeContext, UserPrivateKeys, ViewKey, open, seal};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::user::{PublicKey, UnixMillis};
 use image_cloud_base::time::format_local;
@@ -16,17 +16,17 @@ use image_cloud_base::units::format::pluralize;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::Identity;
+use super::UserIdentity;
 
 /// One user's leases on disk.
-pub struct LeaseStore<'a> {
+pub struct ViewLeaseStore<'a> {
     directory: SecretDirectory,
-    identity: &'a Identity,
+    identity: &'a UserIdentity,
 }
 
 /// An error from using a lease.
 #[derive(Debug, Error)]
-pub enum LeaseError {
+pub enum ViewLeaseError {
     #[error(transparent)]
     Store(#[from] SecretsError),
     #[error(
@@ -51,7 +51,7 @@ pub enum LeaseError {
 
 /// A set of views reserved for offline use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
+pub struct OfflineViewLease {
     /// The ID of the request that created the lease.
     pub id: RequestId,
     /// The number of views leased.
@@ -66,26 +66,26 @@ pub struct Lease {
 
 /// The leases of one image.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredLeases {
+pub struct StoredViewLeases {
     /// The image key and the other data released by a view.
     pub released: ViewKey,
     /// The leases, oldest first.
-    pub leases: Vec<Lease>,
+    pub leases: Vec<OfflineViewLease>,
 }
 
-impl<'a> LeaseStore<'a> {
+impl<'a> ViewLeaseStore<'a> {
     /// Opens the user's lease store.
     ///
     /// # Errors
     /// Fails if the directory cannot be created or is accessible to other accounts.
-    pub fn open(identity: &'a Identity) -> Result<LeaseStore<'a>, SecretsError> {
-        Ok(LeaseStore { directory: identity.directory.child("leases")?, identity })
+    pub fn open(identity: &'a UserIdentity) -> Result<ViewLeaseStore<'a>, SecretsError> {
+        Ok(ViewLeaseStore { directory: identity.directory.child("leases")?, identity })
     }
 
     /// Stores a lease. Does nothing if it is already stored.
-    pub fn add(&self, image: ImageId, view_key: ViewKey, lease: Lease) -> Result<(), LeaseError> {
+    pub fn add(&self, image: ImageId, view_key: ViewKey, lease: OfflineViewLease) -> Result<(), ViewLeaseError> {
         let _lock = self.directory.lock()?;
-        let mut stored = self.read(image)?.unwrap_or(StoredLeases { released: view_key, leases: Vec::new() });
+        let mut stored = self.read(image)?.unwrap_or(StoredViewLeases { released: view_key, leases: Vec::new() });
         if stored.leases.iter().any(|existing| existing.id == lease.id) {
             return Ok(());
         }
@@ -94,27 +94,27 @@ impl<'a> LeaseStore<'a> {
     }
 
     /// Returns the leases of an image.
-    pub fn get(&self, image: ImageId) -> Result<Option<StoredLeases>, LeaseError> {
+    pub fn get(&self, image: ImageId) -> Result<Option<StoredViewLeases>, ViewLeaseError> {
         let _lock = self.directory.lock()?;
         self.read(image)
     }
 
     /// Calls `use_key` with the key and, if it succeeds, durably spends one leased view. Returns its output and the
     /// number of views remaining.
-    pub fn spend<T, E: From<LeaseError>>(
+    pub fn spend<T, E: From<ViewLeaseError>>(
         &self,
         image: ImageId,
         now: UnixMillis,
         use_key: impl FnOnce(&ViewKey) -> Result<T, E>,
     ) -> Result<(T, u64), E> {
-        let _lock = self.directory.lock().map_err(LeaseError::Store)?;
+        let _lock = self.directory.lock().map_err(ViewLeaseError::Store)?;
         self.check_keys()?;
-        let mut stored = self.read(image)?.ok_or(LeaseError::None)?;
+        let mut stored = self.read(image)?.ok_or(ViewLeaseError::None)?;
         let index = lease_to_spend(&stored.leases, now)?;
         let output = use_key(&stored.released)?;
         stored.leases[index].left -= 1;
         self.write(image, &stored)?;
-        let is_valid = |lease: &&Lease| lease.until > now;
+        let is_valid = |lease: &&OfflineViewLease| lease.until > now;
         Ok((output, stored.leases.iter().filter(is_valid).map(|lease| lease.left).sum()))
     }
 
@@ -126,9 +126,9 @@ impl<'a> LeaseStore<'a> {
         views: u64,
         now: UnixMillis,
         new_id: RequestId,
-    ) -> Result<(Lease, RequestId, u64), LeaseError> {
+    ) -> Result<(OfflineViewLease, RequestId, u64), ViewLeaseError> {
         let _lock = self.directory.lock()?;
-        let mut stored = self.read(image)?.ok_or(LeaseError::None)?;
+        let mut stored = self.read(image)?.ok_or(ViewLeaseError::None)?;
         if let Some(lease) = stored.leases.iter().find(|lease| lease.returning.is_some())
             && let Some((id, views)) = lease.returning
         {
@@ -137,7 +137,7 @@ impl<'a> LeaseStore<'a> {
         let index = lease_to_spend(&stored.leases, now)?;
         let lease = &mut stored.leases[index];
         if views == 0 || views > lease.left {
-            return Err(LeaseError::NotSoMany { left: lease.left, asked: views });
+            return Err(ViewLeaseError::NotSoMany { left: lease.left, asked: views });
         }
         lease.left -= views;
         lease.returning = Some((new_id, views));
@@ -148,7 +148,7 @@ impl<'a> LeaseStore<'a> {
 
     /// Completes a return. Unless `accepted` is set, the cluster rejected the return and the views are restored to the
     /// lease.
-    pub fn finish_return(&self, image: ImageId, request: RequestId, accepted: bool) -> Result<(), LeaseError> {
+    pub fn finish_return(&self, image: ImageId, request: RequestId, accepted: bool) -> Result<(), ViewLeaseError> {
         let _lock = self.directory.lock()?;
         let Some(mut stored) = self.read(image)? else { return Ok(()) };
         for lease in &mut stored.leases {
@@ -163,53 +163,58 @@ impl<'a> LeaseStore<'a> {
 
     /// Reseals all leases to the user's new key. Returns the store's file lock, which prevents other processes from
     /// writing a lease under the old key.
-    pub(super) fn reseal(&self, recipient_key: &PublicKey) -> Result<File, LeaseError> {
+    pub(super) fn reseal(&self, recipient_key: &PublicKey) -> Result<File, ViewLeaseError> {
         let lock = self.directory.lock()?;
         for image in self.directory.names()?.iter().filter_map(|name| name.parse().ok()) {
             match self.read(image) {
                 Ok(Some(stored)) => self.write_to(image, &stored, recipient_key)?,
                 Ok(None) => {}
                 // An unreadable lease is already unusable and must not block the rotation of compromised keys.
-                Err(error @ LeaseError::Unreadable { .. }) => log::warn!("{error}"),
+                Err(error @ ViewLeaseError::Unreadable { .. }) => log::warn!("{error}"),
                 Err(error) => return Err(error),
             }
         }
         Ok(lock)
     }
 
-    fn seal_context(&self, image: ImageId) -> SealContext {
+    fn seal_context(&self, image: ImageId) -> HpkeContext {
         let signer = self.identity.signer();
-        SealContext::Lease { cluster: signer.cluster, image, user: signer.user }
+        HpkeContext::Lease { cluster: signer.cluster, image, user: signer.user }
     }
 
-    fn read(&self, image: ImageId) -> Result<Option<StoredLeases>, LeaseError> {
+    fn read(&self, image: ImageId) -> Result<Option<StoredViewLeases>, ViewLeaseError> {
         let name = image.to_string();
         if !self.directory.has(&name) {
             return Ok(None);
         }
         let text = read_secret(&self.directory.path(&name))?;
         let sealed = BASE64_STANDARD.decode(text.trim()).ok();
-        let try_unseal = |secret: &UserSecret| open(sealed.as_deref()?, secret, &self.seal_context(image));
+        let try_unseal = |secret: &UserPrivateKeys| open(sealed.as_deref()?, secret, &self.seal_context(image));
         let plaintext = self.identity.secrets().find_map(try_unseal).map(zeroize::Zeroizing::new);
         let stored = plaintext.and_then(|plaintext| codec::decode(&plaintext).ok());
-        stored.map(Some).ok_or(LeaseError::Unreadable { image })
+        stored.map(Some).ok_or(ViewLeaseError::Unreadable { image })
     }
 
     /// Fails if another process has replaced the user's keys.
-    fn check_keys(&self) -> Result<(), LeaseError> {
+    fn check_keys(&self) -> Result<(), ViewLeaseError> {
         if self.identity.is_current()? {
             return Ok(());
         }
-        Err(LeaseError::KeysReplaced { name: self.identity.name().to_owned() })
+        Err(ViewLeaseError::KeysReplaced { name: self.identity.name().to_owned() })
     }
 
-    fn write(&self, image: ImageId, stored: &StoredLeases) -> Result<(), LeaseError> {
+    fn write(&self, image: ImageId, stored: &StoredViewLeases) -> Result<(), ViewLeaseError> {
         self.check_keys()?;
         self.write_to(image, stored, &self.identity.signer().keys().agreement)
     }
 
-    fn write_to(&self, image: ImageId, stored: &StoredLeases, recipient_key: &PublicKey) -> Result<(), LeaseError> {
-        let unreadable = || LeaseError::Unreadable { image };
+    fn write_to(
+        &self,
+        image: ImageId,
+        stored: &StoredViewLeases,
+        recipient_key: &PublicKey,
+    ) -> Result<(), ViewLeaseError> {
+        let unreadable = || ViewLeaseError::Unreadable { image };
         let plaintext = zeroize::Zeroizing::new(codec::encode(stored).map_err(|_| unreadable())?);
         let sealed = seal(&plaintext, recipient_key, &self.seal_context(image)).ok_or_else(unreadable)?;
         Ok(self.directory.write(&image.to_string(), &BASE64_STANDARD.encode(sealed))?)
@@ -217,14 +222,14 @@ impl<'a> LeaseStore<'a> {
 }
 
 /// Returns the index of the earliest-expiring valid lease that has views left.
-fn lease_to_spend(leases: &[Lease], now: UnixMillis) -> Result<usize, LeaseError> {
+fn lease_to_spend(leases: &[OfflineViewLease], now: UnixMillis) -> Result<usize, ViewLeaseError> {
     let non_empty = || leases.iter().enumerate().filter(|(_, lease)| lease.left > 0);
     let valid = non_empty().filter(|(_, lease)| lease.until > now).min_by_key(|(_, lease)| lease.until);
     if let Some((index, _)) = valid {
         return Ok(index);
     }
     match non_empty().map(|(_, lease)| lease.until).max() {
-        Some(expired_at) => Err(LeaseError::Expired { until: expired_at }),
-        None => Err(LeaseError::Spent),
+        Some(expired_at) => Err(ViewLeaseError::Expired { until: expired_at }),
+        None => Err(ViewLeaseError::Spent),
     }
 }

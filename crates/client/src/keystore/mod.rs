@@ -15,20 +15,20 @@ use std::iter;
 use std::path::Path;
 use std::sync::OnceLock;
 
-pub use catalog::{CatalogEntry, OriginalHash};
+pub use catalog::{CatalogEntry, OriginalImageHash};
 pub use clusters::require_single_cluster;
-pub use journal::JournalEntry;
-pub use leases::{Lease, LeaseError, LeaseStore, StoredLeases};
+pub use journal::RequestJournalEntry;
+pub use leases::{OfflineViewLease, StoredViewLeases, ViewLeaseError, ViewLeaseStore};
 
 use image_cloud_base::config::secrets::{
-    IdentityFile, Passphrase, SECRET_BYTES, SecretDirectory, SecretsError, random_bytes, read_secret,
+    Passphrase, SECRET_BYTES, SecretDirectory, SecretsError, UserIdentityFile, random_bytes, read_secret,
 };
 use image_cloud_base::id::{ClusterId, UserId};
-use image_cloud_base::identity::UserSecret;
-use image_cloud_base::protocol::user::UserKeys;
+use image_cloud_base::identity::UserPrivateKeys;
+use image_cloud_base::protocol::user::UserPublicKeys;
 use image_cloud_base::time::unix_millis;
 
-use crate::api::Signer;
+use crate::api::UserRequestSigner;
 
 const IDENTITY_FILE: &str = "identity.toml";
 const REGISTERING_FILE: &str = "registering.toml";
@@ -49,15 +49,15 @@ pub type PassphrasePrompt<'a> = &'a dyn Fn(&str) -> Result<Passphrase, SecretsEr
 
 /// One user's keys.
 #[derive(Debug)]
-pub struct Identity {
+pub struct UserIdentity {
     pub(super) directory: SecretDirectory,
-    file: IdentityFile,
-    signer: Signer,
+    file: UserIdentityFile,
+    signer: UserRequestSigner,
     passphrase: Option<Passphrase>,
-    next: Option<UserSecret>,
+    next: Option<UserPrivateKeys>,
     /// Replaced keys, newest first. They unseal older data, and become current again if the cluster is restored from an
     /// older backup. Loaded lazily because passphrase key derivation is slow.
-    replaced: OnceLock<Vec<UserSecret>>,
+    replaced: OnceLock<Vec<UserPrivateKeys>>,
 }
 
 impl KeyStore {
@@ -104,10 +104,15 @@ impl KeyStore {
     ///
     /// # Errors
     /// Fails if the keys are missing or unreadable, or if the passphrase is wrong.
-    pub fn load(&self, cluster: ClusterId, name: &str, prompt: PassphrasePrompt<'_>) -> Result<Identity, SecretsError> {
+    pub fn load(
+        &self,
+        cluster: ClusterId,
+        name: &str,
+        prompt: PassphrasePrompt<'_>,
+    ) -> Result<UserIdentity, SecretsError> {
         let directory = self.user_directory(cluster, name)?;
         let file = read_identity_file(&directory.path(IDENTITY_FILE))?;
-        let identity = Identity::unlock(directory, file, prompt)?;
+        let identity = UserIdentity::unlock(directory, file, prompt)?;
         if identity.signer.cluster != cluster {
             return Err(SecretsError::NoIdentity { path: identity.directory.path(IDENTITY_FILE) });
         }
@@ -124,7 +129,7 @@ impl KeyStore {
         name: &str,
         passphrase: Option<&Passphrase>,
         prompt: PassphrasePrompt<'_>,
-    ) -> Result<Identity, SecretsError> {
+    ) -> Result<UserIdentity, SecretsError> {
         let directory = self.user_directory(cluster, name)?;
         let _lock = directory.lock()?;
         if directory.has(IDENTITY_FILE) {
@@ -134,26 +139,26 @@ impl KeyStore {
             let mut file = read_identity_file(&directory.path(REGISTERING_FILE))?;
             if let (Some(passphrase), false) = (passphrase, file.is_encrypted()) {
                 // The first attempt had no passphrase, so encrypt its keys now.
-                file = IdentityFile::new(cluster, file.user, name, &*file.secret(None)?, Some(passphrase))?;
+                file = UserIdentityFile::new(cluster, file.user, name, &*file.secret(None)?, Some(passphrase))?;
                 directory.write(REGISTERING_FILE, &file.text())?;
             }
-            return Identity::unlock(directory, file, prompt);
+            return UserIdentity::unlock(directory, file, prompt);
         }
         let bytes = zeroize::Zeroizing::new(random_bytes::<SECRET_BYTES>()?);
-        let secret = UserSecret::from_bytes(&bytes);
+        let secret = UserPrivateKeys::from_bytes(&bytes);
         let user = secret.public().user();
-        let file = IdentityFile::new(cluster, user, name, &bytes, passphrase)?;
+        let file = UserIdentityFile::new(cluster, user, name, &bytes, passphrase)?;
         directory.write(REGISTERING_FILE, &file.text())?;
-        let signer = Signer::new(cluster, user, secret);
+        let signer = UserRequestSigner::new(cluster, user, secret);
         let (passphrase, replaced) = (passphrase.cloned(), OnceLock::new());
-        Ok(Identity { directory, file, signer, passphrase, next: None, replaced })
+        Ok(UserIdentity { directory, file, signer, passphrase, next: None, replaced })
     }
 
     /// Imports an exported key file.
     ///
     /// # Errors
     /// Fails if the file contains no keys, or if keys already exist for that name.
-    pub fn import(&self, path: &Path) -> Result<IdentityFile, SecretsError> {
+    pub fn import(&self, path: &Path) -> Result<UserIdentityFile, SecretsError> {
         let mut file = read_identity_file(path)?;
         if image_cloud_base::protocol::user::check_name(&file.name).is_err() {
             return Err(SecretsError::NoIdentity { path: path.to_owned() });
@@ -171,23 +176,23 @@ impl KeyStore {
     }
 }
 
-impl Identity {
+impl UserIdentity {
     fn unlock(
         directory: SecretDirectory,
-        file: IdentityFile,
+        file: UserIdentityFile,
         prompt: PassphrasePrompt<'_>,
-    ) -> Result<Identity, SecretsError> {
+    ) -> Result<UserIdentity, SecretsError> {
         let passphrase = file.is_encrypted().then(|| prompt(&file.name)).transpose()?;
-        let decrypt = |file: &IdentityFile| Ok(UserSecret::from_bytes(&*file.secret(passphrase.as_ref())?));
+        let decrypt = |file: &UserIdentityFile| Ok(UserPrivateKeys::from_bytes(&*file.secret(passphrase.as_ref())?));
         let next = match directory.has(ROTATING_FILE) {
             true => Some(decrypt(&read_identity_file(&directory.path(ROTATING_FILE))?)?),
             false => None,
         };
-        let signer = Signer::new(file.cluster, file.user, decrypt(&file)?);
-        Ok(Identity { directory, file, signer, passphrase, next, replaced: OnceLock::new() })
+        let signer = UserRequestSigner::new(file.cluster, file.user, decrypt(&file)?);
+        Ok(UserIdentity { directory, file, signer, passphrase, next, replaced: OnceLock::new() })
     }
 
-    pub fn signer(&self) -> &Signer {
+    pub fn signer(&self) -> &UserRequestSigner {
         &self.signer
     }
 
@@ -201,18 +206,18 @@ impl Identity {
     }
 
     /// The key file as stored on disk, for export.
-    pub fn file(&self) -> &IdentityFile {
+    pub fn file(&self) -> &UserIdentityFile {
         &self.file
     }
 
     /// The new public keys of a pending rotation.
-    pub fn next(&self) -> Option<UserKeys> {
-        self.next.as_ref().map(UserSecret::public)
+    pub fn next(&self) -> Option<UserPublicKeys> {
+        self.next.as_ref().map(UserPrivateKeys::public)
     }
 
     /// A signer that uses the new keys of a pending rotation.
-    pub fn next_signer(&self) -> Option<Signer> {
-        Some(Signer::new(self.signer.cluster, self.signer.user, self.next.clone()?))
+    pub fn next_signer(&self) -> Option<UserRequestSigner> {
+        Some(UserRequestSigner::new(self.signer.cluster, self.signer.user, self.next.clone()?))
     }
 
     /// Whether the keys on disk still match the loaded keys. Another process may have replaced them.
@@ -221,7 +226,7 @@ impl Identity {
     }
 
     /// Returns every key that the user's data may be sealed to: current, pending and replaced.
-    pub fn secrets(&self) -> impl Iterator<Item = &UserSecret> {
+    pub fn secrets(&self) -> impl Iterator<Item = &UserPrivateKeys> {
         let previous = iter::once_with(|| self.replaced()).flatten();
         iter::once(self.signer.secret()).chain(&self.next).chain(previous)
     }
@@ -240,20 +245,20 @@ impl Identity {
     }
 
     /// Returns the replaced keys, newest first.
-    pub fn replaced(&self) -> &[UserSecret] {
+    pub fn replaced(&self) -> &[UserPrivateKeys] {
         self.replaced.get_or_init(|| {
             let names = self.replaced_files();
             let read_key = |name: &String| {
                 let file = read_identity_file(&self.directory.path(name)).ok()?;
-                Some(UserSecret::from_bytes(&*file.secret(self.passphrase.as_ref()).ok()?))
+                Some(UserPrivateKeys::from_bytes(&*file.secret(self.passphrase.as_ref()).ok()?))
             };
             names.iter().take(MAX_REPLACED_KEYS).filter_map(read_key).collect()
         })
     }
 
     /// Switches to signing with a replaced key, for when that is the key the cluster has on record.
-    pub fn revert_to(&mut self, secret: UserSecret) {
-        self.signer = Signer::new(self.signer.cluster, self.signer.user, secret);
+    pub fn revert_to(&mut self, secret: UserPrivateKeys) {
+        self.signer = UserRequestSigner::new(self.signer.cluster, self.signer.user, secret);
     }
 
     /// Commits the new keys under their final name. Call this once the cluster has registered them for `user`.
@@ -269,9 +274,9 @@ impl Identity {
             // New keys for an existing name keep the original user ID.
             let (cluster, secret) = (self.signer.cluster, self.signer.secret().clone());
             let bytes = zeroize::Zeroizing::new(secret.to_bytes());
-            self.file = IdentityFile::new(cluster, user, &self.file.name, &bytes, self.passphrase.as_ref())?;
+            self.file = UserIdentityFile::new(cluster, user, &self.file.name, &bytes, self.passphrase.as_ref())?;
             self.directory.write(REGISTERING_FILE, &self.file.text())?;
-            self.signer = Signer::new(cluster, user, secret);
+            self.signer = UserRequestSigner::new(cluster, user, secret);
         }
         self.directory.rename(REGISTERING_FILE, IDENTITY_FILE)
     }
@@ -283,7 +288,7 @@ impl Identity {
 
     /// Generates new keys and persists them next to the current ones. The keys of a pending rotation are reused because
     /// the cluster may already have accepted them.
-    pub fn prepare_rotation(&mut self) -> Result<UserKeys, SecretsError> {
+    pub fn prepare_rotation(&mut self) -> Result<UserPublicKeys, SecretsError> {
         if let Some(next) = self.next() {
             return Ok(next);
         }
@@ -292,10 +297,10 @@ impl Identity {
             return Err(SecretsError::KeysExist { path: self.directory.path(ROTATING_FILE) });
         }
         let bytes = zeroize::Zeroizing::new(random_bytes::<SECRET_BYTES>()?);
-        let IdentityFile { cluster, user, name, .. } = &self.file;
-        let file = IdentityFile::new(*cluster, *user, name, &bytes, self.passphrase.as_ref())?;
+        let UserIdentityFile { cluster, user, name, .. } = &self.file;
+        let file = UserIdentityFile::new(*cluster, *user, name, &bytes, self.passphrase.as_ref())?;
         self.directory.write(ROTATING_FILE, &file.text())?;
-        let next = UserSecret::from_bytes(&bytes);
+        let next = UserPrivateKeys::from_bytes(&bytes);
         let keys = next.public();
         self.next = Some(next);
         Ok(keys)
@@ -306,30 +311,30 @@ impl Identity {
     ///
     /// # Errors
     /// Fails on an I/O error or if a lease cannot be read.
-    pub fn finish_rotation(&mut self) -> Result<(), LeaseError> {
+    pub fn finish_rotation(&mut self) -> Result<(), ViewLeaseError> {
         let Some(next) = self.next.clone() else { return Ok(()) };
         let _lock = self.directory.lock()?;
         // Another process may have finished this rotation and started the next one.
-        let replaced_error = || LeaseError::KeysReplaced { name: self.file.name.clone() };
+        let replaced_error = || ViewLeaseError::KeysReplaced { name: self.file.name.clone() };
         if !self.is_current()? || !self.directory.has(ROTATING_FILE) {
             return Err(replaced_error());
         }
         let file = read_identity_file(&self.directory.path(ROTATING_FILE))?;
-        if UserSecret::from_bytes(&*file.secret(self.passphrase.as_ref())?) != next {
+        if UserPrivateKeys::from_bytes(&*file.secret(self.passphrase.as_ref())?) != next {
             return Err(replaced_error());
         }
-        let _lease_lock = LeaseStore::open(self)?.reseal(&next.public().agreement)?;
+        let _lease_lock = ViewLeaseStore::open(self)?.reseal(&next.public().agreement)?;
         // Retain the old keys, since existing data may be sealed to them. The file names sort chronologically.
         self.directory.write(&format!("{REPLACED_KEY_PREFIX}{:015}.toml", unix_millis()), &self.file.text())?;
         self.directory.rename(ROTATING_FILE, IDENTITY_FILE)?;
-        self.signer = Signer::new(file.cluster, file.user, next);
+        self.signer = UserRequestSigner::new(file.cluster, file.user, next);
         (self.file, self.next, self.replaced) = (file, None, OnceLock::new());
         Ok(())
     }
 }
 
-fn read_identity_file(path: &Path) -> Result<IdentityFile, SecretsError> {
-    IdentityFile::parse(&read_secret(path)?).ok_or_else(|| SecretsError::NoIdentity { path: path.to_owned() })
+fn read_identity_file(path: &Path) -> Result<UserIdentityFile, SecretsError> {
+    UserIdentityFile::parse(&read_secret(path)?).ok_or_else(|| SecretsError::NoIdentity { path: path.to_owned() })
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::identity::ViewKey;
-use image_cloud_base::protocol::rights::ImageAction;
+use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::user::UnixMillis;
 
 use super::*;
@@ -21,7 +21,7 @@ fn temp_store() -> (tempfile::TempDir, KeyStore) {
     (directory, store)
 }
 
-fn register_user(store: &KeyStore, name: &str) -> Identity {
+fn register_user(store: &KeyStore, name: &str) -> UserIdentity {
     let mut identity = store.prepare(CLUSTER, name, None, &no_passphrase).unwrap();
     identity.finish_registration(identity.user()).unwrap();
     identity
@@ -87,7 +87,7 @@ fn interrupted_rotation_resumes_with_new_keys() {
     let alice = store.load(CLUSTER, "alice", &no_passphrase).unwrap();
     assert_eq!((alice.signer().keys(), alice.next()), (new_keys, None));
     assert_eq!(alice.user(), old_keys.user(), "the user ID should not change");
-    let stored = LeaseStore::open(&alice).unwrap().get(IMAGE).unwrap().unwrap();
+    let stored = ViewLeaseStore::open(&alice).unwrap().get(IMAGE).unwrap().unwrap();
     assert_eq!(stored.leases[0].left, 2, "leases should be readable with the new keys");
 }
 
@@ -129,7 +129,9 @@ fn exported_keys_can_be_imported_once() {
 fn pending_view_reuses_request_id_until_closed() {
     let (directory, store) = temp_store();
     let bob = register_user(&store, "bob");
-    let acquire = |number: u8| JournalEntry::acquire(&bob, IMAGE, ImageAction::View, RequestId([number; 16])).unwrap();
+    let acquire = |number: u8| {
+        RequestJournalEntry::acquire(&bob, IMAGE, ImageRightsAction::View, RequestId([number; 16])).unwrap()
+    };
     let first = acquire(1);
     assert!(!first.is_repeated);
     drop(first);
@@ -153,7 +155,9 @@ fn pending_view_reuses_request_id_until_closed() {
 fn journal_lock_serializes_concurrent_requests() {
     let (directory, store) = temp_store();
     let bob = register_user(&store, "bob");
-    let acquire = |number: u8| JournalEntry::acquire(&bob, IMAGE, ImageAction::View, RequestId([number; 16])).unwrap();
+    let acquire = |number: u8| {
+        RequestJournalEntry::acquire(&bob, IMAGE, ImageRightsAction::View, RequestId([number; 16])).unwrap()
+    };
     let first = acquire(1);
     let entry_path = directory.path().join(format!("keys/abababababababab/bob/journal/{IMAGE}"));
     let lock_result = fs::File::open(entry_path).unwrap().try_lock();
@@ -170,13 +174,13 @@ fn view_key() -> ViewKey {
     ViewKey { data_key: [7; 32], media_type: "image/jpeg".into(), name: "cat.jpg".into() }
 }
 
-fn add_lease(identity: &Identity, number: u8, views: u64, until: UnixMillis) {
-    let lease = Lease { id: RequestId([number; 16]), views, left: views, until, returning: None };
-    LeaseStore::open(identity).unwrap().add(IMAGE, view_key(), lease).unwrap();
+fn add_lease(identity: &UserIdentity, number: u8, views: u64, until: UnixMillis) {
+    let lease = OfflineViewLease { id: RequestId([number; 16]), views, left: views, until, returning: None };
+    ViewLeaseStore::open(identity).unwrap().add(IMAGE, view_key(), lease).unwrap();
 }
 
-fn spend(store: &LeaseStore<'_>, now: u64) -> Result<u64, LeaseError> {
-    store.spend(IMAGE, UnixMillis(now), |key| Ok::<_, LeaseError>(key.data_key)).map(|(_, left)| left)
+fn spend(store: &ViewLeaseStore<'_>, now: u64) -> Result<u64, ViewLeaseError> {
+    store.spend(IMAGE, UnixMillis(now), |key| Ok::<_, ViewLeaseError>(key.data_key)).map(|(_, left)| left)
 }
 
 /// A process that still holds the old keys must not seal to them, or the data would be unreadable.
@@ -190,42 +194,43 @@ fn stale_keys_cannot_write_leases() {
     let mut mid_rotation = store.load(CLUSTER, "bob", &no_passphrase).unwrap();
     current.finish_rotation().unwrap();
     assert!(
-        matches!(mid_rotation.finish_rotation(), Err(LeaseError::KeysReplaced { .. })),
+        matches!(mid_rotation.finish_rotation(), Err(ViewLeaseError::KeysReplaced { .. })),
         "another process has finished this rotation"
     );
     current.prepare_rotation().unwrap();
     assert!(
-        matches!(mid_rotation.finish_rotation(), Err(LeaseError::KeysReplaced { .. })),
+        matches!(mid_rotation.finish_rotation(), Err(ViewLeaseError::KeysReplaced { .. })),
         "another rotation has started"
     );
     let current = store.load(CLUSTER, "bob", &no_passphrase).unwrap();
-    let lease = Lease { id: RequestId([2; 16]), views: 1, left: 1, until: UnixMillis(1_000), returning: None };
+    let lease =
+        OfflineViewLease { id: RequestId([2; 16]), views: 1, left: 1, until: UnixMillis(1_000), returning: None };
     for identity in [&stale, &mid_rotation] {
-        let leases = LeaseStore::open(identity).unwrap();
+        let leases = ViewLeaseStore::open(identity).unwrap();
         assert!(leases.add(IMAGE, view_key(), lease.clone()).is_err());
         assert!(spend(&leases, 1).is_err());
     }
-    assert_eq!(spend(&LeaseStore::open(&current).unwrap(), 1).unwrap(), 1, "no views should be lost");
+    assert_eq!(spend(&ViewLeaseStore::open(&current).unwrap(), 1).unwrap(), 1, "no views should be lost");
 }
 
 #[test]
 fn leased_views_are_spendable_until_expiry() {
     let (_directory, store) = temp_store();
     let bob = register_user(&store, "bob");
-    let leases = LeaseStore::open(&bob).unwrap();
-    assert!(matches!(spend(&leases, 0), Err(LeaseError::None)));
+    let leases = ViewLeaseStore::open(&bob).unwrap();
+    assert!(matches!(spend(&leases, 0), Err(ViewLeaseError::None)));
     add_lease(&bob, 1, 2, UnixMillis(1000));
     add_lease(&bob, 1, 2, UnixMillis(1000));
     assert_eq!(spend(&leases, 0).unwrap(), 1, "a duplicate lease should be ignored");
-    let result = leases.spend(IMAGE, UnixMillis(0), |_| Err::<(), _>(LeaseError::Spent));
+    let result = leases.spend(IMAGE, UnixMillis(0), |_| Err::<(), _>(ViewLeaseError::Spent));
     assert!(result.is_err(), "the callback's error should be propagated");
     assert_eq!(leases.get(IMAGE).unwrap().unwrap().leases[0].left, 1, "a failed open should not spend a view");
-    assert!(matches!(spend(&leases, 1000), Err(LeaseError::Expired { until: UnixMillis(1000) })));
+    assert!(matches!(spend(&leases, 1000), Err(ViewLeaseError::Expired { until: UnixMillis(1000) })));
     add_lease(&bob, 2, 1, UnixMillis(3000));
     assert_eq!(spend(&leases, 2000).unwrap(), 0, "the view should come from the unexpired lease");
-    assert!(matches!(spend(&leases, 2000), Err(LeaseError::Expired { .. })));
+    assert!(matches!(spend(&leases, 2000), Err(ViewLeaseError::Expired { .. })));
     assert_eq!(spend(&leases, 999).unwrap(), 0);
-    assert!(matches!(spend(&leases, 999), Err(LeaseError::Spent)));
+    assert!(matches!(spend(&leases, 999), Err(ViewLeaseError::Spent)));
 }
 
 #[test]
@@ -234,24 +239,24 @@ fn foreign_or_tampered_lease_is_unreadable() {
     let (bob, mallory) = (register_user(&store, "bob"), register_user(&store, "mallory"));
     add_lease(&bob, 1, 2, UnixMillis(1000));
     let lease_path = |name: &str| directory.path().join(format!("keys/abababababababab/{name}/leases/{IMAGE}"));
-    LeaseStore::open(&mallory).unwrap();
+    ViewLeaseStore::open(&mallory).unwrap();
     fs::copy(lease_path("bob"), lease_path("mallory")).unwrap();
-    let stolen = LeaseStore::open(&mallory).unwrap().get(IMAGE);
-    assert!(matches!(stolen, Err(LeaseError::Unreadable { .. })));
+    let stolen = ViewLeaseStore::open(&mallory).unwrap().get(IMAGE);
+    assert!(matches!(stolen, Err(ViewLeaseError::Unreadable { .. })));
     let mut text = fs::read_to_string(lease_path("bob")).unwrap().into_bytes();
     text[80] = if text[80] == b'A' { b'B' } else { b'A' };
     fs::write(lease_path("bob"), text).unwrap();
-    assert!(matches!(LeaseStore::open(&bob).unwrap().get(IMAGE), Err(LeaseError::Unreadable { .. })));
+    assert!(matches!(ViewLeaseStore::open(&bob).unwrap().get(IMAGE), Err(ViewLeaseError::Unreadable { .. })));
 }
 
 #[test]
 fn returned_views_are_withheld_and_restored_on_rejection() {
     let (_directory, store) = temp_store();
     let bob = register_user(&store, "bob");
-    let leases = LeaseStore::open(&bob).unwrap();
+    let leases = ViewLeaseStore::open(&bob).unwrap();
     add_lease(&bob, 1, 3, UnixMillis(1000));
     let begin_return = |views, id: u8| leases.begin_return(IMAGE, views, UnixMillis(0), RequestId([id; 16]));
-    assert!(matches!(begin_return(4, 8), Err(LeaseError::NotSoMany { left: 3, asked: 4 })));
+    assert!(matches!(begin_return(4, 8), Err(ViewLeaseError::NotSoMany { left: 3, asked: 4 })));
     let (lease, request, views) = begin_return(2, 8).unwrap();
     assert_eq!((lease.id, request, views), (RequestId([1; 16]), RequestId([8; 16]), 2));
     assert_eq!(spend(&leases, 0).unwrap(), 0);
@@ -261,5 +266,5 @@ fn returned_views_are_withheld_and_restored_on_rejection() {
     assert_eq!(leases.get(IMAGE).unwrap().unwrap().leases[0].left, 2);
     let (_, request, _) = begin_return(2, 9).unwrap();
     leases.finish_return(IMAGE, request, true).unwrap();
-    assert!(matches!(spend(&leases, 0), Err(LeaseError::Spent)));
+    assert!(matches!(spend(&leases, 0), Err(ViewLeaseError::Spent)));
 }

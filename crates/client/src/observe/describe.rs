@@ -1,15 +1,15 @@
 //! Pure formatting of elections and events as user-facing sentences.
 
-use image_cloud_base::id::{Load, NodeId};
+use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::election::{CandidateStatus, ElectionCause, ElectionResult};
-use image_cloud_base::protocol::event::{Event, EventKind};
-use image_cloud_base::protocol::network_faults::{self, LinkFault};
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::network_faults::{self, NetworkLinkFault};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::units::format::format_list;
 
 /// Describes in one sentence which node became coordinator, in which term, and why.
 pub fn describe_coordinator(result: &ElectionResult) -> String {
-    let Leadership { term, node } = result.coordinator;
+    let ElectedCoordinator { term, node } = result.coordinator;
     format!("Node {node} became coordinator in term {term}{}.", describe_election_reason(result))
 }
 
@@ -80,7 +80,7 @@ pub fn describe_win(result: &ElectionResult) -> Option<String> {
     let Some(min_load) = rivals().map(|standing| standing.load).min() else {
         return Some("was the only eligible candidate".to_owned());
     };
-    let compare_loads = |min_load: Load| format!("{} vs. {min_load}", winner.load);
+    let compare_loads = |min_load: NodeLoad| format!("{} vs. {min_load}", winner.load);
     Some(match winner.load.cmp(&min_load) {
         std::cmp::Ordering::Less => format!("had the lowest load ({})", compare_loads(min_load)),
         std::cmp::Ordering::Equal => format!("won the tie for the lowest load ({min_load})"),
@@ -99,36 +99,37 @@ pub fn describe_win(result: &ElectionResult) -> Option<String> {
 }
 
 /// Describes an event in one sentence. Returns `None` for events of interest only to developers.
-pub fn describe_event(event: &Event) -> Option<String> {
+pub fn describe_event(event: &NodeEvent) -> Option<String> {
     let node = event.node;
     match &event.what {
-        EventKind::Elected(result) => Some(describe_coordinator(result)),
-        EventKind::StateChanged { from, to, why: reason } => match (from, to) {
+        NodeEventKind::Elected(result) => Some(describe_coordinator(result)),
+        NodeEventKind::StateChanged { from, to, why: reason } => match (from, to) {
             (_, NodeState::Failed) => Some(format!("Node {node} failed: {reason}.")),
             (NodeState::Failed, NodeState::Recovering) => Some(format!("Node {node} is back and catching up.")),
             (_, NodeState::Recovering) => None,
             (_, NodeState::Active) => Some(format!("Node {node} is active.")),
             (_, NodeState::Stopping) => Some(format!("Node {node} is stopping: {reason}.")),
         },
-        EventKind::LinkFaults { faults } if faults.is_empty() => Some("All link faults were cleared.".to_owned()),
+        NodeEventKind::LinkFaults { faults } if faults.is_empty() => Some("All link faults were cleared.".to_owned()),
         // Both ends of a network link report its faults, so use only the report from the lower node ID.
-        EventKind::LinkFaults { faults } => {
-            let local_faults: Vec<LinkFault> = faults.iter().filter(|fault| fault.peer > node).copied().collect();
+        NodeEventKind::LinkFaults { faults } => {
+            let local_faults: Vec<NetworkLinkFault> =
+                faults.iter().filter(|fault| fault.peer > node).copied().collect();
             (!local_faults.is_empty())
                 .then(|| format!("Node {node}: {}.", network_faults::format_faults(&local_faults)))
         }
-        EventKind::CampaignRefused { .. }
-        | EventKind::HandOverRefused { .. }
-        | EventKind::MembersChanged { .. }
-        | EventKind::Administered { .. }
-        | EventKind::TokenRefused { .. }
-        | EventKind::Alarm { .. } => Some(format!("Node {node}: {}.", event.what)),
-        EventKind::Suspected { .. }
-        | EventKind::CoordinatorKnown { .. }
-        | EventKind::HandedOver { .. }
-        | EventKind::PeerSilent { .. }
-        | EventKind::PeerBack { .. }
-        | EventKind::Recovered { .. } => None,
+        NodeEventKind::CampaignRefused { .. }
+        | NodeEventKind::HandOverRefused { .. }
+        | NodeEventKind::MembersChanged { .. }
+        | NodeEventKind::Administered { .. }
+        | NodeEventKind::TokenRefused { .. }
+        | NodeEventKind::Alarm { .. } => Some(format!("Node {node}: {}.", event.what)),
+        NodeEventKind::Suspected { .. }
+        | NodeEventKind::CoordinatorKnown { .. }
+        | NodeEventKind::HandedOver { .. }
+        | NodeEventKind::PeerSilent { .. }
+        | NodeEventKind::PeerBack { .. }
+        | NodeEventKind::Recovered { .. } => None,
     }
 }
 
@@ -151,7 +152,7 @@ mod tests {
     fn standing(node: u16, load: u32, length: u64) -> CandidateStatus {
         CandidateStatus {
             member: MemberId { node: NodeId(node), ..MemberId::default() },
-            load: Load::from_hundredths(load),
+            load: NodeLoad::from_hundredths(load),
             last_log: LogPosition { term: Term(3), length },
             state: NodeState::Active,
             finding: ProbeVerdict::Gone,
@@ -160,8 +161,8 @@ mod tests {
 
     fn election_result(standings: Vec<CandidateStatus>) -> ElectionResult {
         ElectionResult {
-            coordinator: Leadership { term: Term(4), node: NodeId(3) },
-            vacancy: Some(Leadership { term: Term(3), node: NodeId(2) }),
+            coordinator: ElectedCoordinator { term: Term(4), node: NodeId(3) },
+            vacancy: Some(ElectedCoordinator { term: Term(3), node: NodeId(2) }),
             caller: Some(NodeId(1)),
             cause: ElectionCause::Silence,
             standings,

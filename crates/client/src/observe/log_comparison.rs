@@ -8,26 +8,26 @@ use serde::Serialize;
 
 /// The log tails of several nodes, merged into one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct LogTable {
+pub struct LogComparisonTable {
     /// The nodes that responded.
     pub nodes: Vec<NodeId>,
-    pub entries: Vec<LogRow>,
+    pub entries: Vec<LogComparisonRow>,
 }
 
 /// A log entry and its status on each node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct LogRow {
+pub struct LogComparisonRow {
     /// The 1-based log index. Conflicting entries share an index but differ in term; only one of them can be committed.
     pub entry: u64,
     pub term: Term,
     pub does: String,
-    pub nodes: BTreeMap<NodeId, EntryStatus>,
+    pub nodes: BTreeMap<NodeId, LogEntryStatus>,
 }
 
 /// The status of an entry on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum EntryStatus {
+pub enum LogEntryStatus {
     /// The entry is in the node's log and known to be committed.
     Committed,
     /// The entry is in the node's log but not known to be committed.
@@ -35,28 +35,31 @@ pub enum EntryStatus {
     Missing,
 }
 
-impl EntryStatus {
+impl LogEntryStatus {
     const fn symbol(self) -> char {
         match self {
-            EntryStatus::Committed => '✓',
-            EntryStatus::Written => '?',
-            EntryStatus::Missing => '–',
+            LogEntryStatus::Committed => '✓',
+            LogEntryStatus::Written => '?',
+            LogEntryStatus::Missing => '–',
         }
     }
 }
 
-impl LogTable {
+impl LogComparisonTable {
     /// Merges the log tails in order and retains the last entries.
-    pub fn from_tails(tails: &[LogTail], limit: usize) -> LogTable {
+    pub fn from_tails(tails: &[LogTail], limit: usize) -> LogComparisonTable {
         let entries = tails.iter().flat_map(|tail| &tail.entries);
         let rows: BTreeSet<(u64, Term, &str)> = entries.map(|item| (item.entry, item.term, &*item.does)).collect();
         let skipped = rows.len().saturating_sub(limit);
         let row = |(entry, term, operation): (u64, Term, &str)| {
             let nodes = tails.iter().map(|tail| (tail.node, entry_status(tail, entry, term, operation))).collect();
-            LogRow { entry, term, does: operation.to_owned(), nodes }
+            LogComparisonRow { entry, term, does: operation.to_owned(), nodes }
         };
         let nodes: BTreeSet<NodeId> = tails.iter().map(|tail| tail.node).collect();
-        LogTable { nodes: nodes.into_iter().collect(), entries: rows.into_iter().skip(skipped).map(row).collect() }
+        LogComparisonTable {
+            nodes: nodes.into_iter().collect(),
+            entries: rows.into_iter().skip(skipped).map(row).collect(),
+        }
     }
 
     /// Renders the table, truncating the operation column to fit `width`.
@@ -67,7 +70,7 @@ impl LogTable {
         let max_len = self.entries.iter().map(|row| row.does.chars().count()).max().unwrap_or_default();
         let column_width = column_width.min(max_len).max("OPERATION".len());
         let mut lines = vec![format!("{:>5} {:>5}  {:<column_width$}  {node_header}", "ENTRY", "TERM", "OPERATION")];
-        for LogRow { entry, term, does: operation, nodes } in &self.entries {
+        for LogComparisonRow { entry, term, does: operation, nodes } in &self.entries {
             let operation = if operation.chars().count() > column_width {
                 operation.chars().take(column_width - 1).chain(['…']).collect()
             } else {
@@ -83,27 +86,27 @@ impl LogTable {
     }
 }
 
-fn entry_status(tail: &LogTail, entry: u64, term: Term, operation: &str) -> EntryStatus {
+fn entry_status(tail: &LogTail, entry: u64, term: Term, operation: &str) -> LogEntryStatus {
     let has_entry = tail.entries.iter().any(|item| (item.entry, item.term, &*item.does) == (entry, term, operation));
     // Entries before the reported tail are old enough to be identical on all nodes.
     let precedes_tail = entry < tail.from;
     match (has_entry || precedes_tail, entry <= tail.commit) {
-        (true, true) => EntryStatus::Committed,
-        (true, false) => EntryStatus::Written,
-        (false, _) => EntryStatus::Missing,
+        (true, true) => LogEntryStatus::Committed,
+        (true, false) => LogEntryStatus::Written,
+        (false, _) => LogEntryStatus::Missing,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::log_tail::LogEntry;
+    use image_cloud_base::protocol::log_tail::LogTailEntry;
 
     use super::*;
 
     fn log_tail(node: u16, commit: u64, entries: &[(u64, u64, &str)]) -> LogTail {
-        let entries: Vec<LogEntry> = entries
+        let entries: Vec<LogTailEntry> = entries
             .iter()
-            .map(|(entry, term, operation)| LogEntry {
+            .map(|(entry, term, operation)| LogTailEntry {
                 entry: *entry,
                 term: Term(*term),
                 does: (*operation).to_owned(),
@@ -118,8 +121,10 @@ mod tests {
     fn conflicting_entries_get_separate_rows() {
         let partitioned = log_tail(1, 7, &[(7, 1, "set color = red"), (8, 1, "set side = here")]);
         let majority_log = [(7, 1, "set color = red"), (8, 2, "a leader begins its term"), (9, 2, "set side = there")];
-        let table =
-            LogTable::from_tails(&[partitioned, log_tail(2, 9, &majority_log), log_tail(3, 8, &majority_log)], 20);
+        let table = LogComparisonTable::from_tails(
+            &[partitioned, log_tail(2, 9, &majority_log), log_tail(3, 8, &majority_log)],
+            20,
+        );
         assert_eq!(
             table.lines(None),
             [
@@ -132,12 +137,12 @@ mod tests {
             ]
         );
         assert_eq!(table.lines(Some(50))[3], "    8     2  a leader begins its te…       –  ✓  ✓");
-        assert_eq!(LogTable::from_tails(&[log_tail(1, 5, &[])], 20).lines(Some(80)).len(), 2);
+        assert_eq!(LogComparisonTable::from_tails(&[log_tail(1, 5, &[])], 20).lines(Some(80)).len(), 2);
     }
 
     #[test]
     fn table_is_limited_to_last_entries() {
-        let table = LogTable::from_tails(&[log_tail(1, 9, &[(7, 1, "a"), (8, 1, "b"), (9, 1, "c")])], 2);
+        let table = LogComparisonTable::from_tails(&[log_tail(1, 9, &[(7, 1, "a"), (8, 1, "b"), (9, 1, "c")])], 2);
         assert_eq!(table.entries.iter().map(|row| row.entry).collect::<Vec<_>>(), [8, 9]);
     }
 }

@@ -6,7 +6,7 @@ mod observer;
 mod overview;
 mod upgrade;
 
-pub use log_comparison::{EntryStatus, LogRow, LogTable};
-pub use observer::{Observer, PollResult};
-pub use overview::{NodeOverview, Overview};
-pub use upgrade::UpgradeStatus;
+pub use log_comparison::{LogComparisonRow, LogComparisonTable, LogEntryStatus};
+pub use observer::{ClusterObserver, ClusterPollResult};
+pub use overview::{ClusterOverview, NodeOverview};
+pub use upgrade::ClusterUpgradeStatus;

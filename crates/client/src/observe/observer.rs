@@ -4,44 +4,44 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::event::Event;
+use image_cloud_base::protocol::event::NodeEvent;
 
-use super::Overview;
-use crate::api::{Cluster, NodeReport};
+use super::ClusterOverview;
+use crate::api::{Cluster, NodeStatusResult};
 
-pub struct Observer {
+pub struct ClusterObserver {
     cluster: Cluster,
     /// The last event read from each address.
-    last_events: BTreeMap<String, Event>,
+    last_events: BTreeMap<String, NodeEvent>,
 }
 
 /// The result of one poll.
-pub struct PollResult {
+pub struct ClusterPollResult {
     /// Each node's response.
-    pub reports: Vec<NodeReport>,
+    pub reports: Vec<NodeStatusResult>,
     /// The responses, merged into one overview.
-    pub overview: Overview,
+    pub overview: ClusterOverview,
     /// Events since the previous poll, in chronological order. The first poll returns all retained events.
-    pub events: Vec<Event>,
+    pub events: Vec<NodeEvent>,
 }
 
-impl Observer {
+impl ClusterObserver {
     /// Creates an observer with no event history.
-    pub fn new(cluster: Cluster) -> Observer {
-        Observer { cluster, last_events: BTreeMap::new() }
+    pub fn new(cluster: Cluster) -> ClusterObserver {
+        ClusterObserver { cluster, last_events: BTreeMap::new() }
     }
 
     /// Polls all nodes once. Events from an unreachable node are returned by a later poll.
-    pub async fn poll(&mut self) -> PollResult {
+    pub async fn poll(&mut self) -> ClusterPollResult {
         self.poll_filtered(|_| true).await
     }
 
     /// Like [`poll`](Self::poll), but returns only the events of `node`.
-    pub async fn poll_node(&mut self, node: NodeId) -> PollResult {
+    pub async fn poll_node(&mut self, node: NodeId) -> ClusterPollResult {
         self.poll_filtered(|report| report.node == Some(node)).await
     }
 
-    async fn poll_filtered(&mut self, filter: impl Fn(&NodeReport) -> bool) -> PollResult {
+    async fn poll_filtered(&mut self, filter: impl Fn(&NodeStatusResult) -> bool) -> ClusterPollResult {
         let reports = self.cluster.status().await;
         let reachable = reports.iter().filter(|report| report.result.is_ok() && filter(report));
         let requests = reachable.map(async |report| {
@@ -56,12 +56,12 @@ impl Observer {
             events.extend(new_events);
         }
         events.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
-        PollResult { overview: Overview::from_reports(&reports), reports, events }
+        ClusterPollResult { overview: ClusterOverview::from_reports(&reports), reports, events }
     }
 
     /// Fetches a node's events after `last`. If the node has restarted, its sequence numbers begin at 1 again and all
     /// of its events are returned.
-    async fn fetch_new_events(&self, address: &str, last: Option<&Event>) -> Vec<Event> {
+    async fn fetch_new_events(&self, address: &str, last: Option<&NodeEvent>) -> Vec<NodeEvent> {
         let Some(last) = last else { return self.cluster.events_at(address, 1).await.unwrap_or_default() };
         let Ok(events) = self.cluster.events_at(address, last.seq).await else { return Vec::new() };
         match events_after(last, events) {
@@ -73,7 +73,7 @@ impl Observer {
 
 /// Returns the events after `last`, given the node's `events` from that sequence number onward. Returns `None` if a
 /// restart has reset the sequence numbers.
-fn events_after(last: &Event, mut events: Vec<Event>) -> Option<Vec<Event>> {
+fn events_after(last: &NodeEvent, mut events: Vec<NodeEvent>) -> Option<Vec<NodeEvent>> {
     let first = events.first()?;
     if first.seq == last.seq {
         if first != last {
@@ -87,14 +87,14 @@ fn events_after(last: &Event, mut events: Vec<Event>) -> Option<Vec<Event>> {
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::Term;
-    use image_cloud_base::protocol::event::EventKind;
+    use image_cloud_base::protocol::event::NodeEventKind;
     use image_cloud_base::protocol::status::NodeState;
 
     use super::*;
 
-    fn event(seq: u64, at_unix_ms: u64) -> Event {
-        let what = EventKind::Alarm { text: "a disk stalls".into() };
-        Event { seq, at_unix_ms, node: NodeId(1), term: Term(1), state: NodeState::Active, what }
+    fn event(seq: u64, at_unix_ms: u64) -> NodeEvent {
+        let what = NodeEventKind::Alarm { text: "a disk stalls".into() };
+        NodeEvent { seq, at_unix_ms, node: NodeId(1), term: Term(1), state: NodeState::Active, what }
     }
 
     /// Sequence numbers reset to 1 on restart, so they are not enough to detect one.

@@ -3,25 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use image_cloud_base::id::{Load, NodeId};
+use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::membership::format_quorum_loss;
-use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus, PeerStatus, RaftRole, Warning};
+use image_cloud_base::protocol::status::{
+    ElectedCoordinator, NodeResourceWarning, NodeState, NodeStatus, PeerStatus, RaftRole,
+};
 use image_cloud_base::time::format_local;
 use serde::Serialize;
 
 use super::describe::{self, describe_cause};
-use super::upgrade::UpgradeStatus;
-use crate::api::{NodeReport, confirmed_coordinator};
+use super::upgrade::ClusterUpgradeStatus;
+use crate::api::{NodeStatusResult, confirmed_coordinator};
 
 /// A node is considered live if a peer received a heartbeat from it within this window.
 const RECENT_CONTACT_WINDOW_MS: u64 = 1_000;
 
 /// The cluster state as reported by its nodes.
 #[derive(Debug, Serialize)]
-pub struct Overview {
+pub struct ClusterOverview {
     /// The confirmed coordinator of the highest known term.
-    pub coordinator: Option<Leadership>,
+    pub coordinator: Option<ElectedCoordinator>,
     /// The cause of the last election, if a reachable node reports it.
     pub cause: Option<ElectionCause>,
     /// All nodes, including unreachable ones.
@@ -40,7 +42,7 @@ pub struct NodeOverview {
     /// The node's reported state or, if it is unreachable, the last state seen by a peer.
     pub state: Option<NodeState>,
     /// The load, from the same source as the state.
-    pub load: Option<Load>,
+    pub load: Option<NodeLoad>,
     /// Milliseconds since a peer last had contact with the node. `None` if the node is reachable or was never seen.
     pub last_seen_ms: Option<u64>,
     /// How many committed entries the node has not applied yet.
@@ -51,8 +53,8 @@ pub struct NodeOverview {
     pub status: Option<NodeStatus>,
 }
 
-impl Overview {
-    pub fn from_reports(reports: &[NodeReport]) -> Overview {
+impl ClusterOverview {
+    pub fn from_reports(reports: &[NodeStatusResult]) -> ClusterOverview {
         let statuses: Vec<&NodeStatus> = reports.iter().filter_map(|report| report.result.as_ref().ok()).collect();
         let commit = statuses.iter().map(|status| status.commit).max().unwrap_or_default();
         let mut nodes: Vec<NodeOverview> =
@@ -65,7 +67,7 @@ impl Overview {
         nodes.sort_by_key(|row| (row.node.is_none(), row.node));
         let coordinator = confirmed_coordinator(&statuses);
         let agreeing = statuses.iter().filter(|status| coordinator.is_some() && status.coordinator == coordinator);
-        Overview { coordinator, cause: agreeing.filter_map(|status| status.cause).next(), nodes }
+        ClusterOverview { coordinator, cause: agreeing.filter_map(|status| status.cause).next(), nodes }
     }
 
     /// Returns one line per problem, with its remedy. Data loss on a majority suppresses all other lines.
@@ -96,7 +98,7 @@ impl Overview {
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let mut nodes_by_warning: BTreeMap<&str, (Vec<NodeId>, u64)> = BTreeMap::new();
         for status in self.nodes.iter().filter_map(|row| row.status.as_ref()) {
-            for Warning { text, since_unix_ms, .. } in &status.warnings {
+            for NodeResourceWarning { text, since_unix_ms, .. } in &status.warnings {
                 let (nodes, since) = nodes_by_warning.entry(text).or_insert((Vec::new(), *since_unix_ms));
                 nodes.push(status.node);
                 *since = (*since).min(*since_unix_ms);
@@ -156,11 +158,11 @@ impl Overview {
     }
 
     /// Returns the cluster version and each node's release, or `None` if no node is reachable.
-    pub fn upgrade(&self) -> Option<UpgradeStatus> {
+    pub fn upgrade(&self) -> Option<ClusterUpgradeStatus> {
         let members = self.nodes.iter().filter_map(|row| row.status.as_ref()).filter(|status| !status.is_outsider);
         let is_unavailable = |row: &&NodeOverview| row.status.as_ref().is_none_or(|status| status.stands_by);
         let unavailable = self.nodes.iter().filter(is_unavailable).filter_map(|row| row.node).collect();
-        UpgradeStatus::from_statuses(
+        ClusterUpgradeStatus::from_statuses(
             &members.collect::<Vec<_>>(),
             self.coordinator.map(|coordinator| coordinator.node),
             unavailable,
@@ -222,7 +224,7 @@ impl Overview {
     /// Formats a one-line summary: the coordinator and its term, or the reason there is none.
     pub fn heading(&self) -> String {
         match self.coordinator {
-            Some(Leadership { term, node }) => {
+            Some(ElectedCoordinator { term, node }) => {
                 let reason = self.cause.map_or_else(String::new, |cause| {
                     format!(" ({})", describe_cause(cause, "the previous coordinator"))
                 });
@@ -248,7 +250,7 @@ impl Overview {
 }
 
 impl NodeOverview {
-    fn from_report(report: &NodeReport, statuses: &[&NodeStatus], commit: u64) -> NodeOverview {
+    fn from_report(report: &NodeStatusResult, statuses: &[&NodeStatus], commit: u64) -> NodeOverview {
         let address = Some(report.address.clone());
         match &report.result {
             Ok(status) => NodeOverview {
@@ -288,7 +290,7 @@ impl NodeOverview {
     }
 
     /// Whether the node still acts as leader despite having lost quorum or been superseded in a later term.
-    pub fn is_stale_leader(&self, coordinator: Option<Leadership>) -> bool {
+    pub fn is_stale_leader(&self, coordinator: Option<ElectedCoordinator>) -> bool {
         self.status.as_ref().is_some_and(|status| {
             let is_superseded = coordinator.is_some_and(|coordinator| coordinator.term > status.term);
             status.role == RaftRole::Leader && (is_superseded || status.without_quorum_ms.is_some())

@@ -11,7 +11,7 @@ use super::describe::format_nodes;
 
 /// The cluster version and the release that each node runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct UpgradeStatus {
+pub struct ClusterUpgradeStatus {
     /// The current cluster version.
     pub level: ClusterVersion,
     /// The cluster version after the upgrade is finished.
@@ -19,14 +19,14 @@ pub struct UpgradeStatus {
     pub newest: ClusterVersion,
     /// The releases of the reachable nodes.
     #[serde(rename = "nodes")]
-    programs: Vec<NodeRelease>,
+    programs: Vec<NodeSoftwareVersion>,
     /// Nodes that are unreachable or on standby.
     away: Vec<NodeId>,
 }
 
 /// The release that one node runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct NodeRelease {
+struct NodeSoftwareVersion {
     node: NodeId,
     release: String,
     #[serde(rename = "newest_level")]
@@ -35,25 +35,25 @@ struct NodeRelease {
     is_coordinator: bool,
 }
 
-impl UpgradeStatus {
+impl ClusterUpgradeStatus {
     /// Builds the upgrade status from the reachable nodes' statuses. Returns `None` if there are none.
     pub fn from_statuses(
         statuses: &[&NodeStatus],
         coordinator: Option<NodeId>,
         unavailable: Vec<NodeId>,
-    ) -> Option<UpgradeStatus> {
+    ) -> Option<ClusterUpgradeStatus> {
         // The coordinator's cluster version is authoritative. After a restore from an old backup, a node that was not
         // restored may still report a later version.
         let coordinator_status = statuses.iter().find(|status| Some(status.node) == coordinator);
         let version = coordinator_status.or(statuses.iter().max_by_key(|status| status.level))?.level;
         let newest = statuses.iter().map(|status| status.newest_level).max()?;
-        let to_release = |status: &&NodeStatus| NodeRelease {
+        let to_release = |status: &&NodeStatus| NodeSoftwareVersion {
             node: status.node,
             release: status.version.clone(),
             newest: status.newest_level,
             is_coordinator: Some(status.node) == coordinator,
         };
-        Some(UpgradeStatus {
+        Some(ClusterUpgradeStatus {
             level: version,
             newest,
             programs: statuses.iter().map(to_release).collect(),
@@ -112,7 +112,7 @@ impl UpgradeStatus {
 
     /// Describes the upgrade's progress and next step. Returns `None` if there is nothing to report.
     pub fn describe(&self) -> Option<String> {
-        let UpgradeStatus { level: version, newest, .. } = self;
+        let ClusterUpgradeStatus { level: version, newest, .. } = self;
         let (incompatible, outdated, releases) = (self.older_than(*version), self.older_than(*newest), self.releases());
         if let Some(node) = incompatible.first() {
             return Some(format!(
@@ -141,16 +141,16 @@ mod tests {
     use super::*;
 
     /// Builds the upgrade status of a cluster whose coordinator is node 2.
-    fn upgrade(version: u16, specs: &[(u16, &str, u16)]) -> UpgradeStatus {
-        let to_release = |(node, release, newest): &(u16, &str, u16)| NodeRelease {
+    fn upgrade(version: u16, specs: &[(u16, &str, u16)]) -> ClusterUpgradeStatus {
+        let to_release = |(node, release, newest): &(u16, &str, u16)| NodeSoftwareVersion {
             node: NodeId(*node),
             release: (*release).to_owned(),
             newest: ClusterVersion(*newest),
             is_coordinator: *node == 2,
         };
-        let releases: Vec<NodeRelease> = specs.iter().map(to_release).collect();
+        let releases: Vec<NodeSoftwareVersion> = specs.iter().map(to_release).collect();
         let newest = releases.iter().map(|node_release| node_release.newest).max().unwrap();
-        UpgradeStatus { level: ClusterVersion(version), newest, programs: releases, away: Vec::new() }
+        ClusterUpgradeStatus { level: ClusterVersion(version), newest, programs: releases, away: Vec::new() }
     }
 
     #[test]
@@ -191,7 +191,7 @@ mod tests {
     /// With one node down, stopping a second would lose quorum.
     #[test]
     fn unavailable_node_must_be_started_first() {
-        let upgrade = UpgradeStatus { away: vec![NodeId(3)], ..upgrade(7, &[(1, "0.2.0", 8), (2, "0.1.0", 7)]) };
+        let upgrade = ClusterUpgradeStatus { away: vec![NodeId(3)], ..upgrade(7, &[(1, "0.2.0", 8), (2, "0.1.0", 7)]) };
         let description = upgrade.describe().unwrap();
         assert!(
             description.ends_with("Next: start node 3 again, and stop no other node before it is ready"),

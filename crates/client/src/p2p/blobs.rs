@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::error::TransferError;
-use super::offer::{IncomingOffer, ProgressFn};
+use super::error::P2pTransferError;
+use super::offer::{DownloadProgressFn, IncomingOffer};
 use super::partial_download::PartialDownload;
 use crate::sharing::{PreviewMetadata, UserSession, metadata_offset};
 
@@ -22,11 +22,11 @@ pub enum BlobFetchError {
     /// The blob does not exist or no node can serve it.
     Unavailable(String),
     /// An error that fetching from the owner would not avoid.
-    Fatal(TransferError),
+    Fatal(P2pTransferError),
 }
 
-impl From<TransferError> for BlobFetchError {
-    fn from(error: TransferError) -> Self {
+impl From<P2pTransferError> for BlobFetchError {
+    fn from(error: P2pTransferError) -> Self {
         BlobFetchError::Fatal(error)
     }
 }
@@ -36,7 +36,7 @@ pub async fn fetch_from_cluster(
     session: &UserSession,
     offer: &IncomingOffer,
     path: &Path,
-    progress: &ProgressFn<'_>,
+    progress: &DownloadProgressFn<'_>,
 ) -> Result<PathBuf, BlobFetchError> {
     let unavailable = |unavailable: &str| BlobFetchError::Unavailable(unavailable.to_owned());
     let blob = offer.blob.as_ref().ok_or_else(|| unavailable("the image is not stored in the cluster"))?;
@@ -89,7 +89,7 @@ async fn download_remaining(
     session: &UserSession,
     number: u64,
     partial: &mut PartialDownload,
-    progress: &ProgressFn<'_>,
+    progress: &DownloadProgressFn<'_>,
 ) -> Result<(), BlobFetchError> {
     if partial.remaining() == 0 {
         return Ok(());
@@ -106,7 +106,7 @@ async fn download_remaining(
         let Some(chunk) = chunk.map_err(|error| connection_error(&error))? else { return Ok(()) };
         partial.append(&chunk)?;
         if progress(partial.received()) == ControlFlow::Break(()) {
-            return Err(BlobFetchError::Fatal(TransferError::Stopped { have: partial.received() }));
+            return Err(BlobFetchError::Fatal(P2pTransferError::Stopped { have: partial.received() }));
         }
     }
 }

@@ -7,15 +7,15 @@ use image_cloud_base::units::format;
 use thiserror::Error;
 
 use crate::sharing::SharingError;
-use crate::sharing::output_file::SinkError;
+use crate::sharing::output_file::OutputWriteError;
 
 /// An error from serving or fetching an offered image.
 #[derive(Debug, Error)]
-pub enum TransferError {
+pub enum P2pTransferError {
     #[error(transparent)]
     People(#[from] SharingError),
     #[error(transparent)]
-    Sink(#[from] SinkError),
+    Sink(#[from] OutputWriteError),
     #[error("inbox item {number} is not an offer to you; hint: run `client inbox` to list your offers")]
     NoOffer { number: u64 },
     #[error("offer {number} is closed: {why}")]

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::inbox::{InboxRequest, Presence};
+use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
 use image_cloud_base::protocol::user::PublicKey;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format;
@@ -17,8 +17,8 @@ use reqwest::header::CONNECTION;
 use reqwest::{Client, StatusCode, redirect};
 
 use super::blobs::{BlobFetchError, fetch_from_cluster};
-use super::error::TransferError;
-use super::offer::{IncomingOffer, ProgressFn};
+use super::error::P2pTransferError;
+use super::offer::{DownloadProgressFn, IncomingOffer};
 use super::partial_download::PartialDownload;
 use super::{offer_path, relay, tls};
 use crate::sharing::UserSession;
@@ -37,10 +37,10 @@ const MIN_BYTES_FOR_RETRY: u64 = 64 << 10;
 
 /// HTTP clients keyed by the owner's public key, so that downloads from the same owner reuse connections.
 #[derive(Default)]
-pub struct PeerClients(Mutex<HashMap<PublicKey, Client>>);
+pub struct P2pHttpClients(Mutex<HashMap<PublicKey, Client>>);
 
-impl PeerClients {
-    fn client_for(&self, owner: &PublicKey, session: &UserSession) -> Result<Client, TransferError> {
+impl P2pHttpClients {
+    fn client_for(&self, owner: &PublicKey, session: &UserSession) -> Result<Client, P2pTransferError> {
         let mut cache = self.0.lock();
         if let Some(client) = cache.get(owner) {
             return Ok(client.clone());
@@ -55,11 +55,11 @@ impl PeerClients {
 /// which the next call resumes. `progress` receives the byte count and can cancel the download.
 pub async fn fetch(
     session: &UserSession,
-    clients: &PeerClients,
+    clients: &P2pHttpClients,
     offer: &IncomingOffer,
     directory: &Path,
-    progress: &ProgressFn<'_>,
-) -> Result<PathBuf, TransferError> {
+    progress: &DownloadProgressFn<'_>,
+) -> Result<PathBuf, P2pTransferError> {
     let path = directory.join(&offer.name);
     // The file may have a numeric suffix if another image had the same name.
     let candidates = (1..).map(|number| numbered_path(&path, number)).take_while(|name| name.exists());
@@ -73,8 +73,8 @@ pub async fn fetch(
             Err(BlobFetchError::Fatal(error)) => return Err(error),
             Err(BlobFetchError::Unavailable(reason)) => {
                 match fetch_from_owner(session, clients, offer, &path, progress).await {
-                    Err(TransferError::Away { owner, until }) if offer.blob.is_some() => {
-                        return Err(TransferError::NoCopy { owner, why: reason, until });
+                    Err(P2pTransferError::Away { owner, until }) if offer.blob.is_some() => {
+                        return Err(P2pTransferError::NoCopy { owner, why: reason, until });
                     }
                     result => result?,
                 }
@@ -91,18 +91,18 @@ pub async fn fetch(
 /// Downloads the image from the owner's machine.
 async fn fetch_from_owner(
     session: &UserSession,
-    clients: &PeerClients,
+    clients: &P2pHttpClients,
     offer: &IncomingOffer,
     path: &Path,
-    progress: &ProgressFn<'_>,
-) -> Result<PathBuf, TransferError> {
+    progress: &DownloadProgressFn<'_>,
+) -> Result<PathBuf, P2pTransferError> {
     let mut partial = PartialDownload::open(path, offer.hash, offer.bytes)?;
     let result = download_remaining(session, clients, offer, &mut partial, progress).await;
     let verify_hash = || partial.has_hash(offer.hash).then_some(());
     let verified = result
         .and_then(|()| verify_hash().ok_or_else(|| offer.bad_response("sent a file that does not match the offer")));
     if let Err(error) = verified {
-        if partial.received() == 0 || matches!(error, TransferError::Wrong { .. }) {
+        if partial.received() == 0 || matches!(error, P2pTransferError::Wrong { .. }) {
             partial.delete();
         }
         return Err(error);
@@ -111,7 +111,7 @@ async fn fetch_from_owner(
 }
 
 /// The reason a download attempt failed.
-enum AttemptError {
+enum P2pDownloadAttemptError {
     /// The connection could not be established or was lost.
     Connection(String),
     /// The peer did not present the owner's key.
@@ -121,26 +121,26 @@ enum AttemptError {
     /// This machine does not have the file, but another of the owner's machines might.
     FileMissing,
     /// A non-retryable error.
-    Fatal(TransferError),
+    Fatal(P2pTransferError),
 }
 
-impl From<TransferError> for AttemptError {
-    fn from(error: TransferError) -> Self {
-        AttemptError::Fatal(error)
+impl From<P2pTransferError> for P2pDownloadAttemptError {
+    fn from(error: P2pTransferError) -> Self {
+        P2pDownloadAttemptError::Fatal(error)
     }
 }
 
-impl From<reqwest::Error> for AttemptError {
+impl From<reqwest::Error> for P2pDownloadAttemptError {
     fn from(error: reqwest::Error) -> Self {
         // reqwest wraps TLS errors in connection errors and exposes them only in the `Debug` output.
         let details = format!("{error:?}");
         match error.is_connect() {
             true if details.contains("InvalidCertificate") || details.contains("InvalidMessage") => {
-                AttemptError::KeyMismatch
+                P2pDownloadAttemptError::KeyMismatch
             }
-            false if error.is_timeout() => AttemptError::BadResponse("stopped sending data"),
-            false if details.contains("Parse(") => AttemptError::BadResponse("sent an invalid response"),
-            _ => AttemptError::Connection(root_cause(&error)),
+            false if error.is_timeout() => P2pDownloadAttemptError::BadResponse("stopped sending data"),
+            false if details.contains("Parse(") => P2pDownloadAttemptError::BadResponse("sent an invalid response"),
+            _ => P2pDownloadAttemptError::Connection(root_cause(&error)),
         }
     }
 }
@@ -153,18 +153,18 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 /// failing.
 async fn download_remaining(
     session: &UserSession,
-    clients: &PeerClients,
+    clients: &P2pHttpClients,
     offer: &IncomingOffer,
     partial: &mut PartialDownload,
-    progress: &ProgressFn<'_>,
-) -> Result<(), TransferError> {
+    progress: &DownloadProgressFn<'_>,
+) -> Result<(), P2pTransferError> {
     if partial.remaining() == 0 {
         // An earlier process was killed after downloading the last byte.
         return Ok(());
     }
     let owner = || offer.owner.name.clone();
     let presence = offer.presence.as_ref();
-    let presence = presence.ok_or_else(|| TransferError::Away { owner: owner(), until: offer.until.clone() })?;
+    let presence = presence.ok_or_else(|| P2pTransferError::Away { owner: owner(), until: offer.until.clone() })?;
     let http = clients.client_for(&offer.owner.keys.signing, session)?;
     let (mut reason, mut is_key_mismatch, mut is_file_missing, mut bad_response) =
         ("no route to the owner".to_owned(), false, false, None);
@@ -174,15 +174,15 @@ async fn download_remaining(
             match download_via(&http, &route, session, offer, partial, progress).await {
                 Ok(()) => {}
                 Err(failure)
-                    if !matches!(failure, AttemptError::Fatal(_))
+                    if !matches!(failure, P2pDownloadAttemptError::Fatal(_))
                         && partial.received() >= received_before + MIN_BYTES_FOR_RETRY => {}
                 Err(failure) => {
                     match failure {
-                        AttemptError::Connection(cause) => reason = format!("{route}: {cause}"),
-                        AttemptError::KeyMismatch => is_key_mismatch = true,
-                        AttemptError::BadResponse(description) => bad_response = Some(description),
-                        AttemptError::FileMissing => is_file_missing = true,
-                        AttemptError::Fatal(error) => return Err(error),
+                        P2pDownloadAttemptError::Connection(cause) => reason = format!("{route}: {cause}"),
+                        P2pDownloadAttemptError::KeyMismatch => is_key_mismatch = true,
+                        P2pDownloadAttemptError::BadResponse(description) => bad_response = Some(description),
+                        P2pDownloadAttemptError::FileMissing => is_file_missing = true,
+                        P2pDownloadAttemptError::Fatal(error) => return Err(error),
                     }
                     break;
                 }
@@ -196,45 +196,45 @@ async fn download_remaining(
         return Err(offer.bad_response(description));
     }
     if is_file_missing {
-        return Err(TransferError::Gone { owner: owner() });
+        return Err(P2pTransferError::Gone { owner: owner() });
     }
     if is_key_mismatch {
-        return Err(TransferError::SomebodyElse { owner: owner() });
+        return Err(P2pTransferError::SomebodyElse { owner: owner() });
     }
     let resume_note = match partial.received() {
         0 => String::new(),
         received => format!(", and the download will resume from {}", format::format_size(received)),
     };
-    Err(TransferError::NotReached { owner: owner(), why: reason, until: offer.until.clone(), kept: resume_note })
+    Err(P2pTransferError::NotReached { owner: owner(), why: reason, until: offer.until.clone(), kept: resume_note })
 }
 
 /// A route to the owner.
-enum Route {
+enum P2pRoute {
     /// A direct connection to one of the owner's addresses.
-    Direct(Address),
+    Direct(HostAndPort),
     /// A connection relayed by the node that the owner is listening at.
     Relay(NodeId),
 }
 
-impl fmt::Display for Route {
+impl fmt::Display for P2pRoute {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Route::Direct(address) => write!(formatter, "{address}"),
-            Route::Relay(node) => write!(formatter, "via node {node}"),
+            P2pRoute::Direct(address) => write!(formatter, "{address}"),
+            P2pRoute::Relay(node) => write!(formatter, "via node {node}"),
         }
     }
 }
 
 /// Returns the candidate routes to the owner. Loopback addresses refer to this machine, so they are used only if the
 /// cluster is local too.
-async fn find_routes(session: &UserSession, presence: &Presence) -> Vec<Route> {
+async fn find_routes(session: &UserSession, presence: &UserPresence) -> Vec<P2pRoute> {
     let is_local_cluster = session.cluster.local_addresses().await.iter().all(|ip| ip.is_loopback());
     let direct = presence.addresses.iter().filter(|address| is_local_cluster || !address.is_loopback()).cloned();
-    direct.map(Route::Direct).chain(presence.node.map(Route::Relay)).collect()
+    direct.map(P2pRoute::Direct).chain(presence.node.map(P2pRoute::Relay)).collect()
 }
 
-fn build_client(session: &UserSession, owner: &PublicKey) -> Result<Client, TransferError> {
-    let tls_error = |error: &dyn std::fmt::Display| TransferError::Tls(error.to_string());
+fn build_client(session: &UserSession, owner: &PublicKey) -> Result<Client, P2pTransferError> {
+    let tls_error = |error: &dyn std::fmt::Display| P2pTransferError::Tls(error.to_string());
     let tls = tls::client_config(session.signer().secret(), owner).map_err(|error| tls_error(&error))?;
     Client::builder()
         .tls_backend_preconfigured(tls)
@@ -251,29 +251,30 @@ fn build_client(session: &UserSession, owner: &PublicKey) -> Result<Client, Tran
 /// Downloads the rest of the file over one route.
 async fn download_via(
     http: &Client,
-    route: &Route,
+    route: &P2pRoute,
     session: &UserSession,
     offer: &IncomingOffer,
     partial: &mut PartialDownload,
-    progress: &ProgressFn<'_>,
-) -> Result<(), AttemptError> {
+    progress: &DownloadProgressFn<'_>,
+) -> Result<(), P2pDownloadAttemptError> {
     let owner = || offer.owner.name.clone();
-    let url = |address: &Address| format!("https://{address}{}", offer_path(offer.number, partial.received()));
+    let url = |address: &HostAndPort| format!("https://{address}{}", offer_path(offer.number, partial.received()));
     let request = match route {
-        Route::Direct(address) => http.get(url(address)),
+        P2pRoute::Direct(address) => http.get(url(address)),
         // Each image uses its own relay, which the node holds until it is closed, so disable keep-alive.
-        Route::Relay(node) => {
-            let relay_address = relay::dial(session, *node, offer.number).await.map_err(AttemptError::Connection)?;
+        P2pRoute::Relay(node) => {
+            let relay_address =
+                relay::dial(session, *node, offer.number).await.map_err(P2pDownloadAttemptError::Connection)?;
             http.get(url(&relay_address.into())).header(CONNECTION, "close")
         }
     };
     let mut response = request.send().await?;
     match response.status() {
         StatusCode::OK => {}
-        StatusCode::FORBIDDEN => return Err(TransferError::Denied { owner: owner() }.into()),
-        StatusCode::GONE => return Err(AttemptError::FileMissing),
+        StatusCode::FORBIDDEN => return Err(P2pTransferError::Denied { owner: owner() }.into()),
+        StatusCode::GONE => return Err(P2pDownloadAttemptError::FileMissing),
         StatusCode::SERVICE_UNAVAILABLE => {
-            return Err(AttemptError::Connection("the owner's client cannot reach the cluster".to_owned()));
+            return Err(P2pDownloadAttemptError::Connection("the owner's client cannot reach the cluster".to_owned()));
         }
         status => return Err(offer.bad_response(format!("responded with status {status}")).into()),
     }
@@ -284,7 +285,7 @@ async fn download_via(
     while let Some(chunk) = response.chunk().await? {
         partial.append(&chunk)?;
         if progress(partial.received()).is_break() {
-            return Err(TransferError::Stopped { have: partial.received() }.into());
+            return Err(P2pTransferError::Stopped { have: partial.received() }.into());
         }
         let (window, min_bytes) = MIN_THROUGHPUT;
         if now().since(window_start) >= window {

@@ -30,9 +30,9 @@ mod relay;
 mod server;
 pub mod tls;
 
-pub use error::TransferError;
-pub use fetch::{PeerClients, fetch};
-pub use offer::{IncomingOffer, ProgressFn};
+pub use error::P2pTransferError;
+pub use fetch::{P2pHttpClients, fetch};
+pub use offer::{DownloadProgressFn, IncomingOffer};
 pub use server::P2pServer;
 
 /// Returns the URL path of an offer on the owner's server, starting at byte `offset`.

@@ -6,17 +6,17 @@ use std::path::Path;
 
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::blobs::{FileHash, OfferBlob};
-use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, Presence};
+use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, UserPresence};
 use image_cloud_base::protocol::user::User;
 use image_cloud_base::time::format_local;
 use image_cloud_image::file_name::safe_stem;
 
-use super::error::TransferError;
+use super::error::P2pTransferError;
 use crate::sharing::DecryptedInboxItem;
 use crate::sharing::output_file::default_sealed_name;
 
 /// A callback that receives the number of bytes downloaded so far. Returning `Break` cancels the download.
-pub type ProgressFn<'a> = dyn Fn(u64) -> ControlFlow<()> + Sync + 'a;
+pub type DownloadProgressFn<'a> = dyn Fn(u64) -> ControlFlow<()> + Sync + 'a;
 
 /// The details needed to download an offered image.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub struct IncomingOffer {
     pub name: String,
     pub(super) hash: FileHash,
     pub(super) until: String,
-    pub(super) presence: Option<Presence>,
+    pub(super) presence: Option<UserPresence>,
     pub(super) image: ImageId,
     /// The blob, if the cluster stores the image.
     pub(super) blob: Option<OfferBlob>,
@@ -41,14 +41,14 @@ impl IncomingOffer {
     ///
     /// # Errors
     /// Fails if the item is not an offer to `recipient`, or if the offer is closed.
-    pub fn from_inbox_item(item: &DecryptedInboxItem, recipient: UserId) -> Result<IncomingOffer, TransferError> {
+    pub fn from_inbox_item(item: &DecryptedInboxItem, recipient: UserId) -> Result<IncomingOffer, P2pTransferError> {
         let InboxItem { number, from, to, image, matter: kind, state, until, presence, kept: blob, .. } =
             item.letter.clone();
-        let InboxItemKind::Offer { bytes, hash } = kind else { return Err(TransferError::NoOffer { number }) };
+        let InboxItemKind::Offer { bytes, hash } = kind else { return Err(P2pTransferError::NoOffer { number }) };
         if to.is_none_or(|to| to.id != recipient) {
-            return Err(TransferError::NoOffer { number });
+            return Err(P2pTransferError::NoOffer { number });
         }
-        let closed = |reason: &str| Err(TransferError::Over { number, why: reason.to_owned() });
+        let closed = |reason: &str| Err(P2pTransferError::Over { number, why: reason.to_owned() });
         match state {
             InboxItemState::Open | InboxItemState::Fetched => {}
             InboxItemState::Refused => return closed("you declined it"),
@@ -82,7 +82,7 @@ impl IncomingOffer {
         has_expected_size && hash().is_ok_and(|hash| hash == self.hash.0)
     }
 
-    pub(super) fn bad_response(&self, description: impl Into<String>) -> TransferError {
-        TransferError::Wrong { owner: self.owner.name.clone(), what: description.into() }
+    pub(super) fn bad_response(&self, description: impl Into<String>) -> P2pTransferError {
+        P2pTransferError::Wrong { owner: self.owner.name.clone(), what: description.into() }
     }
 }

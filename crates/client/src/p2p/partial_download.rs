@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::protocol::inbox::FileHash;
 use image_cloud_base::units::format;
 
-use super::error::TransferError;
+use super::error::P2pTransferError;
 use crate::sharing::output_file::persist_numbered;
 
 /// The write buffer size, which bounds the data lost on `kill -9`.
@@ -28,7 +28,7 @@ pub struct PartialDownload {
 
 impl PartialDownload {
     /// Opens or creates the partial file for `destination` and takes an exclusive file lock on it.
-    pub fn open(destination: &Path, hash: FileHash, total_bytes: u64) -> Result<PartialDownload, TransferError> {
+    pub fn open(destination: &Path, hash: FileHash, total_bytes: u64) -> Result<PartialDownload, P2pTransferError> {
         let mut name = destination.file_name().unwrap_or_default().to_owned();
         name.push(format!(".{}.part", &hash.to_string()[..HASH_PREFIX_LEN]));
         let path = destination.with_file_name(name);
@@ -36,7 +36,7 @@ impl PartialDownload {
         let mut file = OpenOptions::new().create(true).read(true).append(true).open(&path).map_err(io_error)?;
         match file.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(TransferError::Twice { path }),
+            Err(TryLockError::WouldBlock) => return Err(P2pTransferError::Twice { path }),
             Err(TryLockError::Error(error)) => return Err(io_error(error)),
         }
         let mut hasher = blake3::Hasher::new();
@@ -69,14 +69,14 @@ impl PartialDownload {
         self.total_bytes - self.received
     }
 
-    pub fn append(&mut self, chunk: &[u8]) -> Result<(), TransferError> {
+    pub fn append(&mut self, chunk: &[u8]) -> Result<(), P2pTransferError> {
         self.hasher.update(chunk);
         self.received += chunk.len() as u64;
         self.file.write_all(chunk).map_err(|source| disk_error(&self.path, self.total_bytes, source))
     }
 
     /// Discards the received data.
-    pub fn reset(&mut self) -> Result<(), TransferError> {
+    pub fn reset(&mut self) -> Result<(), P2pTransferError> {
         (self.hasher, self.received) = (blake3::Hasher::new(), 0);
         self.file.get_ref().set_len(0).map_err(|source| disk_error(&self.path, self.total_bytes, source))
     }
@@ -87,13 +87,13 @@ impl PartialDownload {
     }
 
     /// Reads the received data into memory.
-    pub fn read_contents(&mut self) -> Result<Vec<u8>, TransferError> {
+    pub fn read_contents(&mut self) -> Result<Vec<u8>, P2pTransferError> {
         let result = self.file.flush().and_then(|()| std::fs::read(&self.path));
         result.map_err(|source| disk_error(&self.path, self.total_bytes, source))
     }
 
     /// Moves the completed file to `destination`, adding a numeric suffix if that name is taken.
-    pub fn finish(mut self, destination: &Path) -> Result<PathBuf, TransferError> {
+    pub fn finish(mut self, destination: &Path) -> Result<PathBuf, P2pTransferError> {
         self.file.flush().map_err(|source| disk_error(&self.path, self.total_bytes, source))?;
         Ok(persist_numbered(&self.path, destination)?)
     }
@@ -105,7 +105,7 @@ impl PartialDownload {
 }
 
 /// Builds a disk error that reports how many of the file's `total_bytes` remain to be written.
-fn disk_error(path: &Path, total_bytes: u64, source: io::Error) -> TransferError {
+fn disk_error(path: &Path, total_bytes: u64, source: io::Error) -> P2pTransferError {
     let remaining = total_bytes.saturating_sub(path.metadata().map_or(0, |metadata| metadata.len()));
-    TransferError::Disk { path: path.to_owned(), source, missing: format::format_size(remaining) }
+    P2pTransferError::Disk { path: path.to_owned(), source, missing: format::format_size(remaining) }
 }

@@ -17,9 +17,9 @@ use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
 use bytes::Bytes;
 use futures::{Stream, stream};
 use image_cloud_base::id::{ImageId, NodeId};
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::inbox::{
-    InboxItem, InboxItemKind, InboxItemState, InboxRequest, MAX_PRESENCE_ADDRESSES, PRESENCE_TTL_MS, Presence,
+    InboxItem, InboxItemKind, InboxItemState, InboxRequest, MAX_PRESENCE_ADDRESSES, PRESENCE_TTL_MS, UserPresence,
 };
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::time::unix_millis;
@@ -28,7 +28,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::error::TransferError;
+use super::error::P2pTransferError;
 use super::relay::accept_relayed;
 use super::tls;
 use crate::sharing::{SharingError, UserSession};
@@ -58,13 +58,13 @@ impl P2pServer {
     ///
     /// # Errors
     /// Fails if the port is in use or the cluster rejects the announcement.
-    pub async fn open(session: Arc<UserSession>, port: u16) -> Result<P2pServer, TransferError> {
+    pub async fn open(session: Arc<UserSession>, port: u16) -> Result<P2pServer, P2pTransferError> {
         let local_ip = session.cluster.local_addresses().await.into_iter().next();
-        let listen_error = |source| TransferError::Port { port, source };
+        let listen_error = |source| P2pTransferError::Port { port, source };
         let listener = TcpListener::bind((bind_address(local_ip), port)).map_err(listen_error)?;
         let local_address = listener.local_addr().map_err(listen_error)?;
         let tls =
-            tls::server_config(session.signer().secret()).map_err(|error| TransferError::Tls(error.to_string()))?;
+            tls::server_config(session.signer().secret()).map_err(|error| P2pTransferError::Tls(error.to_string()))?;
         let owner = web::Data::from(session.clone());
         let app = move || App::new().app_data(owner.clone()).route("/offers/{letter}", web::get().to(serve_offer));
         let server = HttpServer::new(app)
@@ -85,7 +85,7 @@ impl P2pServer {
     }
 
     /// Returns the addresses at which peers can connect directly.
-    pub async fn addresses(&self) -> Vec<Address> {
+    pub async fn addresses(&self) -> Vec<HostAndPort> {
         let local_ips = self.session.cluster.local_addresses().await;
         local_ips
             .into_iter()
@@ -95,12 +95,12 @@ impl P2pServer {
     }
 
     async fn announce_presence(&self, relay_node: Option<NodeId>) -> Result<(), SharingError> {
-        let presence = Presence { addresses: self.addresses().await, node: relay_node };
+        let presence = UserPresence { addresses: self.addresses().await, node: relay_node };
         self.session.send_inbox_request(&InboxRequest::Appear(presence)).await.map(|_| ())
     }
 
     /// Maintains the presence announcement and the relay. Returns only if the cluster rejects the user's keys.
-    pub async fn run(&self) -> TransferError {
+    pub async fn run(&self) -> P2pTransferError {
         let (node_tx, node_rx) = watch::channel(self.relay_node);
         tokio::select! {
             error = self.presence_loop(node_rx) => error,
@@ -120,7 +120,7 @@ impl P2pServer {
     }
 
     /// Announces presence every minute, and immediately when the relay node changes.
-    async fn presence_loop(&self, mut node_rx: watch::Receiver<Option<NodeId>>) -> TransferError {
+    async fn presence_loop(&self, mut node_rx: watch::Receiver<Option<NodeId>>) -> P2pTransferError {
         let mut delay = next_presence_delay();
         loop {
             let _ = timeout(delay, node_rx.changed()).await;
@@ -142,7 +142,7 @@ impl P2pServer {
             items.into_iter().filter(|item| item.letter.from.id == user).filter_map(|item| item.letter.presence);
         if presences.all(|presence| presence.addresses == addresses) {
             // Best effort: the last announcement expires within three minutes.
-            let _ = self.session.send_inbox_request(&InboxRequest::Appear(Presence::default())).await;
+            let _ = self.session.send_inbox_request(&InboxRequest::Appear(UserPresence::default())).await;
         }
         self.server.stop(false).await;
     }
@@ -172,17 +172,17 @@ fn bind_address(local_ip: Option<IpAddr>) -> IpAddr {
 }
 
 /// The peer's raw public key in its TLS encoding.
-struct PeerKey(Vec<u8>);
+struct PeerPublicKey(Vec<u8>);
 
 fn record_peer_key(connection: &dyn Any, data: &mut Extensions) {
     let tls = connection.downcast_ref::<TlsStream<TcpStream>>();
     if let Some([key, ..]) = tls.and_then(|tls| tls.get_ref().1.peer_certificates()) {
-        data.insert(PeerKey(key.to_vec()));
+        data.insert(PeerPublicKey(key.to_vec()));
     }
 }
 
 #[derive(Deserialize)]
-struct RangeQuery {
+struct DownloadOffsetParams {
     /// The offset of the first byte to send.
     from: u64,
 }
@@ -191,7 +191,7 @@ async fn serve_offer(
     owner: web::Data<UserSession>,
     request: HttpRequest,
     number: web::Path<u64>,
-    range: web::Query<RangeQuery>,
+    range: web::Query<DownloadOffsetParams>,
 ) -> HttpResponse {
     match open_offered_file(&owner, &request, *number, range.from).await {
         Ok((file, bytes)) => HttpResponse::Ok().body(SizedStream::new(bytes, stream_chunks(file))),
@@ -209,7 +209,7 @@ async fn open_offered_file(
 ) -> Result<(File, u64), StatusCode> {
     let inbox_item =
         owner.cluster.inbox_item(owner.signer(), number).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
-    let peer_key = request.conn_data::<PeerKey>().ok_or(StatusCode::FORBIDDEN)?;
+    let peer_key = request.conn_data::<PeerPublicKey>().ok_or(StatusCode::FORBIDDEN)?;
     let (image, bytes) =
         inbox_item.and_then(|item| authorize_offer(peer_key, owner, &item)).ok_or(StatusCode::FORBIDDEN)?;
     let catalog_path = owner.identity.catalog_entry(image).ok().flatten().and_then(|catalog_path| catalog_path.file);
@@ -229,7 +229,7 @@ async fn open_offered_file(
 
 /// Returns the image ID and file size if `item` is an open offer from `owner` to the user whose current key the peer
 /// presented.
-fn authorize_offer(peer_key: &PeerKey, owner: &UserSession, item: &InboxItem) -> Option<(ImageId, u64)> {
+fn authorize_offer(peer_key: &PeerPublicKey, owner: &UserSession, item: &InboxItem) -> Option<(ImageId, u64)> {
     let recipient = item.to.as_ref()?;
     let InboxItemKind::Offer { bytes, .. } = item.matter else { return None };
     let is_open = matches!(item.state, InboxItemState::Open | InboxItemState::Fetched);

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use image_cloud_base::identity::UserSecret;
+use image_cloud_base::identity::UserPrivateKeys;
 use image_cloud_base::protocol::user::PublicKey;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
@@ -18,7 +18,7 @@ use rustls::{
 
 /// Builds a client configuration that accepts only a server with the key `expected_key`. The client's key is not revealed to
 /// any other server.
-pub fn client_config(secret: &UserSecret, expected_key: &PublicKey) -> Result<ClientConfig, Error> {
+pub fn client_config(secret: &UserPrivateKeys, expected_key: &PublicKey) -> Result<ClientConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier =
         RawKeyVerifier { expected_key: Some(*expected_key), algorithms: provider.signature_verification_algorithms };
@@ -32,7 +32,7 @@ pub fn client_config(secret: &UserSecret, expected_key: &PublicKey) -> Result<Cl
 }
 
 /// Builds a server configuration that accepts any client key. Authorization happens per request.
-pub fn server_config(secret: &UserSecret) -> Result<ServerConfig, Error> {
+pub fn server_config(secret: &UserPrivateKeys) -> Result<ServerConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = RawKeyVerifier { expected_key: None, algorithms: provider.signature_verification_algorithms };
     let mut config = ServerConfig::builder_with_provider(provider)

@@ -16,7 +16,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::channel;
 
-use super::{ProgressSender, Runner};
+use super::{NodeRunner, ProgressSender};
 
 const SOCKET_FILE: &str = "runner.sock";
 const LOCK_FILE: &str = "runner.lock";
@@ -27,7 +27,7 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 /// A request to a runner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ControlRequest {
+pub enum RunnerControlRequest {
     /// Starts the given nodes, skipping those already running.
     Start(Vec<NodeId>),
     /// Stops the given nodes, or all nodes.
@@ -42,7 +42,7 @@ pub enum ControlRequest {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum ControlResponse {
+enum RunnerControlResponse {
     Line(String),
     /// The final message, with the success flag.
     Done(bool),
@@ -75,7 +75,7 @@ impl ControlServer {
     }
 
     /// Serves requests forever.
-    pub async fn serve(&self, runner: Arc<Runner>) {
+    pub async fn serve(&self, runner: Arc<NodeRunner>) {
         loop {
             match self.listener.accept().await {
                 Ok((stream, _)) => drop(tokio::spawn(handle_connection(stream, runner.clone()))),
@@ -102,7 +102,7 @@ fn short_socket_path(directory: &Path) -> io::Result<(File, PathBuf)> {
     Ok((dir_handle, path.into()))
 }
 
-async fn handle_connection(stream: UnixStream, runner: Arc<Runner>) -> io::Result<()> {
+async fn handle_connection(stream: UnixStream, runner: Arc<NodeRunner>) -> io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let Some(line) = next_line(&mut BufReader::new(reader)).await? else { return Ok(()) };
     let (progress, mut lines) = channel::<String>(64);
@@ -124,21 +124,21 @@ async fn handle_connection(stream: UnixStream, runner: Arc<Runner>) -> io::Resul
     // Ignore write errors, so that the request runs to completion even if the client disconnects.
     let forward = async {
         while let Some(line) = lines.recv().await {
-            let _ = write_response(&mut writer, &ControlResponse::Line(line)).await;
+            let _ = write_response(&mut writer, &RunnerControlResponse::Line(line)).await;
         }
         writer
     };
     let (success, mut writer) = tokio::join!(execute, forward);
-    write_response(&mut writer, &ControlResponse::Done(success)).await
+    write_response(&mut writer, &RunnerControlResponse::Done(success)).await
 }
 
-async fn dispatch(runner: &Runner, request: &ControlRequest, progress: &ProgressSender) -> bool {
+async fn dispatch(runner: &NodeRunner, request: &RunnerControlRequest, progress: &ProgressSender) -> bool {
     match request {
-        ControlRequest::Start(nodes) => runner.start(nodes, progress).await,
-        ControlRequest::Stop(nodes) => runner.stop(nodes.as_deref(), progress).await,
-        ControlRequest::Restart(nodes) => runner.restart(nodes.as_deref(), progress).await,
-        ControlRequest::Kill(node) => runner.kill(*node, progress).await,
-        ControlRequest::Status => {
+        RunnerControlRequest::Start(nodes) => runner.start(nodes, progress).await,
+        RunnerControlRequest::Stop(nodes) => runner.stop(nodes.as_deref(), progress).await,
+        RunnerControlRequest::Restart(nodes) => runner.restart(nodes.as_deref(), progress).await,
+        RunnerControlRequest::Kill(node) => runner.kill(*node, progress).await,
+        RunnerControlRequest::Status => {
             for (node, state) in runner.status() {
                 let _ = progress.send(format!("node {node}  {state}")).await;
             }
@@ -147,7 +147,7 @@ async fn dispatch(runner: &Runner, request: &ControlRequest, progress: &Progress
     }
 }
 
-async fn write_response(writer: &mut (impl AsyncWriteExt + Unpin), response: &ControlResponse) -> io::Result<()> {
+async fn write_response(writer: &mut (impl AsyncWriteExt + Unpin), response: &RunnerControlResponse) -> io::Result<()> {
     let mut line = serde_json::to_vec(response)?;
     line.push(b'\n');
     writer.write_all(&line).await
@@ -165,7 +165,7 @@ async fn next_line(reader: &mut (impl AsyncBufReadExt + Unpin)) -> io::Result<Op
 /// Fails if the runner exits before completing its response.
 pub async fn send_request(
     directory: &Path,
-    request: &ControlRequest,
+    request: &RunnerControlRequest,
     mut on_line: impl FnMut(&str),
 ) -> io::Result<Option<bool>> {
     let result = match short_socket_path(directory) {
@@ -183,8 +183,8 @@ pub async fn send_request(
     let mut reader = BufReader::new(reader);
     while let Some(line) = next_line(&mut reader).await? {
         match serde_json::from_str(&line)? {
-            ControlResponse::Line(line) => on_line(&line),
-            ControlResponse::Done(success) => return Ok(Some(success)),
+            RunnerControlResponse::Line(line) => on_line(&line),
+            RunnerControlResponse::Done(success) => return Ok(Some(success)),
         }
     }
     Err(ErrorKind::UnexpectedEof.into())
@@ -193,7 +193,9 @@ pub async fn send_request(
 /// Waits up to two seconds for the runner of `directory` to exit, which it does once its last node has stopped.
 pub async fn wait_for_exit(directory: &Path) {
     let deadline = now() + Duration::from_secs(2);
-    while now() < deadline && matches!(send_request(directory, &ControlRequest::Status, |_| {}).await, Ok(Some(_))) {
+    while now() < deadline
+        && matches!(send_request(directory, &RunnerControlRequest::Status, |_| {}).await, Ok(Some(_)))
+    {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -22,32 +22,32 @@ const TAIL_LINES: usize = 8;
 const MAX_LINE_BYTES: u64 = 64 << 10;
 
 /// A message for the writer thread.
-enum LogCommand {
+enum LogWriterCommand {
     Line(String),
     /// Notifies the caller once all earlier lines are written.
     Flush(SyncSender<()>),
 }
 
 #[derive(Clone, Debug)]
-pub struct CombinedLog {
-    sender: SyncSender<LogCommand>,
+pub struct CombinedNodeLog {
+    sender: SyncSender<LogWriterCommand>,
     tails: Arc<Mutex<BTreeMap<NodeId, VecDeque<String>>>>,
 }
 
-impl CombinedLog {
+impl CombinedNodeLog {
     /// Spawns a thread that writes the log to `out`.
-    pub fn new(mut out: impl Write + Send + 'static) -> io::Result<CombinedLog> {
+    pub fn new(mut out: impl Write + Send + 'static) -> io::Result<CombinedNodeLog> {
         let (sender, receiver) = sync_channel(MAX_QUEUED_LINES);
         thread::Builder::new().name("log".to_owned()).spawn(move || {
             for command in receiver {
                 // Ignore errors: the reader may have exited.
                 let _ = match command {
-                    LogCommand::Line(line) => out.write_all(line.as_bytes()),
-                    LogCommand::Flush(ack) => out.flush().map(|()| drop(ack)),
+                    LogWriterCommand::Line(line) => out.write_all(line.as_bytes()),
+                    LogWriterCommand::Flush(ack) => out.flush().map(|()| drop(ack)),
                 };
             }
         })?;
-        Ok(CombinedLog { sender, tails: Arc::default() })
+        Ok(CombinedNodeLog { sender, tails: Arc::default() })
     }
 
     /// Spawns a thread that logs a node's output until the node exits, and copies it to `node_file` if given.
@@ -74,7 +74,7 @@ impl CombinedLog {
                     0 => String::new(),
                     _ => format!("node {node} | ({dropped} lines dropped)\n"),
                 };
-                match log.sender.try_send(LogCommand::Line(format!("{gap}node {node} | {text}\n"))) {
+                match log.sender.try_send(LogWriterCommand::Line(format!("{gap}node {node} | {text}\n"))) {
                     Ok(()) => dropped = 0,
                     Err(_) => dropped += 1,
                 }
@@ -95,13 +95,13 @@ impl CombinedLog {
 
     /// Logs a message from the runner.
     pub fn write_runner_line(&self, text: &str) {
-        let _ = self.sender.try_send(LogCommand::Line(format!("runner | {text}\n")));
+        let _ = self.sender.try_send(LogWriterCommand::Line(format!("runner | {text}\n")));
     }
 
     /// Waits up to one second for queued lines to be written.
     pub fn flush(&self) {
         let (ack, ack_rx) = sync_channel(1);
-        if self.sender.try_send(LogCommand::Flush(ack)).is_ok() {
+        if self.sender.try_send(LogWriterCommand::Flush(ack)).is_ok() {
             let _ = ack_rx.recv_timeout(Duration::from_secs(1));
         }
     }
@@ -114,29 +114,29 @@ impl CombinedLog {
 }
 
 /// A log file that is rotated to `NAME.old` when it exceeds a size limit.
-pub struct RotatingFile {
+pub struct RotatingLogFile {
     path: PathBuf,
     file: File,
     bytes: u64,
 }
 
-impl RotatingFile {
+impl RotatingLogFile {
     /// The rotation threshold. The two files together use at most twice this size.
     const MAX_BYTES: u64 = 32 << 20;
 
     /// Opens the file for appending, creating it if necessary.
-    pub fn open(path: &Path) -> io::Result<RotatingFile> {
+    pub fn open(path: &Path) -> io::Result<RotatingLogFile> {
         let file = File::options().create(true).append(true).open(path)?;
         let bytes = file.metadata()?.len();
-        Ok(RotatingFile { path: path.to_owned(), file, bytes })
+        Ok(RotatingLogFile { path: path.to_owned(), file, bytes })
     }
 }
 
-impl Write for RotatingFile {
+impl Write for RotatingLogFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.bytes > RotatingFile::MAX_BYTES {
+        if self.bytes > RotatingLogFile::MAX_BYTES {
             std::fs::rename(&self.path, self.path.with_added_extension("old"))?;
-            *self = RotatingFile::open(&self.path)?;
+            *self = RotatingLogFile::open(&self.path)?;
         }
         let written = self.file.write(bytes)?;
         self.bytes += written as u64;
@@ -156,7 +156,7 @@ mod tests {
     fn lines_are_prefixed_and_tail_is_retained() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("nodes.log");
-        let log = CombinedLog::new(RotatingFile::open(&path).unwrap()).unwrap();
+        let log = CombinedNodeLog::new(RotatingLogFile::open(&path).unwrap()).unwrap();
         let text: String = (1..=20).map(|number| format!("line {number}\n")).collect();
         log.follow(NodeId(2), io::Cursor::new(text), None).unwrap();
         let deadline = image_cloud_base::time::now() + std::time::Duration::from_secs(30);
@@ -174,8 +174,8 @@ mod tests {
     fn file_rotates_at_size_limit() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("nodes.log");
-        File::create(&path).unwrap().set_len(RotatingFile::MAX_BYTES + 1).unwrap();
-        RotatingFile::open(&path).unwrap().write_all(b"new").unwrap();
+        File::create(&path).unwrap().set_len(RotatingLogFile::MAX_BYTES + 1).unwrap();
+        RotatingLogFile::open(&path).unwrap().write_all(b"new").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"new");
         assert!(directory.path().join("nodes.log.old").exists());
     }

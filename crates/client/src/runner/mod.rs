@@ -2,10 +2,10 @@
 //!
 //! | Item | Purpose |
 //! |---|---|
-//! | [`NodeProcesses`], [`CombinedLog`], [`find_free_addresses`] | Child processes, their combined log, and free ports; also used by the demo, tests and benchmarks |
+//! | [`NodeProcesses`], [`CombinedNodeLog`], [`find_free_addresses`] | Child processes, their combined log, and free ports; also used by the demo, tests and benchmarks |
 //! | `restart_policy` | Pure restart policy |
 //! | [`SelectedCluster`] | Selects the cluster for a command |
-//! | [`Runner`] | Supervises the nodes of `cloud-node up` |
+//! | [`NodeRunner`] | Supervises the nodes of `cloud-node up` |
 //! | [`control_socket`] | The control socket used by `cloud-node down` and other commands |
 //!
 //! Each node's stdin is a pipe from the runner. If the runner is killed, the pipe closes and the nodes shut down
@@ -23,11 +23,11 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-pub use self::log::{CombinedLog, RotatingFile};
+pub use self::log::{CombinedNodeLog, RotatingLogFile};
 pub use ports::find_free_addresses;
 pub use processes::{NodeProcesses, StdinHandles};
 pub use select_cluster::SelectedCluster;
-pub use supervisor::{ProgressSender, Runner, RunnerConfig, is_listening};
+pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender, is_listening};
 
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
@@ -36,7 +36,7 @@ use crate::ClientError;
 
 /// An error from setting up or operating the runner.
 #[derive(Debug, thiserror::Error)]
-pub enum RunnerError {
+pub enum NodeRunnerError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(transparent)]
@@ -71,9 +71,9 @@ fn ownership_hint(path: &Path, source: &io::Error) -> String {
     })
 }
 
-impl RunnerError {
+impl NodeRunnerError {
     /// Whether the error was caused by the user's input rather than the environment.
     pub const fn is_usage_error(&self) -> bool {
-        matches!(self, RunnerError::Config(_) | RunnerError::FewerNodes { .. })
+        matches!(self, NodeRunnerError::Config(_) | NodeRunnerError::FewerNodes { .. })
     }
 }

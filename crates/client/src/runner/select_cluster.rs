@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::fs::create_directory;
 
-use super::RunnerError;
+use super::NodeRunnerError;
 
 /// The runner's subdirectory of the data directory.
 const RUN_DIRECTORY: &str = "run";
@@ -24,8 +24,8 @@ pub struct SelectedCluster {
 impl SelectedCluster {
     /// Loads the configuration at `config_path`. If it is `None`, prefers a cluster created by
     /// [`with_nodes`](Self::with_nodes) that has data, and falls back to the default configuration.
-    pub fn load(config_path: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, RunnerError> {
-        let load_from = |file: Option<&Path>| -> Result<SelectedCluster, RunnerError> {
+    pub fn load(config_path: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
+        let load_from = |file: Option<&Path>| -> Result<SelectedCluster, NodeRunnerError> {
             let mut config = ClusterConfig::load(file)?;
             config.data = data.map_or(config.data, Path::to_owned);
             Ok(SelectedCluster { config, file: file.map(Path::to_owned) })
@@ -48,18 +48,18 @@ impl SelectedCluster {
         config_path: Option<&Path>,
         data: Option<&Path>,
         count: u16,
-    ) -> Result<SelectedCluster, RunnerError> {
+    ) -> Result<SelectedCluster, NodeRunnerError> {
         let mut selected = SelectedCluster::load(config_path, data)?;
         let configured = selected.config.nodes.len();
         let has_data = selected.count_nodes_with_data()? > 0;
         if has_data && usize::from(count) > configured {
-            return Err(RunnerError::FewerNodes { data: selected.config.data, known: configured });
+            return Err(NodeRunnerError::FewerNodes { data: selected.config.data, known: configured });
         }
         if !has_data && usize::from(count) != configured {
             let text = ClusterConfig::text_with_nodes(config_path, count)?;
             let file = selected.directory().join(GENERATED_CONFIG_FILE);
             let write = || create_directory(&selected.directory()).and_then(|()| fs::write(&file, text));
-            write().map_err(|source| RunnerError::File { path: file.clone(), source })?;
+            write().map_err(|source| NodeRunnerError::File { path: file.clone(), source })?;
             selected = SelectedCluster { config: ClusterConfig::load(Some(&file))?, file: Some(file) };
             selected.config.data = data.map_or(selected.config.data, Path::to_owned);
         }
@@ -73,8 +73,8 @@ impl SelectedCluster {
     }
 
     /// Counts the nodes that have a data directory.
-    fn count_nodes_with_data(&self) -> Result<usize, RunnerError> {
-        let io_error = |source| RunnerError::File { path: self.config.data.clone(), source };
+    fn count_nodes_with_data(&self) -> Result<usize, NodeRunnerError> {
+        let io_error = |source| NodeRunnerError::File { path: self.config.data.clone(), source };
         Ok(self.config.node_directories().map_err(io_error)?.len())
     }
 }
@@ -89,7 +89,7 @@ mod tests {
     fn generated_cluster_size_persists_once_it_has_data() {
         let root = tempfile::tempdir().unwrap();
         let data = root.path().join("data");
-        let node_count = |selected: Result<SelectedCluster, RunnerError>| selected.unwrap().config.nodes.len();
+        let node_count = |selected: Result<SelectedCluster, NodeRunnerError>| selected.unwrap().config.nodes.len();
         let load = || SelectedCluster::load(None, Some(&data));
         let with_nodes = |count| SelectedCluster::with_nodes(None, Some(&data), count);
         assert_eq!(node_count(load()), 3, "the default configuration has three nodes");

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::process::Signal;
@@ -16,8 +16,8 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::{sleep, timeout};
 
 use super::restart_policy::{RestartDecision, RestartPolicy};
-use super::{CombinedLog, NodeProcesses, RunnerError};
-use crate::observe::Overview;
+use super::{CombinedNodeLog, NodeProcesses, NodeRunnerError};
+use crate::observe::ClusterOverview;
 use crate::{ClientSettings, Cluster};
 
 /// The interval between checks for exited processes.
@@ -38,24 +38,24 @@ const SHUTDOWN_GRACE_TIMEOUT: Duration = Duration::from_secs(3);
 pub type ProgressSender = Sender<String>;
 
 /// The runner's configuration.
-pub struct RunnerConfig {
+pub struct NodeRunnerConfig {
     pub config: ClusterConfig,
     /// Builds the command that starts a node.
     pub command: Box<dyn Fn(NodeId) -> Command + Send + Sync>,
     /// Whether to restart crashed nodes.
     pub restarts: bool,
     /// The combined log of all nodes.
-    pub log: CombinedLog,
+    pub log: CombinedNodeLog,
 }
 
-pub struct Runner {
-    options: RunnerConfig,
+pub struct NodeRunner {
+    options: NodeRunnerConfig,
     client: Cluster,
-    state: Mutex<RunnerState>,
+    state: Mutex<NodeRunnerState>,
 }
 
 #[derive(Default)]
-struct RunnerState {
+struct NodeRunnerState {
     /// Whether the runner exits when no nodes are left. False before the first start and while a node is being
     /// restarted.
     exits_with_last_node: bool,
@@ -67,14 +67,14 @@ struct RunnerState {
 
 #[derive(Default)]
 struct SupervisedNode {
-    phase: NodePhase,
+    phase: NodeProcessPhase,
     restarts: RestartPolicy,
     /// Whether the node exited unexpectedly or failed to start.
     has_failed: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum NodePhase {
+enum NodeProcessPhase {
     #[default]
     Starting,
     Ready,
@@ -85,25 +85,25 @@ enum NodePhase {
     Down,
 }
 
-impl Runner {
+impl NodeRunner {
     /// Creates a runner with no nodes. Generates the cluster secrets if they are missing, since querying the nodes
     /// requires them.
     ///
     /// # Errors
     /// Fails if the secrets or the configuration are invalid, or if called outside a Tokio runtime.
-    pub fn new(options: RunnerConfig) -> Result<Runner, RunnerError> {
+    pub fn new(options: NodeRunnerConfig) -> Result<NodeRunner, NodeRunnerError> {
         let first = options.config.nodes.first().map(|node| node.id).unwrap_or_default();
         let secrets = options.config.node_secrets(first)?;
         let client = Cluster::new(ClientSettings::from_node_secrets(&options.config, &secrets, rand::random()))?;
-        Ok(Runner { options, client, state: Mutex::default() })
+        Ok(NodeRunner { options, client, state: Mutex::default() })
     }
 
-    fn state(&self) -> MutexGuard<'_, RunnerState> {
+    fn state(&self) -> MutexGuard<'_, NodeRunnerState> {
         self.state.lock()
     }
 
-    fn phase(&self, node: NodeId) -> NodePhase {
-        self.state().nodes.get(&node).map_or(NodePhase::Down, |supervised| supervised.phase)
+    fn phase(&self, node: NodeId) -> NodeProcessPhase {
+        self.state().nodes.get(&node).map_or(NodeProcessPhase::Down, |supervised| supervised.phase)
     }
 
     /// Supervises the nodes until none are left. Returns `false` if any node is down because of a failure.
@@ -116,13 +116,13 @@ impl Runner {
                 let state = self.state();
                 let has_idled_out = state.nodes.is_empty() && now().since(start) > IDLE_TIMEOUT;
                 if (state.exits_with_last_node || state.is_shutting_down || has_idled_out)
-                    && state.nodes.values().all(|supervised| supervised.phase == NodePhase::Down)
+                    && state.nodes.values().all(|supervised| supervised.phase == NodeProcessPhase::Down)
                 {
                     self.options.log.flush();
                     return !state.nodes.values().any(|supervised| supervised.has_failed);
                 }
                 let is_starting =
-                    |(_, supervised): &(&NodeId, &SupervisedNode)| supervised.phase == NodePhase::Starting;
+                    |(_, supervised): &(&NodeId, &SupervisedNode)| supervised.phase == NodeProcessPhase::Starting;
                 state.nodes.iter().filter(is_starting).map(|(node, _)| *node).collect()
             };
             if now().since(last_probe) >= READY_POLL_INTERVAL {
@@ -130,9 +130,9 @@ impl Runner {
                 let ready = starting.into_iter().map(async |node| (node, self.client.ready(node).await.is_ok()));
                 for (node, _) in futures::future::join_all(ready).await.into_iter().filter(|(_, ready)| *ready) {
                     if let Some(supervised) = self.state().nodes.get_mut(&node)
-                        && supervised.phase == NodePhase::Starting
+                        && supervised.phase == NodeProcessPhase::Starting
                     {
-                        supervised.phase = NodePhase::Ready;
+                        supervised.phase = NodeProcessPhase::Ready;
                         supervised.restarts.on_ready();
                         if std::mem::take(&mut supervised.has_failed) {
                             self.options.log.write_runner_line(&format!("node {node} is ready again"));
@@ -149,14 +149,13 @@ impl Runner {
         let mut state = self.state();
         for (node, status) in state.processes.reap() {
             let Some(supervised) = state.nodes.get_mut(&node) else { continue };
-            supervised.phase = if supervised.phase == NodePhase::Stopping {
-                NodePhase::Down
+            supervised.phase = if supervised.phase == NodeProcessPhase::Stopping {
+                NodeProcessPhase::Down
             } else {
                 self.phase_after_exit(node, status, supervised)
             };
         }
-        let is_due =
-            |supervised: &SupervisedNode| matches!(supervised.phase, NodePhase::Backoff(until) if until <= now());
+        let is_due = |supervised: &SupervisedNode| matches!(supervised.phase, NodeProcessPhase::Backoff(until) if until <= now());
         let due: Vec<NodeId> =
             state.nodes.iter().filter(|(_, supervised)| is_due(supervised)).map(|(node, _)| *node).collect();
         for node in due {
@@ -167,25 +166,25 @@ impl Runner {
     }
 
     /// Applies the restart policy to a node that exited unexpectedly, and logs the decision.
-    fn phase_after_exit(&self, node: NodeId, status: ExitStatus, supervised: &mut SupervisedNode) -> NodePhase {
+    fn phase_after_exit(&self, node: NodeId, status: ExitStatus, supervised: &mut SupervisedNode) -> NodeProcessPhase {
         supervised.has_failed = true;
         let (action, phase) = match supervised.restarts.on_exit(status.code()) {
             RestartDecision::RestartAfter(delay) if self.options.restarts => {
-                ("restarting".to_owned(), NodePhase::Backoff(now() + delay))
+                ("restarting".to_owned(), NodeProcessPhase::Backoff(now() + delay))
             }
             RestartDecision::RestartAfter(_) | RestartDecision::StayDown => {
-                ("not restarting".to_owned(), NodePhase::Down)
+                ("not restarting".to_owned(), NodeProcessPhase::Down)
             }
             RestartDecision::GiveUp => {
                 let tail = self.options.log.last_lines(node);
-                (format!("giving up after repeated failed starts; last log lines:\n{tail}"), NodePhase::Down)
+                (format!("giving up after repeated failed starts; last log lines:\n{tail}"), NodeProcessPhase::Down)
             }
         };
         self.options.log.write_runner_line(&format!("node {node} exited ({status}), {action}"));
         phase
     }
 
-    fn spawn(&self, state: &mut RunnerState, node: NodeId) -> std::io::Result<()> {
+    fn spawn(&self, state: &mut NodeRunnerState, node: NodeId) -> std::io::Result<()> {
         let mut command = (self.options.command)(node);
         // Merge stdout (e.g. election results) and stderr into one log.
         let (reader, writer) = std::io::pipe()?;
@@ -194,8 +193,8 @@ impl Runner {
         // The command holds the pipe's write end. Drop it, or the log reader would never see EOF.
         drop(command);
         let supervised = state.nodes.entry(node).or_default();
-        result.inspect_err(|_| (supervised.phase, supervised.has_failed) = (NodePhase::Down, true))?;
-        supervised.phase = NodePhase::Starting;
+        result.inspect_err(|_| (supervised.phase, supervised.has_failed) = (NodeProcessPhase::Down, true))?;
+        supervised.phase = NodeProcessPhase::Starting;
         self.options.log.follow(node, reader, None)
     }
 
@@ -230,7 +229,7 @@ impl Runner {
         if self.state().is_shutting_down {
             return Err(shutdown_message());
         }
-        if self.phase(node) == NodePhase::Stopping {
+        if self.phase(node) == NodeProcessPhase::Stopping {
             return Err(format!("node {node} is shutting down; try again in a moment"));
         }
         let pid = self.state().processes.pid(node);
@@ -252,7 +251,8 @@ impl Runner {
             if let Some(error) = self.client.non_retryable_error() {
                 return Err(format!("cannot start node {node}: {error}"));
             }
-            let failed = SupervisedNode { phase: NodePhase::Down, has_failed: true, ..SupervisedNode::default() };
+            let failed =
+                SupervisedNode { phase: NodeProcessPhase::Down, has_failed: true, ..SupervisedNode::default() };
             self.state().nodes.insert(node, failed);
             return Err(format!(
                 "cannot start node {node}: address {address} is in use; free it, then run `cloud-node up` again"
@@ -275,7 +275,7 @@ impl Runner {
             sleep(READY_POLL_INTERVAL).await;
             let elapsed = now().since(start);
             let overview = match elapsed > JOIN_GRACE_WINDOW {
-                true => Some(Overview::from_reports(&self.client.status().await)),
+                true => Some(ClusterOverview::from_reports(&self.client.status().await)),
                 false => None,
             };
             let mut lines = Vec::new();
@@ -295,9 +295,14 @@ impl Runner {
     }
 
     /// Returns a status line and a success flag, or `None` while the node is still starting.
-    fn startup_outcome(&self, node: NodeId, overview: Option<&Overview>, elapsed: Duration) -> Option<(String, bool)> {
+    fn startup_outcome(
+        &self,
+        node: NodeId,
+        overview: Option<&ClusterOverview>,
+        elapsed: Duration,
+    ) -> Option<(String, bool)> {
         match self.phase(node) {
-            NodePhase::Ready => {
+            NodeProcessPhase::Ready => {
                 let url = self
                     .options
                     .config
@@ -307,14 +312,14 @@ impl Runner {
                 let pid = self.state().processes.pid(node).unwrap_or_default();
                 return Some((format!("node {node} ready on {url} (pid {pid})"), true));
             }
-            NodePhase::Down | NodePhase::Stopping if self.state().is_shutting_down => {
+            NodeProcessPhase::Down | NodeProcessPhase::Stopping if self.state().is_shutting_down => {
                 return Some((format!("node {node} was stopped before it became ready"), false));
             }
-            NodePhase::Down | NodePhase::Stopping => {
+            NodeProcessPhase::Down | NodeProcessPhase::Stopping => {
                 let tail = self.options.log.last_lines(node);
                 return Some((format!("node {node} failed to start; last log lines:\n{tail}"), false));
             }
-            NodePhase::Starting | NodePhase::Backoff(_) => {}
+            NodeProcessPhase::Starting | NodeProcessPhase::Backoff(_) => {}
         }
         // Without a coordinator, the cluster may not have formed yet, so no node can be considered an outsider.
         let overview = overview.filter(|overview| overview.coordinator.is_some());
@@ -353,18 +358,21 @@ impl Runner {
                     lines.push(format!("node {node} is not managed by this runner; stop it where it was started"));
                     continue;
                 };
-                if supervised.phase == NodePhase::Down {
+                if supervised.phase == NodeProcessPhase::Down {
                     lines.extend(nodes.map(|_| format!("node {node} is already stopped")));
                     continue;
                 }
                 stopping.push(node);
                 let previous = supervised.phase;
-                supervised.phase =
-                    if matches!(previous, NodePhase::Backoff(_)) { NodePhase::Down } else { NodePhase::Stopping };
+                supervised.phase = if matches!(previous, NodeProcessPhase::Backoff(_)) {
+                    NodeProcessPhase::Down
+                } else {
+                    NodeProcessPhase::Stopping
+                };
                 supervised.has_failed = false;
                 // Do not signal a stopping node again, since a second signal aborts its jobs. Ignore errors: the node
                 // may already have exited.
-                if previous != NodePhase::Stopping {
+                if previous != NodeProcessPhase::Stopping {
                     let _ = state.processes.signal(node, Signal::TERM);
                 }
             }
@@ -389,7 +397,7 @@ impl Runner {
     }
 
     async fn wait_until_stopped(&self, node: NodeId) {
-        while self.phase(node) == NodePhase::Stopping {
+        while self.phase(node) == NodeProcessPhase::Stopping {
             sleep(PROCESS_POLL_INTERVAL).await;
         }
     }
@@ -438,11 +446,11 @@ impl Runner {
         let describe = |(node, supervised): (&NodeId, &SupervisedNode)| {
             let pid = state.processes.pid(*node).map_or_else(String::new, |pid| format!(" (pid {pid})"));
             let phase = match supervised.phase {
-                NodePhase::Ready => "ready",
-                NodePhase::Starting => "not ready",
-                NodePhase::Backoff(_) => "crashed, restarting",
-                NodePhase::Stopping => "stopping",
-                NodePhase::Down => "down",
+                NodeProcessPhase::Ready => "ready",
+                NodeProcessPhase::Starting => "not ready",
+                NodeProcessPhase::Backoff(_) => "crashed, restarting",
+                NodeProcessPhase::Stopping => "stopping",
+                NodeProcessPhase::Down => "down",
             };
             (*node, format!("{phase}{pid}"))
         };
@@ -451,7 +459,7 @@ impl Runner {
 }
 
 /// Whether any process is listening on `address`.
-pub fn is_listening(address: &Address) -> bool {
+pub fn is_listening(address: &HostAndPort) -> bool {
     let resolved = address.to_string().to_socket_addrs();
     resolved.is_ok_and(|mut addresses| {
         addresses.any(|address| TcpStream::connect_timeout(&address, READY_POLL_INTERVAL).is_ok())

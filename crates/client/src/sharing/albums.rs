@@ -11,7 +11,7 @@ use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_image::PreviewKind;
 use serde::{Deserialize, Serialize};
 
-use crate::keystore::Identity;
+use crate::keystore::UserIdentity;
 
 /// The subdirectory of the user's key directory that holds albums.
 const ALBUMS_DIRECTORY: &str = "albums";
@@ -41,7 +41,7 @@ pub struct AlbumLink {
     pub pictures: BTreeSet<ImageId>,
 }
 
-impl Identity {
+impl UserIdentity {
     /// Takes an exclusive file lock on the albums. Dropping the file releases it.
     pub fn lock_albums(&self) -> Result<File, SecretsError> {
         self.directory.child(ALBUMS_DIRECTORY)?.lock()

@@ -6,24 +6,26 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, Link, Right, WrapTerms, genesis_link};
+use image_cloud_base::protocol::rights::{
+    ImageAuditEntry, ImageRightsAction, Link, UnwrappedAccessTerms, ViewBalance, genesis_link,
+};
 use image_cloud_base::protocol::user::UnixMillis;
 use thiserror::Error;
 
 /// An image's rights and audit chain, as reported by the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReportedImage {
+pub struct ImageAuditReport {
     pub image: ImageId,
     /// The rights and terms in the image's wrap.
-    pub terms: WrapTerms,
+    pub terms: UnwrappedAccessTerms,
     /// The current expiration time of the rights.
     pub expires: Option<UnixMillis>,
     /// Each user's current right.
-    pub rights: BTreeMap<UserId, Right>,
+    pub rights: BTreeMap<UserId, ViewBalance>,
     /// Whether leased views can currently be returned.
     pub leases_returnable: bool,
     /// All entries of the chain.
-    pub audit: Vec<AuditEntry>,
+    pub audit: Vec<ImageAuditEntry>,
     /// The reported chain length.
     pub entries: u64,
     /// The reported hash of the last entry.
@@ -55,8 +57,8 @@ pub enum AuditError {
 ///
 /// # Errors
 /// Returns the first inconsistency found.
-pub fn verify(report: &ReportedImage) -> Result<(), AuditError> {
-    let mut replay = Replay::new(&report.terms);
+pub fn verify(report: &ImageAuditReport) -> Result<(), AuditError> {
+    let mut replay = AuditedImageRights::new(&report.terms);
     let mut link = genesis_link(report.image, &report.terms);
     let mut commit = 0;
     for (index, entry) in report.audit.iter().enumerate() {
@@ -102,27 +104,27 @@ pub fn verify(report: &ReportedImage) -> Result<(), AuditError> {
 }
 
 /// An image's rights after applying the entries so far.
-struct Replay {
+struct AuditedImageRights {
     owner: UserId,
-    rights: BTreeMap<UserId, Right>,
+    rights: BTreeMap<UserId, ViewBalance>,
     expires: Option<UnixMillis>,
     leases_returnable: bool,
-    leases: BTreeMap<(UserId, RequestId), ReplayedLease>,
+    leases: BTreeMap<(UserId, RequestId), AuditedLease>,
 }
 
 /// A lease seen during replay. `outstanding` counts the views that have not been returned.
-struct ReplayedLease {
+struct AuditedLease {
     created_at: UnixMillis,
     duration_ms: u64,
     outstanding: u64,
 }
 
-type ReplayResult = Result<Option<Right>, &'static str>;
+type AuditStepResult = Result<Option<ViewBalance>, &'static str>;
 
-impl Replay {
-    fn new(terms: &WrapTerms) -> Replay {
-        let initial_right = |views: u64| Right { granted: views, left: views, ..Right::default() };
-        Replay {
+impl AuditedImageRights {
+    fn new(terms: &UnwrappedAccessTerms) -> AuditedImageRights {
+        let initial_right = |views: u64| ViewBalance { granted: views, left: views, ..ViewBalance::default() };
+        AuditedImageRights {
             owner: terms.owner,
             rights: terms.rights.iter().map(|(user, views)| (*user, initial_right(*views))).collect(),
             expires: terms.expires,
@@ -131,42 +133,42 @@ impl Replay {
         }
     }
 
-    fn apply(&mut self, entry: &AuditEntry) -> ReplayResult {
+    fn apply(&mut self, entry: &ImageAuditEntry) -> AuditStepResult {
         let actor = entry.by;
         if entry.action.is_owner_only() && actor != self.owner {
             return Err("only the owner can perform this action");
         }
         let right = match entry.action {
-            ImageAction::View => self.spend(entry, 1, |right| right.spent += 1)?,
-            ImageAction::Lease { views, for_ms } => {
+            ImageRightsAction::View => self.spend(entry, 1, |right| right.spent += 1)?,
+            ImageRightsAction::Lease { views, for_ms } => {
                 self.leases.insert(
                     (actor, entry.id),
-                    ReplayedLease { created_at: entry.at, duration_ms: for_ms, outstanding: views },
+                    AuditedLease { created_at: entry.at, duration_ms: for_ms, outstanding: views },
                 );
                 self.spend(entry, views, |right| right.leased = right.leased.saturating_add(views))?
             }
-            ImageAction::Burn => {
+            ImageRightsAction::Burn => {
                 let right = self.right_mut(actor)?;
                 right.burnt += std::mem::take(&mut right.left);
                 *right
             }
-            ImageAction::Return { lease, views } => self.return_views(entry, lease, views)?,
-            ImageAction::Grant { user, views } => {
+            ImageRightsAction::Return { lease, views } => self.return_views(entry, lease, views)?,
+            ImageRightsAction::Grant { user, views } => {
                 let left = self.rights.get(&user).map_or(0, |right| right.left);
                 self.set_left(user, left.checked_add(views).ok_or("the view count overflows")?)?
             }
-            ImageAction::SetQuota { user, left } => self.set_left(user, left)?,
-            ImageAction::Revoke { user } => {
+            ImageRightsAction::SetQuota { user, left } => self.set_left(user, left)?,
+            ImageRightsAction::Revoke { user } => {
                 let right = self.right_mut(user)?;
                 right.revoked += std::mem::take(&mut right.left);
                 right.is_revoked = true;
                 *right
             }
-            ImageAction::Expire { at } => {
+            ImageRightsAction::Expire { at } => {
                 self.expires = at;
                 return Ok(None);
             }
-            ImageAction::AllowReturns { allowed } => {
+            ImageRightsAction::AllowReturns { allowed } => {
                 self.leases_returnable = allowed;
                 return Ok(None);
             }
@@ -174,16 +176,16 @@ impl Replay {
         Ok(Some(right))
     }
 
-    fn right_mut(&mut self, user: UserId) -> Result<&mut Right, &'static str> {
+    fn right_mut(&mut self, user: UserId) -> Result<&mut ViewBalance, &'static str> {
         self.rights.get_mut(&user).ok_or("the user has no permission")
     }
 
     fn spend(
         &mut self,
-        entry: &AuditEntry,
+        entry: &ImageAuditEntry,
         views: u64,
-        charge: impl FnOnce(&mut Right),
-    ) -> Result<Right, &'static str> {
+        charge: impl FnOnce(&mut ViewBalance),
+    ) -> Result<ViewBalance, &'static str> {
         if self.expires.is_some_and(|expires| expires <= entry.at) {
             return Err("the permissions had expired");
         }
@@ -196,7 +198,12 @@ impl Replay {
         Ok(*right)
     }
 
-    fn return_views(&mut self, entry: &AuditEntry, lease: RequestId, views: u64) -> Result<Right, &'static str> {
+    fn return_views(
+        &mut self,
+        entry: &ImageAuditEntry,
+        lease: RequestId,
+        views: u64,
+    ) -> Result<ViewBalance, &'static str> {
         if !self.leases_returnable {
             return Err("returning leased views was not allowed");
         }
@@ -217,7 +224,7 @@ impl Replay {
         Ok(*right)
     }
 
-    fn set_left(&mut self, user: UserId, left: u64) -> Result<Right, &'static str> {
+    fn set_left(&mut self, user: UserId, left: u64) -> Result<ViewBalance, &'static str> {
         let right = self.rights.entry(user).or_default();
         let added = left.saturating_sub(right.left);
         right.granted = right.granted.checked_add(added).ok_or("the view count overflows")?;
@@ -239,20 +246,20 @@ mod tests {
     const CAROL: UserId = UserId([3; 32]);
     const IMAGE: ImageId = ImageId([9; 32]);
 
-    fn terms() -> WrapTerms {
+    fn terms() -> UnwrappedAccessTerms {
         let rights = BTreeMap::from([(BOB, 3), (CAROL, 1)]);
-        WrapTerms { owner: OWNER, rights, expires: None, leases_returnable: false }
+        UnwrappedAccessTerms { owner: OWNER, rights, expires: None, leases_returnable: false }
     }
 
     /// Builds a valid chain from `actions`, one second apart.
-    fn build_report(actions: &[(UserId, ImageAction)]) -> ReportedImage {
+    fn build_report(actions: &[(UserId, ImageRightsAction)]) -> ImageAuditReport {
         let terms = terms();
-        let mut replay = Replay::new(&terms);
+        let mut replay = AuditedImageRights::new(&terms);
         let mut link = genesis_link(IMAGE, &terms);
         let mut audit = Vec::new();
         for (index, (actor, action)) in actions.iter().enumerate() {
             let number = index as u64 + 1;
-            let mut entry = AuditEntry {
+            let mut entry = ImageAuditEntry {
                 number,
                 commit: 10 + number,
                 at: UnixMillis(1000 * number),
@@ -268,28 +275,28 @@ mod tests {
             link = entry.link;
             audit.push(entry);
         }
-        let Replay { rights, expires, leases_returnable, .. } = replay;
+        let AuditedImageRights { rights, expires, leases_returnable, .. } = replay;
         let entries = audit.len() as u64;
-        ReportedImage { image: IMAGE, terms, expires, rights, leases_returnable, audit, entries, link }
+        ImageAuditReport { image: IMAGE, terms, expires, rights, leases_returnable, audit, entries, link }
     }
 
-    fn long_chain() -> ReportedImage {
+    fn long_chain() -> ImageAuditReport {
         build_report(&[
-            (BOB, ImageAction::View),
-            (OWNER, ImageAction::Grant { user: BOB, views: 2 }),
-            (BOB, ImageAction::Lease { views: 2, for_ms: 60_000 }),
-            (OWNER, ImageAction::AllowReturns { allowed: true }),
-            (BOB, ImageAction::Return { lease: RequestId([3; 16]), views: 1 }),
-            (OWNER, ImageAction::SetQuota { user: CAROL, left: 5 }),
-            (OWNER, ImageAction::Revoke { user: CAROL }),
-            (OWNER, ImageAction::Expire { at: Some(UnixMillis(1_000_000)) }),
-            (BOB, ImageAction::View),
-            (BOB, ImageAction::Burn),
+            (BOB, ImageRightsAction::View),
+            (OWNER, ImageRightsAction::Grant { user: BOB, views: 2 }),
+            (BOB, ImageRightsAction::Lease { views: 2, for_ms: 60_000 }),
+            (OWNER, ImageRightsAction::AllowReturns { allowed: true }),
+            (BOB, ImageRightsAction::Return { lease: RequestId([3; 16]), views: 1 }),
+            (OWNER, ImageRightsAction::SetQuota { user: CAROL, left: 5 }),
+            (OWNER, ImageRightsAction::Revoke { user: CAROL }),
+            (OWNER, ImageRightsAction::Expire { at: Some(UnixMillis(1_000_000)) }),
+            (BOB, ImageRightsAction::View),
+            (BOB, ImageRightsAction::Burn),
         ])
     }
 
     /// Recomputes the hash chain, as an attacker who controls the ledger could.
-    fn relink(mut report: ReportedImage) -> ReportedImage {
+    fn relink(mut report: ImageAuditReport) -> ImageAuditReport {
         let mut link = genesis_link(IMAGE, &report.terms);
         for entry in &mut report.audit {
             entry.link = entry.compute_link(link);
@@ -305,7 +312,10 @@ mod tests {
         assert_eq!(verify(&build_report(&[])), Ok(()));
         let long_chain = long_chain();
         assert_eq!(verify(&long_chain), Ok(()));
-        assert_eq!(long_chain.rights[&BOB], Right { granted: 5, spent: 2, burnt: 2, leased: 1, ..Right::default() });
+        assert_eq!(
+            long_chain.rights[&BOB],
+            ViewBalance { granted: 5, spent: 2, burnt: 2, leased: 1, ..ViewBalance::default() }
+        );
     }
 
     #[test]
@@ -338,13 +348,13 @@ mod tests {
     #[test]
     fn rule_violations_are_detected_despite_valid_hashes() {
         let mut forged = long_chain();
-        forged.audit[1].action = ImageAction::Grant { user: BOB, views: 3 };
+        forged.audit[1].action = ImageRightsAction::Grant { user: BOB, views: 3 };
         assert_eq!(verify(&relink(forged)), Err(AuditError::WrongRight { number: 2 }));
         let mut wrong_actor = long_chain();
         wrong_actor.audit[1].by = BOB;
         assert!(matches!(verify(&relink(wrong_actor)), Err(AuditError::NotAllowed { number: 2, .. })));
-        let mut over_quota = build_report(&[(CAROL, ImageAction::View)]);
-        over_quota.audit.push(AuditEntry { number: 2, ..over_quota.audit[0].clone() });
+        let mut over_quota = build_report(&[(CAROL, ImageRightsAction::View)]);
+        over_quota.audit.push(ImageAuditEntry { number: 2, ..over_quota.audit[0].clone() });
         assert!(matches!(verify(&relink(over_quota)), Err(AuditError::NotAllowed { number: 2, .. })));
         let mut unbalanced = long_chain();
         unbalanced.rights.get_mut(&BOB).unwrap().left = 1;

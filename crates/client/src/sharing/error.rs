@@ -11,10 +11,10 @@ use image_cloud_base::units::format;
 use image_cloud_image::ImageError;
 use thiserror::Error;
 
-use super::output_file::SinkError;
-use crate::api::{AttemptError, ClientError};
+use super::output_file::OutputWriteError;
+use crate::api::{ClientError, NodeRequestError};
 use crate::jobs::JobError;
-use crate::keystore::LeaseError;
+use crate::keystore::ViewLeaseError;
 
 #[derive(Debug, Error)]
 pub enum SharingError {
@@ -25,14 +25,14 @@ pub enum SharingError {
     #[error(transparent)]
     Keys(#[from] SecretsError),
     #[error(transparent)]
-    Lease(#[from] LeaseError),
+    Lease(#[from] ViewLeaseError),
     #[error(transparent)]
     Image(#[from] ImageError),
     #[error(transparent)]
-    Sink(#[from] SinkError),
+    Sink(#[from] OutputWriteError),
     /// The image was unsealed but could not be saved. Retrying the same request does not spend another view.
     #[error("{0}; hint: run the command again, which will not use another view")]
-    NotKept(SinkError),
+    NotKept(OutputWriteError),
 
     #[error("user {} not found; hint: run `client users` to list users", .name.escape_debug())]
     NoSuchUser { name: String },
@@ -82,7 +82,7 @@ pub enum SharingError {
     /// The user has no right to view the image. `cover` is the path of the Access Denied image if one was saved
     /// instead, or the error from saving it.
     #[error("{why}{}", format_cover_suffix(.cover))]
-    Denied { why: String, cover: Result<Option<String>, SinkError> },
+    Denied { why: String, cover: Result<Option<String>, OutputWriteError> },
     #[error(
         "the response contains no key for this user and image; hint: run the command again, which will not use \
          another view"
@@ -118,7 +118,7 @@ pub enum SharingError {
     NoClusterKey,
 }
 
-fn format_cover_suffix(cover: &Result<Option<String>, SinkError>) -> String {
+fn format_cover_suffix(cover: &Result<Option<String>, OutputWriteError>) -> String {
     match cover {
         Ok(Some(path)) => format!("; saved the Access Denied image as {path}"),
         Ok(None) => String::new(),
@@ -127,7 +127,7 @@ fn format_cover_suffix(cover: &Result<Option<String>, SinkError>) -> String {
 }
 
 impl SharingError {
-    /// Returns a short error code for metrics, like [`AttemptError::code`].
+    /// Returns a short error code for metrics, like [`NodeRequestError::code`].
     pub fn code(&self) -> String {
         match self {
             SharingError::Call(error) => error.code(),
@@ -142,7 +142,7 @@ impl SharingError {
     pub fn problem_code(&self) -> Option<ProblemCode> {
         match self {
             SharingError::Call(error) => error.problem_code(),
-            SharingError::Job(JobError { last: AttemptError::Refused(problem), .. }) => Some(problem.code),
+            SharingError::Job(JobError { last: NodeRequestError::Refused(problem), .. }) => Some(problem.code),
             _ => None,
         }
     }

@@ -4,13 +4,13 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::identity::{BlobKey, SealContext, open, seal};
+use image_cloud_base::identity::{BlobKey, HpkeContext, open, seal};
 use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
 use image_cloud_base::protocol::inbox::{FileHash, InboxItem, InboxRequest, InboxResponse};
 use image_cloud_base::protocol::user::User;
 use image_cloud_image::seal::sanitize_name;
 
-use super::{PreviewMetadata, SealedFile, SharingError, UserSession};
+use super::{PreviewMetadata, SealedImageFile, SharingError, UserSession};
 use crate::api::new_request_id;
 
 /// An inbox item with its image name decrypted.
@@ -29,13 +29,13 @@ pub struct UploadedBlob {
     key: BlobKey,
 }
 
-fn file_hash(file: &SealedFile) -> FileHash {
+fn file_hash(file: &SealedImageFile) -> FileHash {
     FileHash(*blake3::hash(&file.bytes).as_bytes())
 }
 
 impl UserSession {
     /// Requests views of a sealed image from its owner.
-    pub async fn request_views(&self, file: &SealedFile, views: u64) -> Result<InboxResponse, SharingError> {
+    pub async fn request_views(&self, file: &SealedImageFile, views: u64) -> Result<InboxResponse, SharingError> {
         self.send_inbox_request(&InboxRequest::Request { header: file.header_base64(), views }).await
     }
 
@@ -46,7 +46,7 @@ impl UserSession {
     /// Fails if no node responds or the upload is rejected, e.g. because the disks are full.
     pub async fn upload_blob(
         &self,
-        file: &SealedFile,
+        file: &SealedImageFile,
         metadata: &PreviewMetadata,
     ) -> Result<Option<UploadedBlob>, SharingError> {
         if !self.about.keeps_pictures {
@@ -59,20 +59,20 @@ impl UserSession {
     }
 
     /// Offers a sealed image to another user, who fetches it from this machine.
-    pub async fn offer(&self, file: &SealedFile, recipient: UserId) -> Result<InboxResponse, SharingError> {
+    pub async fn offer(&self, file: &SealedImageFile, recipient: UserId) -> Result<InboxResponse, SharingError> {
         self.send_offer(file, recipient, None).await
     }
 
     /// Like [`offer`](Self::offer), but the recipient fetches the uploaded blob if there is one.
     pub async fn offer_with_blob(
         &self,
-        file: &SealedFile,
+        file: &SealedImageFile,
         recipient: &User,
         blob: Option<&UploadedBlob>,
     ) -> Result<InboxResponse, SharingError> {
         let offer_blob = blob.and_then(|UploadedBlob { blob_ref: offer_blob, key }| {
             let context =
-                SealContext::SecondKey { cluster: self.about.cluster_id, image: file.image, user: recipient.id };
+                HpkeContext::SecondKey { cluster: self.about.cluster_id, image: file.image, user: recipient.id };
             // Sealing cannot fail here, because nodes reject invalid public keys at registration.
             let sealed = seal(&key.0, &recipient.keys.agreement, &context)?;
             Some(OfferBlob { file: *offer_blob, key: BASE64_STANDARD.encode(sealed) })
@@ -82,7 +82,7 @@ impl UserSession {
 
     async fn send_offer(
         &self,
-        file: &SealedFile,
+        file: &SealedImageFile,
         recipient: UserId,
         offer_blob: Option<OfferBlob>,
     ) -> Result<InboxResponse, SharingError> {
@@ -99,7 +99,7 @@ impl UserSession {
 
     /// Unseals the blob key in an offer. Returns `None` if it was not sealed to any of the user's local keys.
     pub fn unseal_blob_key(&self, image: ImageId, offer_blob: &OfferBlob) -> Option<BlobKey> {
-        let context = SealContext::SecondKey { cluster: self.about.cluster_id, image, user: self.signer().user };
+        let context = HpkeContext::SecondKey { cluster: self.about.cluster_id, image, user: self.signer().user };
         let sealed = BASE64_STANDARD.decode(&offer_blob.key).ok()?;
         let key = self.identity.secrets().find_map(|secret| open(&sealed, secret, &context))?;
         Some(BlobKey(key.try_into().ok()?))
@@ -138,7 +138,7 @@ impl UserSession {
 
     fn decrypt_name(&self, item: &InboxItem) -> Option<String> {
         let context =
-            SealContext::Letter { cluster: self.about.cluster_id, image: item.image, user: self.signer().user };
+            HpkeContext::Letter { cluster: self.about.cluster_id, image: item.image, user: self.signer().user };
         let sealed = BASE64_STANDARD.decode(&item.name).ok()?;
         let name = String::from_utf8(self.identity.secrets().find_map(|secret| open(&sealed, secret, &context))?);
         Some(sanitize_name(&name.ok()?))

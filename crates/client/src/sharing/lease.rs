@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::rights::ImageAction;
-use image_cloud_base::protocol::sharing::RightsResponse;
+use image_cloud_base::protocol::rights::ImageRightsAction;
+use image_cloud_base::protocol::sharing::ImageRightsActionResponse;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 
-use super::{SealedFile, SharingError, UserSession};
+use super::{SealedImageFile, SharingError, UserSession};
 use crate::api::{ClientError, new_request_id};
-use crate::keystore::{JournalEntry, Lease, LeaseStore};
+use crate::keystore::{OfflineViewLease, RequestJournalEntry, ViewLeaseStore};
 
 /// The result of a lease that has been stored locally.
-pub struct LeaseOutcome {
+pub struct StoredLeaseOutcome {
     /// When the lease expires.
     pub until: UnixMillis,
     /// The cluster's response.
-    pub answer: RightsResponse,
+    pub answer: ImageRightsActionResponse,
 }
 
 impl UserSession {
@@ -26,13 +26,18 @@ impl UserSession {
     ///
     /// # Errors
     /// Returns [`SharingError::UnfinishedLease`] if the pending request has a different view count or duration.
-    pub async fn lease(&self, file: &SealedFile, views: u64, duration: Duration) -> Result<LeaseOutcome, SharingError> {
+    pub async fn lease(
+        &self,
+        file: &SealedImageFile,
+        views: u64,
+        duration: Duration,
+    ) -> Result<StoredLeaseOutcome, SharingError> {
         // Open the store first, to avoid paying for a lease that cannot be saved.
-        let store = LeaseStore::open(&self.identity)?;
+        let store = ViewLeaseStore::open(&self.identity)?;
         let for_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        let action = ImageAction::Lease { views, for_ms };
-        let entry = JournalEntry::acquire(&self.identity, file.image, action, new_request_id())?;
-        if let ImageAction::Lease { views, for_ms } = entry.action
+        let action = ImageRightsAction::Lease { views, for_ms };
+        let entry = RequestJournalEntry::acquire(&self.identity, file.image, action, new_request_id())?;
+        if let ImageRightsAction::Lease { views, for_ms } = entry.action
             && entry.action != action
         {
             return Err(SharingError::UnfinishedLease { views, time: Duration::from_millis(for_ms) });
@@ -49,19 +54,27 @@ impl UserSession {
         let view_key = file.unseal_view_key(self.signer(), self.identity.secrets(), entry.id, &response);
         let view_key = view_key.ok_or(SharingError::NoKeyInAnswer)?;
         let until = response.until.unwrap_or_else(|| UnixMillis(unix_millis().saturating_add(for_ms)));
-        store.add(file.image, view_key, Lease { id: entry.id, views, left: views, until, returning: None })?;
+        store.add(
+            file.image,
+            view_key,
+            OfflineViewLease { id: entry.id, views, left: views, until, returning: None },
+        )?;
         entry.close()?;
-        Ok(LeaseOutcome { until, answer: response })
+        Ok(StoredLeaseOutcome { until, answer: response })
     }
 
     /// Returns leased views to the cluster and reports how many were returned. A pending return is resumed instead,
     /// with its original view count.
-    pub async fn return_views(&self, file: &SealedFile, views: u64) -> Result<(u64, RightsResponse), SharingError> {
-        let store = LeaseStore::open(&self.identity)?;
+    pub async fn return_views(
+        &self,
+        file: &SealedImageFile,
+        views: u64,
+    ) -> Result<(u64, ImageRightsActionResponse), SharingError> {
+        let store = ViewLeaseStore::open(&self.identity)?;
         // Remove the views locally before the cluster credits them, to prevent double spending.
         let (lease, id, returned) =
             store.begin_return(file.image, views, UnixMillis(unix_millis()), new_request_id())?;
-        let action = ImageAction::Return { lease: lease.id, views: returned };
+        let action = ImageRightsAction::Return { lease: lease.id, views: returned };
         match self.cluster.apply_rights_action(self.signer(), id, &file.request(action)).await {
             Ok(response) => {
                 store.finish_return(file.image, id, true)?;

@@ -1,7 +1,7 @@
 //! User operations on images: register, seal, view, grant and lease. Keys are stored locally, and every request is
 //! signed.
 //!
-//! A [`UserSession`] is a user whose keys are on this machine. Code that has only a [`Signer`], such as the demo's
+//! A [`UserSession`] is a user whose keys are on this machine. Code that has only a [`UserRequestSigner`], such as the demo's
 //! recipients, uses [`seal_on_node`], [`request_view`] and the methods of [`Cluster`].
 //!
 //! # Life cycle of a view
@@ -59,33 +59,34 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use error::SharingError;
 pub use inbox::{DecryptedInboxItem, UploadedBlob};
-pub use lease::LeaseOutcome;
+pub use lease::StoredLeaseOutcome;
 pub use preview::{PreviewMetadata, metadata_offset};
 pub use registration::{RegistrationOptions, check_registration, join, register};
 pub use seal::{ShareOptions, seal_on_node};
-pub use sealed_file::SealedFile;
-pub use share_links::{CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, Rendition, ShareLinkOptions};
+pub use sealed_file::SealedImageFile;
+pub use share_links::{CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, ShareLinkImageCopy, ShareLinkOptions};
 pub use view::{
-    OpenedImage, PreparedView, SavedOfflineView, SavedView, ViewOutcome, ViewOutput, request_view, view_offline,
+    ImageViewOutcome, OpenedImage, PreparedImageView, SavedImageView, SavedOfflineView, ViewOutputTarget, request_view,
+    view_offline,
 };
 
 use image_cloud_base::id::{ClusterId, RequestId, UserId};
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::rights::ImageAction;
-use image_cloud_base::protocol::sharing::{ClusterIdentity, RightsResponse};
-use image_cloud_base::protocol::user::{User, UserKeys, resolve_recipient};
+use image_cloud_base::protocol::rights::ImageRightsAction;
+use image_cloud_base::protocol::sharing::{ClusterIdentityResponse, ImageRightsActionResponse};
+use image_cloud_base::protocol::user::{User, UserPublicKeys, resolve_recipient};
 
-use crate::api::{ClientError, Cluster, Signer, new_request_id};
-use crate::keystore::{Identity, KeyStore, PassphrasePrompt};
-use audit::ReportedImage;
+use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};
+use crate::keystore::{KeyStore, PassphrasePrompt, UserIdentity};
+use audit::ImageAuditReport;
 
 /// A cluster connection authenticated with a user's local keys.
 pub struct UserSession {
     pub cluster: Cluster,
     /// The cluster's ID, public key and capabilities.
-    pub about: ClusterIdentity,
+    pub about: ClusterIdentityResponse,
     /// The user's keys.
-    pub identity: Identity,
+    pub identity: UserIdentity,
 }
 
 impl UserSession {
@@ -93,7 +94,7 @@ impl UserSession {
     /// cluster.
     pub async fn open(
         cluster: Cluster,
-        cluster_identity: ClusterIdentity,
+        cluster_identity: ClusterIdentityResponse,
         store: &KeyStore,
         user: Option<&str>,
         prompt: PassphrasePrompt<'_>,
@@ -114,7 +115,7 @@ impl UserSession {
             return Ok(());
         }
         for secret in self.identity.replaced().to_vec() {
-            let signer = Signer::new(self.about.cluster_id, self.identity.user(), secret.clone());
+            let signer = UserRequestSigner::new(self.about.cluster_id, self.identity.user(), secret.clone());
             if self.is_registered_key(&signer).await? {
                 self.identity.revert_to(secret);
                 break;
@@ -124,7 +125,7 @@ impl UserSession {
     }
 
     /// Whether the signer's keys are the ones registered for the user.
-    async fn is_registered_key(&self, signer: &Signer) -> Result<bool, SharingError> {
+    async fn is_registered_key(&self, signer: &UserRequestSigner) -> Result<bool, SharingError> {
         match self.cluster.user(Some(signer), new_request_id(), &signer.user.to_string()).await {
             Ok(user) => Ok(user.is_some_and(|user| user.keys == signer.keys())),
             Err(error) if error.problem_code() == Some(ProblemCode::SignatureRefused) => Ok(false),
@@ -132,7 +133,7 @@ impl UserSession {
         }
     }
 
-    pub fn signer(&self) -> &Signer {
+    pub fn signer(&self) -> &UserRequestSigner {
         self.identity.signer()
     }
 
@@ -216,10 +217,10 @@ impl UserSession {
     /// See [`Cluster::apply_rights_action`].
     pub async fn act(
         &self,
-        file: &SealedFile,
-        action: ImageAction,
+        file: &SealedImageFile,
+        action: ImageRightsAction,
         id: RequestId,
-    ) -> Result<RightsResponse, ClientError> {
+    ) -> Result<ImageRightsActionResponse, ClientError> {
         self.cluster.apply_rights_action(self.signer(), id, &file.request(action)).await
     }
 
@@ -227,9 +228,13 @@ impl UserSession {
     ///
     /// # Errors
     /// See [`act`](Self::act).
-    pub async fn set_quotas(&self, file: &SealedFile, recipients: &BTreeMap<UserId, u64>) -> Result<(), ClientError> {
+    pub async fn set_quotas(
+        &self,
+        file: &SealedImageFile,
+        recipients: &BTreeMap<UserId, u64>,
+    ) -> Result<(), ClientError> {
         for (user, views) in recipients {
-            self.act(file, ImageAction::SetQuota { user: *user, left: *views }, new_request_id()).await?;
+            self.act(file, ImageRightsAction::SetQuota { user: *user, left: *views }, new_request_id()).await?;
         }
         Ok(())
     }
@@ -238,12 +243,12 @@ impl UserSession {
     ///
     /// # Errors
     /// Returns [`SharingError::NotTheOwner`] if the user does not own the image.
-    pub async fn audit_report(&self, file: &SealedFile) -> Result<ReportedImage, SharingError> {
+    pub async fn audit_report(&self, file: &SealedImageFile) -> Result<ImageAuditReport, SharingError> {
         self.cluster.audit_report(self.signer(), file).await?.ok_or(SharingError::NotTheOwner)
     }
 
     /// Rotates the user's keys, both in the cluster and locally.
-    pub async fn rotate_keys(&mut self) -> Result<UserKeys, SharingError> {
+    pub async fn rotate_keys(&mut self) -> Result<UserPublicKeys, SharingError> {
         let new_keys = self.identity.prepare_rotation()?;
         if let Err(error) = self.cluster.rotate_keys(self.signer(), new_request_id(), new_keys).await {
             // If an earlier attempt succeeded but its response was lost, the retry is rejected because it is signed
@@ -274,7 +279,7 @@ pub fn load_identity(
     cluster: ClusterId,
     user: Option<&str>,
     prompt: PassphrasePrompt<'_>,
-) -> Result<Identity, SharingError> {
+) -> Result<UserIdentity, SharingError> {
     let mut names = store.names(cluster)?;
     let name = match user {
         Some(user) => {

@@ -11,7 +11,7 @@ use thiserror::Error;
 
 /// An error from writing to a destination.
 #[derive(Debug, Error)]
-pub enum SinkError {
+pub enum OutputWriteError {
     #[error("cannot {what} {}: {source}; hint: choose another {instead}", .path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error, instead: &'static str },
     #[error("{} already exists; hint: choose another file, or pass --force to overwrite it", .path.display())]
@@ -29,7 +29,7 @@ pub enum SinkError {
 
 /// An output destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Sink {
+pub enum OutputDestination {
     /// Standard output.
     Stdout,
     /// A pipe or device, written in place.
@@ -44,7 +44,7 @@ pub enum Sink {
 
 /// The permissions of a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FileAccess {
+enum OutputFilePermissions {
     /// Default permissions (umask), or those of the file being replaced.
     Umask,
     /// Owner only.
@@ -60,16 +60,16 @@ pub enum OverwritePolicy {
     Replace,
 }
 
-impl Sink {
+impl OutputDestination {
     /// Validates the destination before any work is done.
-    pub fn check(path: &Path, overwrite: OverwritePolicy) -> Result<Sink, SinkError> {
+    pub fn check(path: &Path, overwrite: OverwritePolicy) -> Result<OutputDestination, OutputWriteError> {
         if ["-", "/dev/stdout"].iter().any(|stdout| path == Path::new(stdout)) {
-            return Ok(Sink::Stdout);
+            return Ok(OutputDestination::Stdout);
         }
         // `metadata` follows symlinks, so this is the target's file type.
         match fs::metadata(path).map(|metadata| metadata.file_type()) {
             Ok(file_type) if file_type.is_dir() => {
-                return Err(SinkError::Directory { path: path.to_owned() });
+                return Err(OutputWriteError::Directory { path: path.to_owned() });
             }
             Err(error) if error.kind() == ErrorKind::NotFound && !has_parent_directory(path) => {
                 return Err(write_error(path)(error));
@@ -77,68 +77,72 @@ impl Sink {
             // Writing to a pipe or terminal is harmless. Writing to a block device destroys its contents, so it
             // requires `OverwritePolicy::Replace`.
             Ok(file_type) if file_type.is_fifo() || file_type.is_char_device() => {
-                return Ok(Sink::Stream(path.to_owned()));
+                return Ok(OutputDestination::Stream(path.to_owned()));
             }
             Ok(file_type) if !file_type.is_file() && overwrite == OverwritePolicy::Replace => {
-                return Ok(Sink::Stream(path.to_owned()));
+                return Ok(OutputDestination::Stream(path.to_owned()));
             }
             _ => {}
         }
         match overwrite {
-            OverwritePolicy::Replace => Ok(Sink::Replace(path.to_owned())),
+            OverwritePolicy::Replace => Ok(OutputDestination::Replace(path.to_owned())),
             OverwritePolicy::Refuse if path.symlink_metadata().is_ok() => Err(exists_error(path)),
-            OverwritePolicy::Refuse => Ok(Sink::New(path.to_owned())),
+            OverwritePolicy::Refuse => Ok(OutputDestination::New(path.to_owned())),
         }
     }
 
     /// Like [`check`](Self::check), but rejects a terminal. Use it for binary output such as images.
-    pub fn check_binary(path: &Path, overwrite: OverwritePolicy) -> Result<Sink, SinkError> {
-        let sink = Sink::check(path, overwrite)?;
-        if sink == Sink::Stdout && io::stdout().is_terminal() {
-            return Err(SinkError::Terminal);
+    pub fn check_binary(path: &Path, overwrite: OverwritePolicy) -> Result<OutputDestination, OutputWriteError> {
+        let sink = OutputDestination::check(path, overwrite)?;
+        if sink == OutputDestination::Stdout && io::stdout().is_terminal() {
+            return Err(OutputWriteError::Terminal);
         }
         Ok(sink)
     }
 
     /// Creates a sink for a default file name, which gets a numeric suffix if it is taken and overwriting is off.
-    pub fn for_default_name(path: PathBuf, overwrite: OverwritePolicy) -> Sink {
+    pub fn for_default_name(path: PathBuf, overwrite: OverwritePolicy) -> OutputDestination {
         match overwrite {
-            OverwritePolicy::Refuse => Sink::Numbered(path),
-            OverwritePolicy::Replace => Sink::Replace(path),
+            OverwritePolicy::Refuse => OutputDestination::Numbered(path),
+            OverwritePolicy::Replace => OutputDestination::Replace(path),
         }
     }
 
     /// Opens the destination. Call this before costly work, such as spending a view.
-    pub fn open(&self) -> Result<PendingOutput, SinkError> {
-        self.open_with_access(FileAccess::Umask)
+    pub fn open(&self) -> Result<PendingOutputWriter, OutputWriteError> {
+        self.open_with_access(OutputFilePermissions::Umask)
     }
 
     /// Like [`open`](Self::open), but the file is readable only by its owner.
-    pub fn open_private(&self) -> Result<PendingOutput, SinkError> {
-        self.open_with_access(FileAccess::Private)
+    pub fn open_private(&self) -> Result<PendingOutputWriter, OutputWriteError> {
+        self.open_with_access(OutputFilePermissions::Private)
     }
 
-    fn open_with_access(&self, access: FileAccess) -> Result<PendingOutput, SinkError> {
+    fn open_with_access(&self, access: OutputFilePermissions) -> Result<PendingOutputWriter, OutputWriteError> {
         match self {
-            Sink::Stdout => Ok(PendingOutput::Stdout),
-            Sink::Stream(path) => {
+            OutputDestination::Stdout => Ok(PendingOutputWriter::Stdout),
+            OutputDestination::Stream(path) => {
                 let file = OpenOptions::new().write(true).open(path).map_err(write_error(path))?;
-                Ok(PendingOutput::Stream(file))
+                Ok(PendingOutputWriter::Stream(file))
             }
-            Sink::New(path) | Sink::Numbered(path) => Ok(PendingOutput::File(TempFile::create_next_to(path, access)?)),
-            Sink::Replace(path) => Ok(PendingOutput::File(TempFile::create_next_to(&resolve_symlinks(path), access)?)),
+            OutputDestination::New(path) | OutputDestination::Numbered(path) => {
+                Ok(PendingOutputWriter::File(TempFile::create_next_to(path, access)?))
+            }
+            OutputDestination::Replace(path) => {
+                Ok(PendingOutputWriter::File(TempFile::create_next_to(&resolve_symlinks(path), access)?))
+            }
         }
     }
 
     /// Writes `bytes` atomically and returns the final destination.
-    pub fn write(&self, bytes: &[u8]) -> Result<Sink, SinkError> {
+    pub fn write(&self, bytes: &[u8]) -> Result<OutputDestination, OutputWriteError> {
         self.open()?.finish(bytes, self, false)
     }
 
     /// Deletes a newly created file. A file that replaced another is left in place, since the old contents cannot be
     /// restored.
     pub fn roll_back(&self) {
-        if let Sink::New(path) = self {
+        if let OutputDestination::New(path) = self {
             // Best effort: the caller is already reporting another error.
             let _ = fs::remove_file(path);
         }
@@ -147,24 +151,27 @@ impl Sink {
     /// The path, if the destination is a regular file.
     pub fn file(&self) -> Option<&Path> {
         match self {
-            Sink::Stdout | Sink::Stream(_) => None,
-            Sink::New(path) | Sink::Numbered(path) | Sink::Replace(path) => Some(path),
+            OutputDestination::Stdout | OutputDestination::Stream(_) => None,
+            OutputDestination::New(path) | OutputDestination::Numbered(path) | OutputDestination::Replace(path) => {
+                Some(path)
+            }
         }
     }
 
     /// The destination's display name.
     pub fn name(&self) -> String {
         match self {
-            Sink::Stdout => "stdout".into(),
-            Sink::Stream(path) | Sink::New(path) | Sink::Numbered(path) | Sink::Replace(path) => {
-                path.display().to_string()
-            }
+            OutputDestination::Stdout => "stdout".into(),
+            OutputDestination::Stream(path)
+            | OutputDestination::New(path)
+            | OutputDestination::Numbered(path)
+            | OutputDestination::Replace(path) => path.display().to_string(),
         }
     }
 }
 
 /// An open destination that has not been completely written yet.
-pub enum PendingOutput {
+pub enum PendingOutputWriter {
     /// Standard output.
     Stdout,
     /// A pipe or a device.
@@ -177,51 +184,68 @@ pub enum PendingOutput {
 pub struct TempFile {
     path: PathBuf,
     file: File,
-    access: FileAccess,
+    access: OutputFilePermissions,
 }
 
-impl PendingOutput {
+impl PendingOutputWriter {
     /// Appends a chunk of streamed output. Call [`publish`](Self::publish) to finish.
-    pub fn write_chunk(&mut self, bytes: &[u8], sink: &Sink) -> Result<(), SinkError> {
+    pub fn write_chunk(&mut self, bytes: &[u8], sink: &OutputDestination) -> Result<(), OutputWriteError> {
         let result = match self {
-            PendingOutput::Stdout => {
+            PendingOutputWriter::Stdout => {
                 let mut stdout = io::stdout().lock();
                 stdout.write_all(bytes).and_then(|()| stdout.flush())
             }
-            PendingOutput::Stream(file) | PendingOutput::File(TempFile { file, .. }) => file.write_all(bytes),
+            PendingOutputWriter::Stream(file) | PendingOutputWriter::File(TempFile { file, .. }) => {
+                file.write_all(bytes)
+            }
         };
         result.map_err(pipe_or_write_error(Path::new(&sink.name())))
     }
 
     /// Writes the remaining bytes and moves the file to its final name. Both steps are fsynced.
-    pub fn publish(self, bytes: &[u8], sink: &Sink) -> Result<Sink, SinkError> {
+    pub fn publish(self, bytes: &[u8], sink: &OutputDestination) -> Result<OutputDestination, OutputWriteError> {
         self.finish(bytes, sink, true)
     }
 
-    fn finish(self, bytes: &[u8], sink: &Sink, is_durable: bool) -> Result<Sink, SinkError> {
+    fn finish(
+        self,
+        bytes: &[u8],
+        sink: &OutputDestination,
+        is_durable: bool,
+    ) -> Result<OutputDestination, OutputWriteError> {
         match (self, sink) {
-            (PendingOutput::File(temp_file), Sink::New(path) | Sink::Numbered(path) | Sink::Replace(path)) => {
-                temp_file.finish(bytes, sink, path, is_durable)
-            }
+            (
+                PendingOutputWriter::File(temp_file),
+                OutputDestination::New(path) | OutputDestination::Numbered(path) | OutputDestination::Replace(path),
+            ) => temp_file.finish(bytes, sink, path, is_durable),
             // The destination changed from a file to a pipe after it was opened.
-            (PendingOutput::File(_), Sink::Stdout | Sink::Stream(_)) => sink.write(bytes),
+            (PendingOutputWriter::File(_), OutputDestination::Stdout | OutputDestination::Stream(_)) => {
+                sink.write(bytes)
+            }
             (mut output, _) => output.write_chunk(bytes, sink).map(|()| sink.clone()),
         }
     }
 }
 
 impl TempFile {
-    fn create_next_to(path: &Path, access: FileAccess) -> Result<TempFile, SinkError> {
+    fn create_next_to(path: &Path, access: OutputFilePermissions) -> Result<TempFile, OutputWriteError> {
         // The name is random because a killed process leaves its file behind. It omits the final name, which may
         // already be at the length limit.
         let temp_path = path.with_file_name(format!(".image-cloud-{:016x}.part", rand::random::<u64>()));
-        let mode = if access == FileAccess::Private { 0o600 } else { 0o666 };
+        let mode = if access == OutputFilePermissions::Private { 0o600 } else { 0o666 };
         let file = OpenOptions::new().create_new(true).write(true).mode(mode).open(&temp_path);
         Ok(TempFile { path: temp_path, file: file.map_err(write_error(path))?, access })
     }
 
-    fn finish(mut self, bytes: &[u8], sink: &Sink, requested: &Path, is_durable: bool) -> Result<Sink, SinkError> {
-        let target = if let Sink::Replace(_) = sink { resolve_symlinks(requested) } else { requested.to_owned() };
+    fn finish(
+        mut self,
+        bytes: &[u8],
+        sink: &OutputDestination,
+        requested: &Path,
+        is_durable: bool,
+    ) -> Result<OutputDestination, OutputWriteError> {
+        let target =
+            if let OutputDestination::Replace(_) = sink { resolve_symlinks(requested) } else { requested.to_owned() };
         if target.parent() != self.path.parent() {
             // The default name is a symlink into another directory, so copy the partial contents to a temporary file
             // there.
@@ -231,7 +255,9 @@ impl TempFile {
             self = relocated;
         }
         let mut commit = || {
-            if let (Sink::Replace(_), FileAccess::Umask, Ok(metadata)) = (sink, self.access, fs::metadata(&target)) {
+            if let (OutputDestination::Replace(_), OutputFilePermissions::Umask, Ok(metadata)) =
+                (sink, self.access, fs::metadata(&target))
+            {
                 copy_permissions(&self.file, &metadata)?;
             }
             self.file.write_all(bytes)?;
@@ -239,8 +265,8 @@ impl TempFile {
                 self.file.sync_all()?;
             }
             let destination = match sink {
-                Sink::Replace(_) => fs::rename(&self.path, &target).map(|()| sink.clone())?,
-                Sink::Numbered(_) => Sink::New(claim_numbered_name(&self.path, &target)?),
+                OutputDestination::Replace(_) => fs::rename(&self.path, &target).map(|()| sink.clone())?,
+                OutputDestination::Numbered(_) => OutputDestination::New(claim_numbered_name(&self.path, &target)?),
                 _ => claim_name(&self.path, &target).map(|()| sink.clone())?,
             };
             if is_durable {
@@ -266,7 +292,7 @@ impl Drop for TempFile {
 ///
 /// # Errors
 /// On failure, the file keeps its old name.
-pub fn persist_numbered(file: &Path, target: &Path) -> Result<PathBuf, SinkError> {
+pub fn persist_numbered(file: &Path, target: &Path) -> Result<PathBuf, OutputWriteError> {
     let name = claim_numbered_name(file, target).map_err(write_error(target))?;
     // After a rename there is nothing to remove.
     let _ = fs::remove_file(file);
@@ -336,11 +362,12 @@ pub fn truncate_file_name(name: &str) -> String {
 
 /// Returns whether `path` denotes an output directory: either an existing directory, or a path with a trailing slash,
 /// which is created.
-pub fn ensure_output_directory(path: &Path) -> Result<bool, SinkError> {
+pub fn ensure_output_directory(path: &Path) -> Result<bool, OutputWriteError> {
     if !path.as_os_str().as_encoded_bytes().ends_with(b"/") {
         return Ok(path.is_dir());
     }
-    let create_error = |source| SinkError::Io { what: "create", path: path.to_owned(), source, instead: "directory" };
+    let create_error =
+        |source| OutputWriteError::Io { what: "create", path: path.to_owned(), source, instead: "directory" };
     fs::create_dir_all(path).map_err(create_error)?;
     Ok(true)
 }
@@ -376,18 +403,18 @@ fn copy_permissions(file: &File, old: &Metadata) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(mode))
 }
 
-fn write_error(path: &Path) -> impl FnOnce(io::Error) -> SinkError {
+fn write_error(path: &Path) -> impl FnOnce(io::Error) -> OutputWriteError {
     let path = path.to_owned();
-    move |source| SinkError::Io { what: "write", path, source, instead: "file" }
+    move |source| OutputWriteError::Io { what: "write", path, source, instead: "file" }
 }
 
-fn pipe_or_write_error(path: &Path) -> impl FnOnce(io::Error) -> SinkError {
+fn pipe_or_write_error(path: &Path) -> impl FnOnce(io::Error) -> OutputWriteError {
     let fallback = write_error(path);
-    move |error| if error.kind() == ErrorKind::BrokenPipe { SinkError::Closed } else { fallback(error) }
+    move |error| if error.kind() == ErrorKind::BrokenPipe { OutputWriteError::Closed } else { fallback(error) }
 }
 
-fn exists_error(path: &Path) -> SinkError {
-    SinkError::Exists { path: path.to_owned() }
+fn exists_error(path: &Path) -> OutputWriteError {
+    OutputWriteError::Exists { path: path.to_owned() }
 }
 
 #[cfg(test)]

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use futures::{StreamExt, stream};
 use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::sharing::{OwnedImage, OwnerDetails, RightsInfo};
-use image_cloud_image::Limits;
+use image_cloud_image::ImageSizeLimits;
 
-use super::{SealedFile, SharingError, UserSession};
+use super::{SealedImageFile, SharingError, UserSession};
 use crate::api::new_request_id;
 use crate::keystore::CatalogEntry;
 
@@ -16,7 +16,7 @@ const MAX_CONCURRENT_QUERIES: usize = 16;
 
 impl UserSession {
     /// Returns the images that the user sealed on this machine, plus those sealed elsewhere that have been opened.
-    pub async fn images(&self, limits: &Limits) -> Result<Vec<OwnedImage>, SharingError> {
+    pub async fn images(&self, limits: &ImageSizeLimits) -> Result<Vec<OwnedImage>, SharingError> {
         let mut images = self.cluster.images(self.signer(), new_request_id()).await?;
         let in_ledger: BTreeSet<ImageId> = images.iter().map(|image| image.image).collect();
         let catalog = self.identity.catalog_entries()?;
@@ -32,7 +32,7 @@ impl UserSession {
     /// # Errors
     /// Returns [`SharingError::NotTheOwner`], without spending a view, if the user is not the owner. See also
     /// [`open_image`](Self::open_image).
-    pub async fn open_as_owner(&self, file: &SealedFile) -> Result<Vec<u8>, SharingError> {
+    pub async fn open_as_owner(&self, file: &SealedImageFile) -> Result<Vec<u8>, SharingError> {
         if self
             .cluster
             .query_rights(self.signer(), new_request_id(), &file.rights_query(u64::MAX))
@@ -52,9 +52,9 @@ impl UserSession {
     async fn unopened_images(
         &self,
         catalog: impl Iterator<Item = &CatalogEntry>,
-        limits: &Limits,
+        limits: &ImageSizeLimits,
     ) -> Result<Vec<OwnedImage>, SharingError> {
-        let files = catalog.filter_map(|entry| SealedFile::from_catalog_entry(entry, limits.clone()));
+        let files = catalog.filter_map(|entry| SealedImageFile::from_catalog_entry(entry, limits.clone()));
         let queries = files.map(async |file| {
             self.cluster.query_rights(self.signer(), new_request_id(), &file.rights_query(u64::MAX)).await
         });

@@ -13,12 +13,12 @@ use image_cloud_base::id::ImageId;
 use image_cloud_base::identity::BlobKey;
 use image_cloud_base::protocol::blobs::{FileHash, OfferBlob};
 use image_cloud_image::seal::sanitize_name;
-use image_cloud_image::{Limits, PreviewKind, preview, probe};
+use image_cloud_image::{ImageSizeLimits, PreviewKind, preview, probe};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::{MAX_NAME_CHARS, SharingError, UserSession};
-use crate::keystore::Identity;
+use crate::keystore::UserIdentity;
 
 /// Subdirectories of the user's key directory that cache preview metadata.
 const METADATA_DIRECTORY: &str = "glimpses";
@@ -49,7 +49,7 @@ pub struct PreviewMetadata {
 impl PreviewMetadata {
     /// Adds a thumbnail of `original`. Corrupt images and unsupported formats get none.
     #[must_use]
-    pub fn with_preview(self, original: &[u8], kind: PreviewKind, limits: &Limits) -> PreviewMetadata {
+    pub fn with_preview(self, original: &[u8], kind: PreviewKind, limits: &ImageSizeLimits) -> PreviewMetadata {
         let thumbnail = preview(original, kind, limits).ok().flatten();
         PreviewMetadata { preview: thumbnail.map(|jpeg| BASE64_STANDARD.encode(jpeg)), ..self }
     }
@@ -68,7 +68,7 @@ impl PreviewMetadata {
         let metadata: PreviewMetadata =
             serde_json::from_slice(&image_key.metadata_key().open_with_nonce(sealed)?).ok()?;
         let is_within_limit = |preview: &String| {
-            let info = probe(&BASE64_STANDARD.decode(preview).unwrap_or_default(), &Limits::default());
+            let info = probe(&BASE64_STANDARD.decode(preview).unwrap_or_default(), &ImageSizeLimits::default());
             info.is_ok_and(|info| info.width.max(info.height) <= MAX_PREVIEW_DIMENSION)
         };
         let truncate_text = |truncate_text: Option<String>| {
@@ -88,7 +88,7 @@ pub fn metadata_offset(sealed_size: u64) -> u64 {
     sealed_size + BlobKey::TAG_BYTES
 }
 
-impl Identity {
+impl UserIdentity {
     /// Caches an image's preview metadata on disk, sealed with the user's key.
     pub fn save_preview_metadata(&self, image: ImageId, metadata: &PreviewMetadata) -> Result<(), SecretsError> {
         self.write_metadata(METADATA_DIRECTORY, image, metadata)

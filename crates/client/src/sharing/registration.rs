@@ -2,12 +2,12 @@
 
 use image_cloud_base::config::secrets::Passphrase;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::sharing::{ClusterIdentity, Registration, UserChangeResponse};
+use image_cloud_base::protocol::sharing::{ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse};
 use image_cloud_base::protocol::user::UnixMillis;
 
 use super::SharingError;
 use crate::api::{Cluster, new_request_id};
-use crate::keystore::{Identity, KeyStore, PassphrasePrompt};
+use crate::keystore::{KeyStore, PassphrasePrompt, UserIdentity};
 
 /// Options for registering a new user.
 pub struct RegistrationOptions<'a> {
@@ -22,7 +22,7 @@ pub struct RegistrationOptions<'a> {
 /// Runs the registration checks that are possible before keys are generated.
 pub async fn check_registration(
     cluster: &Cluster,
-    cluster_identity: &ClusterIdentity,
+    cluster_identity: &ClusterIdentityResponse,
     store: &KeyStore,
     options: &RegistrationOptions<'_>,
 ) -> Result<(), SharingError> {
@@ -40,7 +40,7 @@ pub async fn check_registration(
 
 /// Returns the registered spelling of `name` if its keys are on this machine.
 fn find_local_name(
-    cluster_identity: &ClusterIdentity,
+    cluster_identity: &ClusterIdentityResponse,
     store: &KeyStore,
     name: &str,
 ) -> Result<Option<String>, SharingError> {
@@ -55,12 +55,12 @@ fn find_local_name(
 /// Fails if the invitation has expired or the name is taken. See also [`register`].
 pub async fn join(
     cluster: &Cluster,
-    cluster_identity: &ClusterIdentity,
+    cluster_identity: &ClusterIdentityResponse,
     store: &KeyStore,
     options: RegistrationOptions<'_>,
     expires_at: UnixMillis,
     prompt: PassphrasePrompt<'_>,
-) -> Result<Identity, SharingError> {
+) -> Result<UserIdentity, SharingError> {
     let name = options.name.to_owned();
     if let Some(local_name) = find_local_name(cluster_identity, store, &name)? {
         let identity = store.load(cluster_identity.cluster_id, &local_name, prompt)?;
@@ -72,7 +72,7 @@ pub async fn join(
             Err(error) => return Err(error.into()),
         }
         let registration =
-            Registration { name: local_name, keys: identity.signer().keys(), invitation: options.invitation };
+            RegisterUserRequest { name: local_name, keys: identity.signer().keys(), invitation: options.invitation };
         cluster.register(identity.signer(), new_request_id(), &registration).await?;
         return Ok(identity);
     }
@@ -93,22 +93,22 @@ pub async fn join(
 /// registers those keys again.
 pub async fn register(
     cluster: &Cluster,
-    cluster_identity: &ClusterIdentity,
+    cluster_identity: &ClusterIdentityResponse,
     store: &KeyStore,
     options: RegistrationOptions<'_>,
     prompt: PassphrasePrompt<'_>,
-) -> Result<(Identity, UserChangeResponse), SharingError> {
+) -> Result<(UserIdentity, UserChangeResponse), SharingError> {
     check_registration(cluster, cluster_identity, store, &options).await?;
     let RegistrationOptions { name, invitation, passphrase } = options;
     if let Some(name) = find_local_name(cluster_identity, store, name)? {
         let identity = store.load(cluster_identity.cluster_id, &name, prompt)?;
-        let registration = Registration { name, keys: identity.signer().keys(), invitation };
+        let registration = RegisterUserRequest { name, keys: identity.signer().keys(), invitation };
         let response = cluster.register(identity.signer(), new_request_id(), &registration).await?;
         return Ok((identity, response));
     }
     let mut identity = store.prepare(cluster_identity.cluster_id, name, passphrase.as_ref(), prompt)?;
     let signer = identity.signer().clone();
-    let registration = Registration { name: name.to_owned(), keys: signer.keys(), invitation };
+    let registration = RegisterUserRequest { name: name.to_owned(), keys: signer.keys(), invitation };
     match cluster.register(&signer, new_request_id(), &registration).await {
         Ok(response) => {
             identity.finish_registration(response.user)?;

@@ -10,19 +10,21 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use image_cloud_base::config::secrets::random_bytes;
 use image_cloud_base::id::{ClusterId, RequestId, UserId};
-use image_cloud_base::identity::{SealContext, seal};
-use image_cloud_base::protocol::job::SealFormat;
+use image_cloud_base::identity::{HpkeContext, seal};
+use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::sharing::HeaderRequest;
+use image_cloud_base::protocol::sharing::SealedImageHeaderRequest;
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use image_cloud_base::time::now;
-use image_cloud_image::{BufferPool, DataKey, Format, Header, ImageError, Limits, SealOptions};
+use image_cloud_image::{
+    BufferPool, DataKey, ImageError, ImageFileFormat, ImageSizeLimits, SealOptions, SealedImageHeader,
+};
 use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;
 
 use super::{SharingError, UserSession};
-use crate::api::{AttemptError, Cluster, Signer, new_request_id};
-use crate::jobs::{Job, JobError, JobOutput, JobSpec, Ownership};
+use crate::api::{Cluster, NodeRequestError, UserRequestSigner, new_request_id};
+use crate::jobs::{ImageOwnershipTerms, Job, JobError, JobOutput, JobSpec};
 
 /// How long to retry while a new user replicates from the leader to a node, and the delay between retries.
 const USER_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,7 +40,7 @@ pub struct ShareOptions {
     /// Whether recipients may return leased views.
     pub leases_returnable: bool,
     /// The output form of the sealed image.
-    pub form: SealFormat,
+    pub form: SealedImageEncoding,
 }
 
 /// Seals an image on a node. Retries for a few seconds if one of the users has not replicated to that node yet.
@@ -47,12 +49,12 @@ pub struct ShareOptions {
 /// See [`Cluster::run`].
 pub async fn seal_on_node(
     cluster: &Cluster,
-    owner: &Arc<Signer>,
+    owner: &Arc<UserRequestSigner>,
     (name, original): (&str, Bytes),
     options: &ShareOptions,
     id: RequestId,
 ) -> Result<JobOutput, JobError> {
-    let ownership = Ownership {
+    let ownership = ImageOwnershipTerms {
         signer: owner.clone(),
         to: options.to.clone(),
         expires: options.expires,
@@ -67,7 +69,7 @@ pub async fn seal_on_node(
             Err(error) => error,
             success => return success,
         };
-        let is_unknown_user = matches!(&error.last, AttemptError::Refused(problem)
+        let is_unknown_user = matches!(&error.last, NodeRequestError::Refused(problem)
             if matches!(problem.code, ProblemCode::NotFound | ProblemCode::SignatureRefused));
         if !is_unknown_user || now().since(start) > USER_PROPAGATION_TIMEOUT {
             return Err(error);
@@ -84,7 +86,7 @@ impl UserSession {
         (name, original): (&str, &Bytes),
         recipients: &BTreeMap<UserId, u64>,
         options: &ShareOptions,
-        limits: &Limits,
+        limits: &ImageSizeLimits,
     ) -> Result<Bytes, SharingError> {
         let (header, data_key) = self.request_header(name, original, recipients, options, limits).await?;
         let seal_options = SealOptions { form: options.form, ..SealOptions::default() };
@@ -111,18 +113,20 @@ impl UserSession {
         original: &Bytes,
         recipients: &BTreeMap<UserId, u64>,
         options: &ShareOptions,
-        limits: &Limits,
-    ) -> Result<(Header, DataKey), SharingError> {
+        limits: &ImageSizeLimits,
+    ) -> Result<(SealedImageHeader, DataKey), SharingError> {
         limits.check_original(original.len())?;
-        let media_type =
-            Format::detect(original).ok_or_else(|| ImageError::unrecognized_format(original))?.media_type().to_owned();
+        let media_type = ImageFileFormat::detect(original)
+            .ok_or_else(|| ImageError::unrecognized_format(original))?
+            .media_type()
+            .to_owned();
         let id = new_request_id();
         let (cluster, user) = (self.about.cluster_id, self.signer().user);
         let data_key = Zeroizing::new(random_bytes::<32>()?);
-        let context = SealContext::LocalSeal { cluster, user, id };
+        let context = HpkeContext::LocalSeal { cluster, user, id };
         let sealed = seal(&data_key[..], &self.about.public_key, &context).ok_or(SharingError::NoClusterKey)?;
         let payload_bytes = original.len() as u64;
-        let request = HeaderRequest {
+        let request = SealedImageHeaderRequest {
             payload_bytes,
             media_type,
             name: image_cloud_image::seal::sanitize_name(name),
@@ -138,8 +142,13 @@ impl UserSession {
 }
 
 /// Parses a header from a node, checking that it matches the cluster and payload size and has no trailing bytes.
-fn read_header(bytes: &[u8], cluster: ClusterId, payload_bytes: u64, limits: &Limits) -> Result<Header, ImageError> {
-    let header = Header::read(bytes, limits)?;
+fn read_header(
+    bytes: &[u8],
+    cluster: ClusterId,
+    payload_bytes: u64,
+    limits: &ImageSizeLimits,
+) -> Result<SealedImageHeader, ImageError> {
+    let header = SealedImageHeader::read(bytes, limits)?;
     let public = &header.public;
     let is_valid = public.cluster_id == cluster
         && public.payload_bytes == payload_bytes
@@ -149,21 +158,21 @@ fn read_header(bytes: &[u8], cluster: ClusterId, payload_bytes: u64, limits: &Li
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_image::{AccessTerms, ClusterKey, ImageNonce, Wrap};
+    use image_cloud_image::{ClusterKey, ImageAccessTerms, ImageKeyWrap, ImageNonce};
 
     use super::*;
 
     #[test]
     fn mismatched_header_is_rejected() {
-        let limits = Limits::default();
-        let wrap = Wrap {
+        let limits = ImageSizeLimits::default();
+        let wrap = ImageKeyWrap {
             data_key: DataKey([1; 32]),
-            terms: AccessTerms::default(),
+            terms: ImageAccessTerms::default(),
             media_type: "image/png".into(),
             name: "a.png".into(),
         };
         let (key, cluster) = (ClusterKey::new([2; 32]), ClusterId([3; 32]));
-        let header = Header::create(&wrap, &key, cluster, ImageNonce([4; 32]), 100, &limits).unwrap();
+        let header = SealedImageHeader::create(&wrap, &key, cluster, ImageNonce([4; 32]), 100, &limits).unwrap();
         let bytes = header.as_bytes();
         assert_eq!(read_header(bytes, cluster, 100, &limits), Ok(header.clone()));
         assert!(read_header(bytes, ClusterId([4; 32]), 100, &limits).is_err());

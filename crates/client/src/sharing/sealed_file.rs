@@ -6,45 +6,47 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::identity::{SealContext, UserSecret, ViewKey, open};
+use image_cloud_base::identity::{HpkeContext, UserPrivateKeys, ViewKey, open};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::rights::{AuditEntry, ImageAction};
-use image_cloud_base::protocol::sharing::{RightsInfoRequest, RightsRequest, RightsResponse};
-use image_cloud_image::{DataKey, Header, ImageError, Limits};
+use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction};
+use image_cloud_base::protocol::sharing::{
+    ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
+};
+use image_cloud_image::{DataKey, ImageError, ImageSizeLimits, SealedImageHeader};
 
-use super::audit::ReportedImage;
-use crate::api::{ClientError, Cluster, Signer, new_request_id};
+use super::audit::ImageAuditReport;
+use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};
 use crate::keystore::CatalogEntry;
 
 /// A sealed file, or just its header from the catalog.
 #[derive(Clone, Debug)]
-pub struct SealedFile {
+pub struct SealedImageFile {
     /// The file contents. Empty if only the header is available.
     pub bytes: Bytes,
-    pub header: Header,
+    pub header: SealedImageHeader,
     /// The header hash, which identifies the image in the ledger.
     pub image: ImageId,
     /// The size limits for reading the file.
-    pub limits: Limits,
+    pub limits: ImageSizeLimits,
 }
 
-impl SealedFile {
+impl SealedImageFile {
     /// Parses the header of a sealed image.
     ///
     /// # Errors
     /// See [`image::header_of`].
-    pub fn parse(bytes: Bytes, limits: Limits) -> Result<SealedFile, ImageError> {
+    pub fn parse(bytes: Bytes, limits: ImageSizeLimits) -> Result<SealedImageFile, ImageError> {
         let header = image_cloud_image::read_header(&bytes, &limits)?;
         let image = header.image_id();
-        Ok(SealedFile { bytes, header, image, limits })
+        Ok(SealedImageFile { bytes, header, image, limits })
     }
 
     /// Builds a header-only value from a catalog entry, which is enough for all rights requests. Returns `None` if the
     /// header does not match the image ID.
-    pub fn from_catalog_entry(entry: &CatalogEntry, limits: Limits) -> Option<SealedFile> {
-        let header = Header::read(&BASE64_STANDARD.decode(&entry.header).ok()?, &limits).ok()?;
+    pub fn from_catalog_entry(entry: &CatalogEntry, limits: ImageSizeLimits) -> Option<SealedImageFile> {
+        let header = SealedImageHeader::read(&BASE64_STANDARD.decode(&entry.header).ok()?, &limits).ok()?;
         let image = header.image_id();
-        (image == entry.image).then(|| SealedFile { bytes: Bytes::new(), header, image, limits })
+        (image == entry.image).then(|| SealedImageFile { bytes: Bytes::new(), header, image, limits })
     }
 
     /// Builds the catalog entry for this image from the original file name and the sealed file's path.
@@ -57,24 +59,24 @@ impl SealedFile {
     }
 
     /// Builds a request that applies `action` to the image's rights.
-    pub fn request(&self, action: ImageAction) -> RightsRequest {
-        RightsRequest { header: self.header_base64(), action }
+    pub fn request(&self, action: ImageRightsAction) -> ImageRightsActionRequest {
+        ImageRightsActionRequest { header: self.header_base64(), action }
     }
 
     /// Builds a query for the rights and the audit entries after number `after`.
-    pub fn rights_query(&self, after: u64) -> RightsInfoRequest {
-        RightsInfoRequest { header: self.header_base64(), after }
+    pub fn rights_query(&self, after: u64) -> ImageRightsLookupRequest {
+        ImageRightsLookupRequest { header: self.header_base64(), after }
     }
 
     /// Unseals the view key in a view or lease response. Returns `None` if none of `secrets` matches.
     pub fn unseal_view_key<'a>(
         &self,
-        signer: &Signer,
-        mut secrets: impl Iterator<Item = &'a UserSecret>,
+        signer: &UserRequestSigner,
+        mut secrets: impl Iterator<Item = &'a UserPrivateKeys>,
         id: RequestId,
-        response: &RightsResponse,
+        response: &ImageRightsActionResponse,
     ) -> Option<ViewKey> {
-        let context = SealContext::Release { cluster: signer.cluster, image: self.image, user: signer.user, id };
+        let context = HpkeContext::Release { cluster: signer.cluster, image: self.image, user: signer.user, id };
         let sealed = BASE64_STANDARD.decode(response.key.as_ref()?).ok()?;
         codec::decode(&secrets.find_map(|secret| open(&sealed, secret, &context))?).ok()
     }
@@ -100,8 +102,12 @@ impl Cluster {
     /// Fetches an image's rights and full audit chain for [`audit::verify`](super::audit::verify). Returns `None`
     /// unless `signer` is the owner. The chain is paginated and may grow between pages, so rights and terms are taken
     /// from the last page.
-    pub async fn audit_report(&self, signer: &Signer, file: &SealedFile) -> Result<Option<ReportedImage>, ClientError> {
-        let mut audit: Vec<AuditEntry> = Vec::new();
+    pub async fn audit_report(
+        &self,
+        signer: &UserRequestSigner,
+        file: &SealedImageFile,
+    ) -> Result<Option<ImageAuditReport>, ClientError> {
+        let mut audit: Vec<ImageAuditEntry> = Vec::new();
         loop {
             let after = audit.len() as u64;
             let info = self.query_rights(signer, new_request_id(), &file.rights_query(after)).await?;
@@ -109,7 +115,7 @@ impl Cluster {
             let is_last_page = details.audit.is_empty() || after + details.audit.len() as u64 >= details.entries;
             audit.extend(details.audit);
             if is_last_page {
-                return Ok(Some(ReportedImage {
+                return Ok(Some(ImageAuditReport {
                     image: file.image,
                     terms: details.terms,
                     expires: info.expires,

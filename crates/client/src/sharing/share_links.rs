@@ -10,21 +10,21 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use image_cloud_base::config::secrets::random_bytes;
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::identity::{BlobKey, LinkSecret, SealContext, open, seal};
+use image_cloud_base::identity::{BlobKey, HpkeContext, ShareLinkSecret, open, seal};
 use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::rights::{ImageAction, MAX_VIEWS, Right};
+use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::share_links::{
     CreateShareLinkRequest, MAX_IMAGES_PER_LINK, MAX_LINK_TTL_MS, ShareLinkImage,
 };
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::units::format::pluralize;
-use image_cloud_image::{Format, ImageError, Limits, PreviewKind};
+use image_cloud_image::{ImageError, ImageFileFormat, ImageSizeLimits, PreviewKind};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{PreviewMetadata, SealedFile, ShareOptions, SharingError, UserSession};
+use super::{PreviewMetadata, SealedImageFile, ShareOptions, SharingError, UserSession};
 use crate::api::new_request_id;
-use crate::keystore::{CatalogEntry, OriginalHash};
+use crate::keystore::{CatalogEntry, OriginalImageHash};
 
 /// The maximum length of a share link's recipient name, in characters.
 pub const MAX_NAME_CHARS: usize = 64;
@@ -55,7 +55,7 @@ pub struct DecryptedShareLink {
     pub url: Option<String>,
     pub until: UnixMillis,
     /// The remaining views of each image.
-    pub rights: BTreeMap<ImageId, Right>,
+    pub rights: BTreeMap<ImageId, ViewBalance>,
     /// When an image was last opened.
     pub opened: Option<UnixMillis>,
     #[serde(skip)]
@@ -63,8 +63,8 @@ pub struct DecryptedShareLink {
 }
 
 impl DecryptedShareLink {
-    fn secret(&self) -> Result<LinkSecret, SharingError> {
-        let secret = self.url.as_ref().and_then(|url| LinkSecret::parse(url.split_once('#')?.1));
+    fn secret(&self) -> Result<ShareLinkSecret, SharingError> {
+        let secret = self.url.as_ref().and_then(|url| ShareLinkSecret::parse(url.split_once('#')?.1));
         secret.ok_or(SharingError::NoList { number: self.number })
     }
 }
@@ -80,15 +80,15 @@ pub struct CreatedShareLink {
 
 /// The version of an image that a share link serves.
 #[derive(Clone, Debug)]
-pub struct Rendition {
+pub struct ShareLinkImageCopy {
     name: String,
     bytes: Bytes,
-    original: OriginalHash,
+    original: OriginalImageHash,
     /// Whether the image was downscaled and stripped of location metadata.
     pub is_smaller: bool,
 }
 
-impl Rendition {
+impl ShareLinkImageCopy {
     /// The size in bytes.
     pub fn size(&self) -> usize {
         self.bytes.len()
@@ -103,23 +103,23 @@ impl Rendition {
         name: &str,
         original: Bytes,
         keep_original: bool,
-        limits: &Limits,
-    ) -> Result<Rendition, ImageError> {
-        let (hash, name) = (OriginalHash::from_bytes(&original), image_cloud_image::seal::sanitize_name(name));
+        limits: &ImageSizeLimits,
+    ) -> Result<ShareLinkImageCopy, ImageError> {
+        let (hash, name) = (OriginalImageHash::from_bytes(&original), image_cloud_image::seal::sanitize_name(name));
         let resized = if keep_original { None } else { image_cloud_image::downscale(&original, limits)? };
         Ok(match resized {
             Some(jpeg) => {
                 let name = format!("{}.jpg", Path::new(&name).file_stem().unwrap_or_default().display());
-                Rendition { name, bytes: jpeg.into(), original: hash, is_smaller: true }
+                ShareLinkImageCopy { name, bytes: jpeg.into(), original: hash, is_smaller: true }
             }
-            None => Rendition { name, bytes: original, original: hash, is_smaller: false },
+            None => ShareLinkImageCopy { name, bytes: original, original: hash, is_smaller: false },
         })
     }
 }
 
 /// A share link's private details, replicated on every node but sealed to the owner.
 #[derive(Serialize, Deserialize)]
-struct OwnerNote {
+struct ShareLinkSecrets {
     secret: String,
     name: String,
     pictures: String,
@@ -127,14 +127,14 @@ struct OwnerNote {
 
 /// The list of images that a share link's page loads.
 #[derive(Serialize, Deserialize)]
-struct LinkManifest {
+struct ShareLinkManifest {
     from: String,
     to: String,
-    pictures: Vec<ManifestEntry>,
+    pictures: Vec<ManifestImageEntry>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct ManifestEntry {
+struct ManifestImageEntry {
     image: ImageId,
     file: FileHash,
     key: String,
@@ -145,7 +145,7 @@ struct ManifestEntry {
     counts: bool,
 }
 
-impl ManifestEntry {
+impl ManifestImageEntry {
     /// Erases the name and key. The entry remains because the ledger still lists the image, and release 0.2.0 expects
     /// the two to match.
     fn erase(&mut self) {
@@ -162,8 +162,8 @@ impl UserSession {
     pub async fn create_share_link(
         &self,
         options: &ShareLinkOptions,
-        renditions: &[Rendition],
-        limits: &Limits,
+        renditions: &[ShareLinkImageCopy],
+        limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
         if !self.about.keeps_pictures {
             return Err(SharingError::KeepsNone);
@@ -172,8 +172,8 @@ impl UserSession {
             return Err(SharingError::LongLink);
         }
         let manifest =
-            LinkManifest { from: self.identity.name().to_owned(), to: options.name.clone(), pictures: Vec::new() };
-        self.publish_link(&LinkSecret(random_bytes()?), options, manifest, renditions, limits).await
+            ShareLinkManifest { from: self.identity.name().to_owned(), to: options.name.clone(), pictures: Vec::new() };
+        self.publish_link(&ShareLinkSecret(random_bytes()?), options, manifest, renditions, limits).await
     }
 
     /// Adds images to an existing share link without changing its URL.
@@ -181,8 +181,8 @@ impl UserSession {
         &self,
         link: &DecryptedShareLink,
         views: Option<u64>,
-        renditions: &[Rendition],
-        limits: &Limits,
+        renditions: &[ShareLinkImageCopy],
+        limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
         let secret = link.secret()?;
         let manifest = self.fetch_manifest(link, &secret).await?;
@@ -196,14 +196,14 @@ impl UserSession {
         &self,
         link: &DecryptedShareLink,
         retained: &BTreeSet<ImageId>,
-        limits: &Limits,
+        limits: &ImageSizeLimits,
     ) -> Result<(), SharingError> {
         for (image, right) in link.rights.iter().filter(|(image, _)| !retained.contains(image)) {
             let record = self.identity.retire_record(*image)?;
-            if let Some(file) = record.and_then(|record| SealedFile::from_catalog_entry(&record, limits.clone()))
+            if let Some(file) = record.and_then(|record| SealedImageFile::from_catalog_entry(&record, limits.clone()))
                 && !right.is_revoked
             {
-                self.act(&file, ImageAction::Revoke { user: link.id }, new_request_id()).await?;
+                self.act(&file, ImageRightsAction::Revoke { user: link.id }, new_request_id()).await?;
             }
         }
         Ok(())
@@ -217,16 +217,16 @@ impl UserSession {
         &self,
         link: &DecryptedShareLink,
         retained: &BTreeSet<ImageId>,
-        limits: &Limits,
+        limits: &ImageSizeLimits,
     ) -> Result<(), SharingError> {
         if link.rights.keys().all(|image| retained.contains(image)) {
             return Ok(());
         }
         let secret = link.secret()?;
         let mut manifest = self.fetch_manifest(link, &secret).await?;
-        let is_stale = |entry: &ManifestEntry| !entry.is_erased() && !retained.contains(&entry.image);
+        let is_stale = |entry: &ManifestImageEntry| !entry.is_erased() && !retained.contains(&entry.image);
         if manifest.pictures.iter().any(is_stale) {
-            manifest.pictures.iter_mut().filter(|entry| is_stale(entry)).for_each(ManifestEntry::erase);
+            manifest.pictures.iter_mut().filter(|entry| is_stale(entry)).for_each(ManifestImageEntry::erase);
             let options = ShareLinkOptions { name: manifest.to.clone(), views: None, until: link.until };
             self.publish_link(&secret, &options, manifest, &[], limits).await?;
         }
@@ -237,13 +237,13 @@ impl UserSession {
     async fn fetch_manifest(
         &self,
         link: &DecryptedShareLink,
-        secret: &LinkSecret,
-    ) -> Result<LinkManifest, SharingError> {
+        secret: &ShareLinkSecret,
+    ) -> Result<ShareLinkManifest, SharingError> {
         for _ in 0..MAX_MANIFEST_ATTEMPTS {
             let sealed = self.cluster.download_blob(self.signer(), link.number, 0).await?.bytes().await;
             let json = sealed.ok().and_then(|sealed| secret.list_key().open_with_nonce(&sealed));
-            let manifest: Option<LinkManifest> = json.and_then(|manifest| serde_json::from_slice(&manifest).ok());
-            let is_complete = |manifest: &LinkManifest| {
+            let manifest: Option<ShareLinkManifest> = json.and_then(|manifest| serde_json::from_slice(&manifest).ok());
+            let is_complete = |manifest: &ShareLinkManifest| {
                 link.rights.keys().all(|image| manifest.pictures.iter().any(|entry| entry.image == *image))
             };
             if let Some(manifest) = manifest.filter(is_complete) {
@@ -257,11 +257,11 @@ impl UserSession {
     /// Seals and uploads the images, adds them to the manifest, and commits the share link.
     async fn publish_link(
         &self,
-        secret: &LinkSecret,
+        secret: &ShareLinkSecret,
         options: &ShareLinkOptions,
-        mut manifest: LinkManifest,
-        renditions: &[Rendition],
-        limits: &Limits,
+        mut manifest: ShareLinkManifest,
+        renditions: &[ShareLinkImageCopy],
+        limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
         let image_count = manifest.pictures.len() + renditions.len();
         if image_count > MAX_IMAGES_PER_LINK {
@@ -270,18 +270,20 @@ impl UserSession {
         let is_existing_link = !manifest.pictures.is_empty();
         let terms = ShareOptions { expires: Some(options.until), ..ShareOptions::default() };
         let (mut linked_images, mut records) = (Vec::new(), Vec::new());
-        for Rendition { name, bytes, original, .. } in renditions {
+        for ShareLinkImageCopy { name, bytes, original, .. } in renditions {
             // Nodes can unseal the header, so the name is stored in the manifest instead.
             let (header, data_key) = self.request_header("", bytes, &BTreeMap::new(), &terms, limits).await?;
             let sealed = image_cloud_image::seal::seal_without_cover(bytes, &header, &data_key);
             let key = BlobKey::derive(self.signer().secret(), &FileHash(*blake3::hash(&sealed).as_bytes()));
             let blob = self.cluster.upload_blob(self.signer(), key.seal(sealed).into()).await?;
-            manifest.pictures.push(ManifestEntry {
+            manifest.pictures.push(ManifestImageEntry {
                 image: header.image_id(),
                 file: blob.hash,
                 key: BASE64_STANDARD.encode(key.0),
                 name: name.clone(),
-                media_type: Format::detect(bytes).map_or("application/octet-stream", Format::media_type).to_owned(),
+                media_type: ImageFileFormat::detect(bytes)
+                    .map_or("application/octet-stream", ImageFileFormat::media_type)
+                    .to_owned(),
                 counts: options.views.is_some(),
             });
             let header_base64 = BASE64_STANDARD.encode(header.as_bytes());
@@ -317,7 +319,7 @@ impl UserSession {
         Ok(CreatedShareLink { number: response.number, url, is_public: response.is_public })
     }
 
-    fn seal_note(&self, secret: &LinkSecret, manifest: &LinkManifest) -> Result<String, SharingError> {
+    fn seal_note(&self, secret: &ShareLinkSecret, manifest: &ShareLinkManifest) -> Result<String, SharingError> {
         let names: Vec<&str> =
             manifest.pictures.iter().filter(|entry| !entry.is_erased()).map(|entry| &*entry.name).collect();
         let summary = match &names[..] {
@@ -325,15 +327,15 @@ impl UserSession {
             [only] => (*only).to_owned(),
             [first, others @ ..] => format!("{first} and {}", pluralize(others.len() as u64, "other", "others")),
         };
-        let note = OwnerNote { secret: secret.encode(), name: manifest.to.clone(), pictures: summary };
+        let note = ShareLinkSecrets { secret: secret.encode(), name: manifest.to.clone(), pictures: summary };
         let note = serde_json::to_vec(&note).expect("note should serialize to JSON");
         let sealed =
             seal(&note, &self.signer().keys().agreement, &self.note_context()).ok_or(SharingError::NoClusterKey)?;
         Ok(BASE64_STANDARD.encode(sealed))
     }
 
-    fn note_context(&self) -> SealContext {
-        SealContext::LinkNote { cluster: self.about.cluster_id, user: self.signer().user }
+    fn note_context(&self) -> HpkeContext {
+        HpkeContext::LinkNote { cluster: self.about.cluster_id, user: self.signer().user }
     }
 
     /// Returns the user's active share links, oldest first.
@@ -342,7 +344,7 @@ impl UserSession {
         let links = response.links.into_iter().map(|link| {
             let sealed = BASE64_STANDARD.decode(&link.note).unwrap_or_default();
             let note = self.identity.secrets().find_map(|secret| open(&sealed, secret, &self.note_context()));
-            let note: Option<OwnerNote> = note.and_then(|note| serde_json::from_slice(&note).ok());
+            let note: Option<ShareLinkSecrets> = note.and_then(|note| serde_json::from_slice(&note).ok());
             let url = note.as_ref().map(|note| format!("{}#{}", response.address, note.secret));
             let (name, summary) = note.map(|note| (note.name, note.pictures)).unzip();
             let summary = summary.unwrap_or_else(|| pluralize(link.pictures.len() as u64, "image", "images"));

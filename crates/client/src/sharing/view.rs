@@ -3,23 +3,25 @@
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId};
-use image_cloud_base::identity::{UserSecret, ViewKey};
+use image_cloud_base::identity::{UserPrivateKeys, ViewKey};
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::rights::{ImageAction, Right};
-use image_cloud_base::protocol::sharing::RightsResponse;
+use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
+use image_cloud_base::protocol::sharing::ImageRightsActionResponse;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
-use image_cloud_image::{Format, safe_file_name};
+use image_cloud_image::{ImageFileFormat, safe_file_name};
 
-use super::output_file::{OverwritePolicy, PendingOutput, Sink, SinkError, ensure_output_directory};
-use super::{SealedFile, SharingError, UserSession};
-use crate::api::{ClientError, Cluster, Signer, new_request_id};
-use crate::keystore::{Identity, JournalEntry, LeaseStore};
+use super::output_file::{
+    OutputDestination, OutputWriteError, OverwritePolicy, PendingOutputWriter, ensure_output_directory,
+};
+use super::{SealedImageFile, SharingError, UserSession};
+use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};
+use crate::keystore::{RequestJournalEntry, UserIdentity, ViewLeaseStore};
 
 /// The outcome of a view request.
-pub enum ViewOutcome {
+pub enum ImageViewOutcome {
     /// The key was released.
-    Released(RightsResponse, ViewKey),
+    Released(ImageRightsActionResponse, ViewKey),
     /// The cluster denied the view. The error gives the reason.
     Denied(ClientError),
 }
@@ -29,19 +31,20 @@ pub enum ViewOutcome {
 /// The view may have been spent even if this fails. Retry with the same ID to avoid being charged again.
 pub async fn request_view<'a>(
     cluster: &Cluster,
-    signer: &Signer,
-    secrets: impl Iterator<Item = &'a UserSecret>,
-    file: &SealedFile,
+    signer: &UserRequestSigner,
+    secrets: impl Iterator<Item = &'a UserPrivateKeys>,
+    file: &SealedImageFile,
     id: RequestId,
-) -> (Vec<Option<NodeId>>, Result<ViewOutcome, SharingError>) {
-    let (tried_nodes, result) = cluster.apply_rights_action_traced(signer, id, &file.request(ImageAction::View)).await;
+) -> (Vec<Option<NodeId>>, Result<ImageViewOutcome, SharingError>) {
+    let (tried_nodes, result) =
+        cluster.apply_rights_action_traced(signer, id, &file.request(ImageRightsAction::View)).await;
     let outcome = match result {
         Ok(response) => match file.unseal_view_key(signer, secrets, id, &response) {
-            Some(view_key) => Ok(ViewOutcome::Released(response, view_key)),
+            Some(view_key) => Ok(ImageViewOutcome::Released(response, view_key)),
             None => Err(SharingError::NoKeyInAnswer),
         },
         Err(error) if matches!(error.problem_code(), Some(ProblemCode::Denied | ProblemCode::WrongCluster)) => {
-            Ok(ViewOutcome::Denied(error))
+            Ok(ImageViewOutcome::Denied(error))
         }
         Err(error) => Err(error.into()),
     };
@@ -56,8 +59,8 @@ pub struct OpenedImage {
     /// The key, media type and name of the original.
     pub released: ViewKey,
     /// The recipient's remaining right, or `None` for the owner, whose views are not counted.
-    pub right: Option<Right>,
-    entry: JournalEntry,
+    pub right: Option<ViewBalance>,
+    entry: RequestJournalEntry,
 }
 
 impl OpenedImage {
@@ -74,19 +77,19 @@ impl OpenedImage {
 }
 
 /// The result of opening an image and saving it.
-pub struct SavedView {
+pub struct SavedImageView {
     /// Where the image was written.
-    pub place: Sink,
+    pub place: OutputDestination,
     /// The image size in bytes.
     pub bytes: usize,
     /// The recipient's remaining right, or `None` for the owner, whose views are not counted.
-    pub right: Option<Right>,
+    pub right: Option<ViewBalance>,
 }
 
 /// The result of opening an image with a leased view and saving it.
 pub struct SavedOfflineView {
     /// Where the image was written.
-    pub place: Sink,
+    pub place: OutputDestination,
     /// The image size in bytes.
     pub bytes: usize,
     /// The number of leased views remaining.
@@ -98,28 +101,28 @@ impl UserSession {
     ///
     /// # Errors
     /// Returns [`SharingError::Denied`] if the user has no right to view it.
-    pub async fn open_image(&self, file: &SealedFile) -> Result<OpenedImage, SharingError> {
+    pub async fn open_image(&self, file: &SealedImageFile) -> Result<OpenedImage, SharingError> {
         self.open_image_with_id(file, new_request_id()).await
     }
 
     /// Like [`open_image`](Self::open_image), with a caller-supplied request ID for idempotent retries. A pending
     /// request for the image is resumed with its original ID. [`OpenedImage::id`] returns the ID that was used.
-    pub async fn open_image_with_id(&self, file: &SealedFile, id: RequestId) -> Result<OpenedImage, SharingError> {
+    pub async fn open_image_with_id(&self, file: &SealedImageFile, id: RequestId) -> Result<OpenedImage, SharingError> {
         let denied = |reason: String| SharingError::Denied { why: reason, cover: Ok(None) };
         let image_cluster = file.header.public.cluster_id;
         if image_cluster != self.signer().cluster {
             return Err(denied(format!("the image belongs to a different cluster ({image_cluster})")));
         }
-        let entry = JournalEntry::acquire(&self.identity, file.image, ImageAction::View, id)?;
+        let entry = RequestJournalEntry::acquire(&self.identity, file.image, ImageRightsAction::View, id)?;
         // Retain the journal entry on error: the request may have committed with its response lost, and if the file is
         // corrupt, an intact copy can be opened without another view. A denial closes the entry because no key was
         // released.
         let (_, outcome) = request_view(&self.cluster, self.signer(), self.identity.secrets(), file, entry.id).await;
         match outcome? {
-            ViewOutcome::Released(response, view_key) => {
+            ImageViewOutcome::Released(response, view_key) => {
                 Ok(OpenedImage { original: file.open(&view_key)?, released: view_key, right: response.right, entry })
             }
-            ViewOutcome::Denied(error) => {
+            ImageViewOutcome::Denied(error) => {
                 entry.close()?;
                 Err(denied(error.to_string()))
             }
@@ -128,13 +131,13 @@ impl UserSession {
 
     /// Whether a view may have been spent without the image being displayed. If so, reopening it is free.
     pub fn has_pending_view(&self, image: ImageId) -> Result<bool, SharingError> {
-        Ok(JournalEntry::has_pending_view(&self.identity, image)?)
+        Ok(RequestJournalEntry::has_pending_view(&self.identity, image)?)
     }
 
     /// Records that an opened image was displayed or saved. Opening it again spends another view.
     pub fn mark_seen(&self, image: ImageId) -> Result<(), SharingError> {
         if self.has_pending_view(image)? {
-            JournalEntry::acquire(&self.identity, image, ImageAction::View, new_request_id())?.close()?;
+            RequestJournalEntry::acquire(&self.identity, image, ImageRightsAction::View, new_request_id())?.close()?;
         }
         Ok(())
     }
@@ -143,8 +146,8 @@ impl UserSession {
     ///
     /// # Errors
     /// Returns [`SharingError::Denied`], with the path of the saved cover, if access is denied.
-    pub async fn view(&self, prepared: PreparedView<'_>) -> Result<SavedView, SharingError> {
-        let PreparedView { output, file, pending } = prepared;
+    pub async fn view(&self, prepared: PreparedImageView<'_>) -> Result<SavedImageView, SharingError> {
+        let PreparedImageView { output, file, pending } = prepared;
         let opened = match self.open_image(file).await {
             Err(SharingError::Denied { why, .. }) => {
                 return Err(SharingError::Denied { why, cover: output.write_cover(&file.bytes) });
@@ -153,15 +156,18 @@ impl UserSession {
         };
         let written = output.write(pending, &opened.original, &opened.released, &file.bytes);
         let destination = written.map_err(SharingError::NotKept)?;
-        let viewed = SavedView { place: destination, bytes: opened.original.len(), right: opened.right };
+        let viewed = SavedImageView { place: destination, bytes: opened.original.len(), right: opened.right };
         opened.close()?;
         Ok(viewed)
     }
 }
 
 /// Opens and saves an image using a leased view, without contacting the cluster.
-pub fn view_offline(identity: &Identity, prepared: PreparedView<'_>) -> Result<SavedOfflineView, SharingError> {
-    let PreparedView { output, file, pending } = prepared;
+pub fn view_offline(
+    identity: &UserIdentity,
+    prepared: PreparedImageView<'_>,
+) -> Result<SavedOfflineView, SharingError> {
+    let PreparedImageView { output, file, pending } = prepared;
     // Publish the file before spending the view, so that a full disk or missing hard link support does not cost a view.
     let mut written = None;
     let write_image = |view_key: &ViewKey| {
@@ -170,14 +176,14 @@ pub fn view_offline(identity: &Identity, prepared: PreparedView<'_>) -> Result<S
         written = Some(destination.clone());
         Ok::<_, SharingError>((destination, original.len()))
     };
-    let result = LeaseStore::open(identity)?.spend(file.image, UnixMillis(unix_millis()), write_image);
-    let ((destination, bytes), left) = result.inspect_err(|_| written.iter().for_each(Sink::roll_back))?;
+    let result = ViewLeaseStore::open(identity)?.spend(file.image, UnixMillis(unix_millis()), write_image);
+    let ((destination, bytes), left) = result.inspect_err(|_| written.iter().for_each(OutputDestination::roll_back))?;
     Ok(SavedOfflineView { place: destination, bytes, left })
 }
 
 /// How the output file is named.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum OutputNaming {
+enum OutputFileNaming {
     /// The path given by the user.
     Explicit,
     /// The default name with the original's extension.
@@ -187,23 +193,23 @@ enum OutputNaming {
 }
 
 /// The destination of an opened image. The original name and extension are unknown until the image is unsealed.
-pub struct ViewOutput {
-    /// For [`OutputNaming::Original`], the default name in the target directory.
+pub struct ViewOutputTarget {
+    /// For [`OutputFileNaming::Original`], the default name in the target directory.
     base_path: PathBuf,
-    naming: OutputNaming,
+    naming: OutputFileNaming,
     overwrite: OverwritePolicy,
     /// The path of the sealed input file.
     sealed_path: PathBuf,
 }
 
 /// An integrity-checked sealed image and an open destination, both prepared before a view is spent.
-pub struct PreparedView<'a> {
-    output: ViewOutput,
-    file: &'a SealedFile,
-    pending: PendingOutput,
+pub struct PreparedImageView<'a> {
+    output: ViewOutputTarget,
+    file: &'a SealedImageFile,
+    pending: PendingOutputWriter,
 }
 
-impl ViewOutput {
+impl ViewOutputTarget {
     /// The default output file name, without extension.
     const DEFAULT_STEM: &str = "viewable_image";
 
@@ -212,36 +218,45 @@ impl ViewOutput {
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
-    pub fn new(path: Option<&Path>, overwrite: OverwritePolicy, sealed_path: &Path) -> Result<ViewOutput, SinkError> {
+    pub fn new(
+        path: Option<&Path>,
+        overwrite: OverwritePolicy,
+        sealed_path: &Path,
+    ) -> Result<ViewOutputTarget, OutputWriteError> {
         let (base_path, naming) = match path {
-            None => (PathBuf::from(ViewOutput::DEFAULT_STEM), OutputNaming::Default),
+            None => (PathBuf::from(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::Default),
             Some(directory) if ensure_output_directory(directory)? => {
-                (directory.join(ViewOutput::DEFAULT_STEM), OutputNaming::Default)
+                (directory.join(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::Default)
             }
-            Some(file) => (file.to_owned(), OutputNaming::Explicit),
+            Some(file) => (file.to_owned(), OutputFileNaming::Explicit),
         };
-        Ok(ViewOutput { base_path, naming, overwrite, sealed_path: sealed_path.to_owned() })
+        Ok(ViewOutputTarget { base_path, naming, overwrite, sealed_path: sealed_path.to_owned() })
     }
 
     /// Creates an output that uses the original file name in `directory`.
-    pub fn with_original_name(directory: &Path, overwrite: OverwritePolicy, sealed_path: &Path) -> ViewOutput {
-        let base_path = directory.join(ViewOutput::DEFAULT_STEM);
-        ViewOutput { base_path, naming: OutputNaming::Original, overwrite, sealed_path: sealed_path.to_owned() }
+    pub fn with_original_name(directory: &Path, overwrite: OverwritePolicy, sealed_path: &Path) -> ViewOutputTarget {
+        let base_path = directory.join(ViewOutputTarget::DEFAULT_STEM);
+        ViewOutputTarget {
+            base_path,
+            naming: OutputFileNaming::Original,
+            overwrite,
+            sealed_path: sealed_path.to_owned(),
+        }
     }
 
     /// Runs the checks that could otherwise fail after a view is spent.
     ///
     /// # Errors
     /// Fails if the sealed image is corrupt or the destination is not writable.
-    pub fn prepare(self, file: &SealedFile) -> Result<PreparedView<'_>, SharingError> {
+    pub fn prepare(self, file: &SealedImageFile) -> Result<PreparedImageView<'_>, SharingError> {
         file.check()?;
         self.check(&file.bytes)?;
         let pending = self.open_pending()?;
-        Ok(PreparedView { output: self, file, pending })
+        Ok(PreparedImageView { output: self, file, pending })
     }
 
     fn path(&self, extension: &str) -> PathBuf {
-        if self.naming == OutputNaming::Explicit {
+        if self.naming == OutputFileNaming::Explicit {
             self.base_path.clone()
         } else {
             self.base_path.with_extension(extension)
@@ -249,27 +264,27 @@ impl ViewOutput {
     }
 
     /// Checks for conflicting files. The original's format is not known yet, so all extensions are checked.
-    fn check(&self, sealed: &[u8]) -> Result<(), SinkError> {
-        let mut extensions = Format::ALL.iter().flat_map(|format| format.extensions());
+    fn check(&self, sealed: &[u8]) -> Result<(), OutputWriteError> {
+        let mut extensions = ImageFileFormat::ALL.iter().flat_map(|format| format.extensions());
         extensions.try_for_each(|extension| self.sink(extension, sealed).map(|_| ()))
     }
 
-    fn open_pending(&self) -> Result<PendingOutput, SinkError> {
-        Sink::check(&self.path("part"), self.overwrite)?.open()
+    fn open_pending(&self) -> Result<PendingOutputWriter, OutputWriteError> {
+        OutputDestination::check(&self.path("part"), self.overwrite)?.open()
     }
 
-    fn sink(&self, extension: &str, sealed: &[u8]) -> Result<Sink, SinkError> {
+    fn sink(&self, extension: &str, sealed: &[u8]) -> Result<OutputDestination, OutputWriteError> {
         let path = self.path(extension);
         // Overwrite a cover that an earlier denial left under the default name, but never the sealed input.
         let is_cover =
-            self.naming != OutputNaming::Explicit && std::fs::read(&path).is_ok_and(|contents| contents == sealed);
+            self.naming != OutputFileNaming::Explicit && std::fs::read(&path).is_ok_and(|contents| contents == sealed);
         if is_cover && !self.is_sealed_input(&path) {
-            return Sink::check_binary(&path, OverwritePolicy::Replace);
+            return OutputDestination::check_binary(&path, OverwritePolicy::Replace);
         }
-        if self.naming != OutputNaming::Explicit {
-            return Ok(Sink::for_default_name(path, self.overwrite));
+        if self.naming != OutputFileNaming::Explicit {
+            return Ok(OutputDestination::for_default_name(path, self.overwrite));
         }
-        Sink::check_binary(&path, self.overwrite)
+        OutputDestination::check_binary(&path, self.overwrite)
     }
 
     fn is_sealed_input(&self, path: &Path) -> bool {
@@ -278,30 +293,33 @@ impl ViewOutput {
 
     fn write(
         &self,
-        pending: PendingOutput,
+        pending: PendingOutputWriter,
         original: &[u8],
         view_key: &ViewKey,
         sealed: &[u8],
-    ) -> Result<Sink, SinkError> {
-        let sink = if self.naming == OutputNaming::Original {
+    ) -> Result<OutputDestination, OutputWriteError> {
+        let sink = if self.naming == OutputFileNaming::Original {
             let path = self.base_path.with_file_name(safe_file_name(&view_key.name, original));
             // Never overwrite the sealed input, even with `--force`.
             let overwrite = if self.is_sealed_input(&path) { OverwritePolicy::Refuse } else { self.overwrite };
-            Sink::for_default_name(path, overwrite)
+            OutputDestination::for_default_name(path, overwrite)
         } else {
-            self.sink(Format::detect(original).map_or("bin", |format| format.extension(&view_key.name)), sealed)?
+            self.sink(
+                ImageFileFormat::detect(original).map_or("bin", |format| format.extension(&view_key.name)),
+                sealed,
+            )?
         };
         pending.publish(original, &sink)
     }
 
     /// Saves the Access Denied image (the sealed file itself) as a `.png`. Skipped for stdout and pipes, where it could
     /// be mistaken for the original, and for original-name outputs, because the name is unknown.
-    fn write_cover(&self, sealed: &[u8]) -> Result<Option<String>, SinkError> {
-        if self.naming == OutputNaming::Original {
+    fn write_cover(&self, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
+        if self.naming == OutputFileNaming::Original {
             return Ok(None);
         }
         let requested = self.path("png");
-        if Sink::check(&requested, OverwritePolicy::Replace)?.file().is_none() {
+        if OutputDestination::check(&requested, OverwritePolicy::Replace)?.file().is_none() {
             return Ok(None);
         }
         let path = requested.with_extension("png");
@@ -311,7 +329,7 @@ impl ViewOutput {
         }
         // An existing file may be a previously opened image. `--force` allows overwriting it with the original, but not
         // with the cover.
-        Ok(Some(Sink::Numbered(path).write(sealed)?.name()))
+        Ok(Some(OutputDestination::Numbered(path).write(sealed)?.name()))
     }
 }
 
@@ -324,9 +342,9 @@ mod tests {
     #[test]
     fn output_is_checked_up_front_and_cover_is_saved_as_png() {
         let directory = tempfile::tempdir().unwrap();
-        let output = |name: &str, overwrite| ViewOutput {
+        let output = |name: &str, overwrite| ViewOutputTarget {
             base_path: directory.path().join(name),
-            naming: OutputNaming::Explicit,
+            naming: OutputFileNaming::Explicit,
             overwrite,
             sealed_path: directory.path().join("locked.png"),
         };
@@ -350,13 +368,14 @@ mod tests {
         assert!(cover.ends_with("dog-2.png") && std::fs::read(&cover).unwrap() == COVER, "{cover}");
         assert_eq!(std::fs::read(directory.path().join("dog.png")).unwrap(), b"the original");
         std::fs::remove_file(cover).unwrap();
-        let default_named = ViewOutput { naming: OutputNaming::Default, ..output("cat", OverwritePolicy::Refuse) };
+        let default_named =
+            ViewOutputTarget { naming: OutputFileNaming::Default, ..output("cat", OverwritePolicy::Refuse) };
         std::fs::remove_file(directory.path().join("cat.jpg")).unwrap();
         std::fs::write(directory.path().join("cat.png"), "cover").unwrap();
         assert!(default_named.check(COVER).is_ok(), "a cover from an earlier denial should be replaceable");
         std::fs::write(directory.path().join("cat.png"), "mine").unwrap();
         assert!(default_named.check(COVER).is_ok(), "the image should get a numeric suffix");
-        let original_named = ViewOutput::with_original_name(
+        let original_named = ViewOutputTarget::with_original_name(
             directory.path(),
             OverwritePolicy::Refuse,
             &directory.path().join("locked.png"),

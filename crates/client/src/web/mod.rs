@@ -41,19 +41,19 @@ pub struct PageAssets {
 
 /// Serves a page until dropped.
 #[derive(Debug)]
-pub struct PageServer {
+pub struct WebPageServer {
     /// The URL to open, including the access code.
     pub address: String,
     handle: ServerHandle,
 }
 
-impl PageServer {
+impl WebPageServer {
     /// Serves a page on loopback at `port`, falling back to the following ports if it is in use. Port 0 selects any
     /// free port. The routes that `api` adds are mounted under `/api/` and require the access code.
     ///
     /// # Errors
     /// Fails if no port is free or the system RNG is unavailable.
-    pub fn open<F>(port: u16, assets: PageAssets, api: F) -> io::Result<PageServer>
+    pub fn open<F>(port: u16, assets: PageAssets, api: F) -> io::Result<WebPageServer>
     where
         F: Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
     {
@@ -61,7 +61,7 @@ impl PageServer {
         let local_address = listener.local_addr()?;
         let bytes: [u8; 16] = random_bytes().map_err(|error: SecretsError| io::Error::other(error.to_string()))?;
         let code = data_encoding::HEXLOWER.encode(&bytes);
-        let access = web::Data::new(AccessPolicy { port: local_address.port(), code: code.clone() });
+        let access = web::Data::new(PageAccessGuard { port: local_address.port(), code: code.clone() });
         let app = move || {
             let asset_route = |body: &'static str, content_type: &'static str| {
                 web::get().to(move || async move { HttpResponse::Ok().content_type(content_type).body(body) })
@@ -84,11 +84,11 @@ impl PageServer {
         let server = HttpServer::new(app).workers(1).disable_signals().shutdown_timeout(1).listen(listener)?.run();
         let handle = server.handle();
         tokio::spawn(server);
-        Ok(PageServer { address: format!("http://{local_address}/#{code}"), handle })
+        Ok(WebPageServer { address: format!("http://{local_address}/#{code}"), handle })
     }
 }
 
-impl Drop for PageServer {
+impl Drop for WebPageServer {
     fn drop(&mut self) {
         // Signal the server to stop, without waiting.
         drop(self.handle.stop(false));
@@ -107,12 +107,12 @@ fn listen(port: u16) -> io::Result<TcpListener> {
     Err(error)
 }
 
-struct AccessPolicy {
+struct PageAccessGuard {
     port: u16,
     code: String,
 }
 
-impl AccessPolicy {
+impl PageAccessGuard {
     /// Rejects requests that may originate from another site.
     fn check_origin(&self, headers: &HeaderMap) -> Result<(), &'static str> {
         let header_value = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
@@ -140,7 +140,7 @@ impl AccessPolicy {
 }
 
 async fn require_same_origin(
-    access: web::Data<AccessPolicy>,
+    access: web::Data<PageAccessGuard>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
@@ -148,7 +148,7 @@ async fn require_same_origin(
 }
 
 async fn require_code(
-    access: web::Data<AccessPolicy>,
+    access: web::Data<PageAccessGuard>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn foreign_origin_and_wrong_code_are_rejected() {
-        let access = AccessPolicy { port: 7001, code: "abc".to_owned() };
+        let access = PageAccessGuard { port: 7001, code: "abc".to_owned() };
         let host = ("host", "127.0.0.1:7001");
         for fields in [vec![host], vec![("host", "localhost:7001"), ("origin", "http://localhost:7001")]] {
             assert_eq!(access.check_origin(&headers(&fields)), Ok(()));

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, Term};
 use image_cloud_base::protocol::election::{
-    CampaignKind, CandidateStatus, ElectionCause, ElectionMessage, ProbeVerdict, RoundId,
+    CampaignKind, CandidateStatus, ElectionCause, ElectionMessage, ElectionRoundId, ProbeVerdict,
 };
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
-use super::ranking::{VerdictTally, is_electable};
-use super::{Effect, Election, ElectionRule, Phase};
+use super::ranking::{LeaderProbeTally, is_electable};
+use super::{Election, ElectionEffect, ElectionPhase, ElectionRule};
 
 /// A nomination that this node has accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Candidacy {
-    pub round: RoundId,
-    pub vacancy: Option<Leadership>,
+    pub round: ElectionRoundId,
+    pub vacancy: Option<ElectedCoordinator>,
     pub cause: ElectionCause,
     pub ranked: Vec<CandidateStatus>,
     pub campaign: CampaignKind,
@@ -39,10 +39,10 @@ enum CandidacyStage {
 }
 
 impl Candidacy {
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> ElectionPhase {
         match self.stage {
-            CandidacyStage::Ready | CandidacyStage::Requested { .. } => Phase::Campaigning,
-            CandidacyStage::Rejected { .. } => Phase::RaftSaidNo,
+            CandidacyStage::Ready | CandidacyStage::Requested { .. } => ElectionPhase::Campaigning,
+            CandidacyStage::Rejected { .. } => ElectionPhase::RaftSaidNo,
         }
     }
 
@@ -58,7 +58,7 @@ impl Candidacy {
 /// This node's campaign attempts for one vacancy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct CampaignHistory {
-    vacancy: Option<Leadership>,
+    vacancy: Option<ElectedCoordinator>,
     /// The term from which the first campaign was started.
     first_term: Term,
     last_attempt_at: MonotonicTime,
@@ -73,7 +73,7 @@ impl Election {
         now: MonotonicTime,
         from: MemberId,
         message: ElectionMessage,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         let ElectionMessage::Election { round, vacancy, cause, standings, campaign } = message else { return };
         let Some(verdict) = self.local_response(round, vacancy).and_then(|response| response.verdict) else { return };
@@ -95,11 +95,11 @@ impl Election {
     fn permitted_campaign(
         &self,
         requested: CampaignKind,
-        vacancy: Option<Leadership>,
+        vacancy: Option<ElectedCoordinator>,
         verdict: ProbeVerdict,
         standings: &[CandidateStatus],
     ) -> Option<CampaignKind> {
-        let allowed = match VerdictTally::from_standings(standings, &self.raft.voters).permitted_campaign(verdict) {
+        let allowed = match LeaderProbeTally::from_standings(standings, &self.raft.voters).permitted_campaign(verdict) {
             None if !self.enforces(ElectionRule::AgreeOnDeath) => Some(CampaignKind::AgreedDeath),
             allowed => allowed,
         };
@@ -113,7 +113,7 @@ impl Election {
 
     /// Chooses the campaign type after an agreed death: the transfer path if no later term is known, otherwise
     /// pre-vote. Raft would correctly reject the transfer path in a later term.
-    fn campaign_after_agreed_death(&self, vacancy: Option<Leadership>) -> CampaignKind {
+    fn campaign_after_agreed_death(&self, vacancy: Option<ElectedCoordinator>) -> CampaignKind {
         let is_latest = vacancy.is_some_and(|vacancy| vacancy.term >= self.raft.term);
         if is_latest || !self.enforces(ElectionRule::ThisLeadership) {
             CampaignKind::AgreedDeath
@@ -130,12 +130,12 @@ impl Election {
     pub(super) fn become_candidate(
         &mut self,
         now: MonotonicTime,
-        round: RoundId,
-        vacancy: Option<Leadership>,
+        round: ElectionRoundId,
+        vacancy: Option<ElectedCoordinator>,
         cause: ElectionCause,
         ranked: Vec<CandidateStatus>,
         campaign: CampaignKind,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         let queried_at = self.local_response(round, vacancy).map_or(now, |response| response.queried_at);
         let suspicion = vacancy.and_then(|vacancy| self.suspected.get(&vacancy.node));
@@ -148,7 +148,7 @@ impl Election {
         self.advance_candidacy(now, effects);
     }
 
-    pub(super) fn advance_candidacy(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    pub(super) fn advance_candidacy(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(candidacy) = &self.candidacy else { return };
         if now >= candidacy.deadline {
             self.expired_candidacy = self.candidacy.take();
@@ -174,7 +174,7 @@ impl Election {
         self.start_campaign(now, effects);
     }
 
-    fn start_campaign(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    fn start_campaign(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let backoff = self.next_backoff();
         let Some(mut candidacy) = self.candidacy.take() else { return };
         if candidacy.campaign == CampaignKind::AgreedDeath {
@@ -187,7 +187,12 @@ impl Election {
         let retry_at = (candidacy.campaign == CampaignKind::PreVote).then_some(now + backoff);
         let term = self.raft.term;
         candidacy.stage = CandidacyStage::Requested { term, retry_at };
-        effects.push(Effect::Campaign { campaign: candidacy.campaign, term, vacancy: candidacy.vacancy, members });
+        effects.push(ElectionEffect::Campaign {
+            campaign: candidacy.campaign,
+            term,
+            vacancy: candidacy.vacancy,
+            members,
+        });
         let history = self.campaign_history.filter(|history| history.vacancy == candidacy.vacancy);
         let first_term = history.map_or(term, |history| history.first_term);
         self.campaign_history = Some(CampaignHistory { vacancy: candidacy.vacancy, first_term, last_attempt_at: now });
@@ -216,13 +221,13 @@ impl Election {
         now: MonotonicTime,
         term: Term,
         reason: String,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         let until = now + self.next_backoff();
         let Some(candidacy) = &mut self.candidacy else { return };
         if matches!(candidacy.stage, CandidacyStage::Requested { term: requested_term, .. } if requested_term == term) {
             candidacy.stage = CandidacyStage::Rejected { term, until };
-            effects.push(Effect::CampaignRefused { term, why: reason });
+            effects.push(ElectionEffect::CampaignRefused { term, why: reason });
         }
     }
 }

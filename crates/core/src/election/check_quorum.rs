@@ -8,12 +8,12 @@ use std::time::Duration;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::time::MonotonicTime;
 
-use super::{Effect, Election};
+use super::{Election, ElectionEffect};
 
 impl Election {
     /// Mutes or unmutes this node based on the number of reachable voters. A peer is reachable if it has sent a
     /// heartbeat since this process started and is not currently suspected.
-    pub(super) fn check_quorum(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    pub(super) fn check_quorum(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let nodes = self.nodes();
         let is_reachable = |node| self.peer_reports.contains_key(node) && !self.suspected.contains_key(node);
         let reachable = nodes.iter().filter(|node| **node == self.local_id() || is_reachable(node)).count();
@@ -22,7 +22,7 @@ impl Election {
         let is_partitioned = self.quorum_lost_at.is_some_and(|since| now.since(since) >= self.quorum_loss_timeout());
         if is_partitioned != self.is_partitioned {
             self.is_partitioned = is_partitioned;
-            effects.push(if is_partitioned { Effect::FallSilent } else { Effect::SpeakAgain });
+            effects.push(if is_partitioned { ElectionEffect::FallSilent } else { ElectionEffect::SpeakAgain });
         }
     }
 

@@ -7,12 +7,12 @@ use image_cloud_base::id::{MemberId, NodeId, Term};
 use image_cloud_base::protocol::election::{
     CandidateStatus, ElectionCause, ElectionMessage, ElectionResult, ProbeVerdict,
 };
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::MonotonicTime;
 
 use super::campaign::Candidacy;
-use super::leadership_transfer::TransferNotice;
-use super::{Effect, Election, ElectionRule, NativeElections, RaftView, ranking};
+use super::leadership_transfer::LeaderTransferNotice;
+use super::{Election, ElectionEffect, ElectionRule, RaftElectionToggle, RaftView, ranking};
 
 /// How long after a transfer notice a new leadership is still attributed to that transfer.
 const TRANSFER_NOTICE_TTL: Duration = Duration::from_secs(1);
@@ -32,7 +32,9 @@ impl Election {
         }
         match self.raft.leader {
             // This node's own leadership is recorded when it is announced.
-            Some(node) if node != self.local_id() => self.observe_leadership(Leadership { term: self.raft.term, node }),
+            Some(node) if node != self.local_id() => {
+                self.observe_leadership(ElectedCoordinator { term: self.raft.term, node })
+            }
             // A vote is in progress or the cluster was just bootstrapped. A leader may emerge shortly, so back off
             // before starting a round.
             None if is_new_term_or_cluster => self.back_off(now),
@@ -41,7 +43,7 @@ impl Election {
     }
 
     /// Records a confirmed leadership. If it is the latest one, cancels any round or candidacy for an older vacancy.
-    pub(super) fn observe_leadership(&mut self, leadership: Leadership) {
+    pub(super) fn observe_leadership(&mut self, leadership: ElectedCoordinator) {
         if !leadership.is_later_than(self.latest_leadership) {
             return;
         }
@@ -55,7 +57,7 @@ impl Election {
     }
 
     /// Handles a peer's `Coordinator` announcement.
-    pub(super) fn handle_announcement(&mut self, from: MemberId, leadership: Leadership) {
+    pub(super) fn handle_announcement(&mut self, from: MemberId, leadership: ElectedCoordinator) {
         let is_stale = leadership.term < self.raft.term && self.enforces(ElectionRule::CompareTerms);
         if from.node == leadership.node && !is_stale {
             self.observe_leadership(leadership);
@@ -67,14 +69,14 @@ impl Election {
     }
 
     /// Announces this node as coordinator, once per term, if it is the Raft leader in the latest known term.
-    pub(super) fn announce_if_leader(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    pub(super) fn announce_if_leader(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(term) = self.confirmed_term() else { return };
         let is_latest = self.latest_leadership.is_none_or(|latest| term >= latest.term)
             || !self.enforces(ElectionRule::CompareTerms);
         if term <= self.announced_term || !is_latest {
             return;
         }
-        let leadership = Leadership { term, node: self.local_id() };
+        let leadership = ElectedCoordinator { term, node: self.local_id() };
         let result = self.build_result(now, leadership);
         self.announced_term = term;
         self.transfer_policy.reset();
@@ -84,7 +86,7 @@ impl Election {
         self.candidacy = None;
         for to in self.peers() {
             let result = result.clone();
-            effects.push(Effect::Send { to, message: ElectionMessage::Coordinator { leadership, result } });
+            effects.push(ElectionEffect::Send { to, message: ElectionMessage::Coordinator { leadership, result } });
         }
         let better_node = ranking::find_better_lagging_node(
             &result.standings,
@@ -96,7 +98,7 @@ impl Election {
             .filter(|better_node| result.campaign.is_some() && !self.suspected.contains_key(&better_node.node))
         {
             Some(better_node) => self.prepare_transfer(now, better_node, result),
-            None => effects.push(Effect::Decided(result)),
+            None => effects.push(ElectionEffect::Decided(result)),
         }
     }
 
@@ -111,7 +113,7 @@ impl Election {
         (self.raft.leader == Some(self.local_id())).then_some(self.raft.term)
     }
 
-    fn build_result(&self, now: MonotonicTime, coordinator: Leadership) -> ElectionResult {
+    fn build_result(&self, now: MonotonicTime, coordinator: ElectedCoordinator) -> ElectionResult {
         let voters = self.raft.voters.len() as u32;
         let votes = self.raft.votes.clone();
         match self.winning_candidacy(coordinator.term) {
@@ -148,7 +150,7 @@ impl Election {
     /// Returns the cause and duration of a leader change that this node did not campaign for: a leadership transfer or
     /// a native Raft election.
     fn cause_without_candidacy(&self, now: MonotonicTime) -> (ElectionCause, Duration) {
-        let is_valid = |notice: &TransferNotice| {
+        let is_valid = |notice: &LeaderTransferNotice| {
             self.latest_leadership == Some(notice.from) && now.since(notice.received_at) < TRANSFER_NOTICE_TTL
         };
         if let Some(notice) = self.transfer_notice.filter(is_valid) {
@@ -159,12 +161,12 @@ impl Election {
             (_, Some(suspicion)) => suspicion.cause,
             // Native elections are off and the old coordinator is not suspected, so this must be a transfer. A transfer
             // that completes an election (E1) sends no notice.
-            (NativeElections::Off, None)
+            (RaftElectionToggle::Off, None)
                 if self.latest_leadership.is_some_and(|latest| latest.node != self.local_id()) =>
             {
                 ElectionCause::HandOver
             }
-            (NativeElections::Off | NativeElections::On, None) => ElectionCause::NoCoordinator,
+            (RaftElectionToggle::Off | RaftElectionToggle::On, None) => ElectionCause::NoCoordinator,
         };
         (cause, self.dead_man_switch.leaderless_duration(now))
     }
@@ -192,13 +194,15 @@ impl Election {
     }
 
     /// Emits an effect when the known coordinator changes or is lost.
-    pub(super) fn publish_coordinator(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    pub(super) fn publish_coordinator(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let coordinator = self.coordinator();
         self.dead_man_switch.observe(now, coordinator);
         let published = mem::replace(&mut self.published, coordinator);
         match coordinator {
-            Some(leadership) if published != coordinator => effects.push(Effect::CoordinatorConfirmed(leadership)),
-            None if published.is_some() => effects.push(Effect::CoordinatorLost),
+            Some(leadership) if published != coordinator => {
+                effects.push(ElectionEffect::CoordinatorConfirmed(leadership))
+            }
+            None if published.is_some() => effects.push(ElectionEffect::CoordinatorLost),
             Some(_) | None => {}
         }
     }

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::MonotonicTime;
 
-use super::{Effect, Election, NativeElections, Strategy};
+use super::{Election, ElectionEffect, ElectionStrategy, RaftElectionToggle};
 
 /// Tracks how long the cluster has been leaderless and when native elections were enabled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -17,7 +17,7 @@ pub(super) struct DeadManSwitch {
 
 impl DeadManSwitch {
     /// Updates the leaderless timer from the currently known coordinator.
-    pub fn observe(&mut self, now: MonotonicTime, coordinator: Option<Leadership>) {
+    pub fn observe(&mut self, now: MonotonicTime, coordinator: Option<ElectedCoordinator>) {
         self.leaderless_since = match coordinator {
             Some(_) => None,
             None => self.leaderless_since.or(Some(now)),
@@ -40,8 +40,8 @@ impl DeadManSwitch {
         self.leaderless_since.is_some_and(|since| now.since(since) >= duration)
     }
 
-    pub fn native_elections(&self) -> NativeElections {
-        if self.enabled_at.is_some() { NativeElections::On } else { NativeElections::Off }
+    pub fn native_elections(&self) -> RaftElectionToggle {
+        if self.enabled_at.is_some() { RaftElectionToggle::On } else { RaftElectionToggle::Off }
     }
 
     /// Whether there has been a coordinator since the switch was enabled. Until then, native elections are left to run.
@@ -52,10 +52,10 @@ impl DeadManSwitch {
 
 impl Election {
     /// Enables native elections when they are needed.
-    pub(super) fn check_dead_man_switch(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    pub(super) fn check_dead_man_switch(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let should_enable = match self.settings.strategy {
-            Strategy::Raft => true,
-            Strategy::Bully => {
+            ElectionStrategy::Raft => true,
+            ElectionStrategy::Bully => {
                 self.is_voter()
                     && self.is_participating()
                     && self.dead_man_switch.is_leaderless_for(now, self.settings.dead_man)
@@ -63,16 +63,16 @@ impl Election {
         };
         if should_enable && self.dead_man_switch.enabled_at.is_none() {
             self.dead_man_switch.enabled_at = Some(now);
-            effects.push(Effect::NativeElections(NativeElections::On));
+            effects.push(ElectionEffect::NativeElections(RaftElectionToggle::On));
         }
     }
 
     /// Disables native elections if they have produced a coordinator. Called when a quorum responds to a round, which
     /// shows that the Bully election works.
-    pub(super) fn release_dead_man_switch(&mut self, effects: &mut Vec<Effect>) {
+    pub(super) fn release_dead_man_switch(&mut self, effects: &mut Vec<ElectionEffect>) {
         if self.dead_man_switch.has_elected_leader() {
             self.dead_man_switch.enabled_at = None;
-            effects.push(Effect::NativeElections(NativeElections::Off));
+            effects.push(ElectionEffect::NativeElections(RaftElectionToggle::Off));
         }
     }
 }

@@ -7,11 +7,11 @@
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::time::MonotonicTime;
 
-use super::{BootstrapMode, Effect, Election, REPORT_INTERVAL};
+use super::{BootstrapMode, Election, ElectionEffect, REPORT_INTERVAL};
 
 /// Whether this node may participate in elections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) enum Eligibility {
+pub(super) enum ElectionEligibility {
     /// No peer has reported a membership that excludes this node.
     #[default]
     Eligible,
@@ -22,19 +22,19 @@ pub(super) enum Eligibility {
     StaleData,
 }
 
-impl Eligibility {
+impl ElectionEligibility {
     /// Returns the eligibility at startup. A node that is joining an existing cluster starts out excluded.
     pub fn initial(first_start: BootstrapMode) -> Self {
         match first_start {
-            BootstrapMode::Never => Eligibility::NonMember,
-            BootstrapMode::Everybody | BootstrapMode::Majority => Eligibility::Eligible,
+            BootstrapMode::Never => ElectionEligibility::NonMember,
+            BootstrapMode::Everybody | BootstrapMode::Majority => ElectionEligibility::Eligible,
         }
     }
 }
 
 impl Election {
     /// Excludes this node if its log is empty and it is missing from the voters in a peer's response.
-    pub(super) fn check_peer_voters(&mut self, voters: &[MemberId], effects: &mut Vec<Effect>) {
+    pub(super) fn check_peer_voters(&mut self, voters: &[MemberId], effects: &mut Vec<ElectionEffect>) {
         let is_missing = !voters.is_empty() && !voters.contains(&self.settings.me);
         if is_missing {
             self.exclude_non_member(effects);
@@ -43,8 +43,8 @@ impl Election {
 
     /// Handles a peer's report that the cluster was bootstrapped without this incarnation. A node with a log ignores
     /// the report, because its own log lists the voters.
-    pub(super) fn exclude_non_member(&mut self, effects: &mut Vec<Effect>) {
-        if self.raft.voters.is_empty() && self.eligibility == Eligibility::Eligible {
+    pub(super) fn exclude_non_member(&mut self, effects: &mut Vec<ElectionEffect>) {
+        if self.raft.voters.is_empty() && self.eligibility == ElectionEligibility::Eligible {
             let node = self.local_id();
             let reason = format!(
                 "node {node} has an empty data directory ({}) and is not a cluster member; hint: run `client members \
@@ -52,31 +52,31 @@ impl Election {
                  new. If a majority of the members lost their data, run `client status` for recovery steps",
                 self.settings.me
             );
-            self.exclude(Eligibility::NonMember, reason, effects);
+            self.exclude(ElectionEligibility::NonMember, reason, effects);
         }
     }
 
     /// Permanently excludes this node because its data is stale.
-    pub(super) fn exclude_stale_data(&mut self, reason: String, effects: &mut Vec<Effect>) {
-        if self.eligibility != Eligibility::StaleData {
-            self.exclude(Eligibility::StaleData, reason, effects);
+    pub(super) fn exclude_stale_data(&mut self, reason: String, effects: &mut Vec<ElectionEffect>) {
+        if self.eligibility != ElectionEligibility::StaleData {
+            self.exclude(ElectionEligibility::StaleData, reason, effects);
         }
     }
 
-    fn exclude(&mut self, eligibility: Eligibility, reason: String, effects: &mut Vec<Effect>) {
+    fn exclude(&mut self, eligibility: ElectionEligibility, reason: String, effects: &mut Vec<ElectionEffect>) {
         self.eligibility = eligibility;
         self.round = None;
         self.candidacy = None;
-        effects.push(Effect::Alarm(reason));
+        effects.push(ElectionEffect::Alarm(reason));
     }
 
     /// Whether this node is excluded from all elections. A new incarnation is excluded until its local Raft state lists
     /// it as a voter.
     pub fn is_excluded(&self) -> bool {
         match self.eligibility {
-            Eligibility::Eligible => false,
-            Eligibility::NonMember => !self.is_voter(),
-            Eligibility::StaleData => true,
+            ElectionEligibility::Eligible => false,
+            ElectionEligibility::NonMember => !self.is_voter(),
+            ElectionEligibility::StaleData => true,
         }
     }
 
@@ -91,13 +91,18 @@ impl Election {
 
     /// Reports the nodes that bootstrap is waiting for, initially and on every change. Limited to one report per
     /// second, because a late response can change the set briefly.
-    pub(super) fn report_missing_nodes(&mut self, now: MonotonicTime, missing: Vec<NodeId>, effects: &mut Vec<Effect>) {
+    pub(super) fn report_missing_nodes(
+        &mut self,
+        now: MonotonicTime,
+        missing: Vec<NodeId>,
+        effects: &mut Vec<ElectionEffect>,
+    ) {
         let should_report = |(reported_at, reported): &(MonotonicTime, Vec<NodeId>)| {
             *reported != missing && now.since(*reported_at) >= REPORT_INTERVAL
         };
         if self.scheduler.last_missing_report.as_ref().is_none_or(should_report) {
             self.scheduler.last_missing_report = Some((now, missing.clone()));
-            effects.push(Effect::Waiting { missing });
+            effects.push(ElectionEffect::Waiting { missing });
         }
     }
 }

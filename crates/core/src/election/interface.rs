@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::{Load, LogPosition, MemberId, NodeId, Term};
+use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::election::{
-    CampaignKind, ElectionCause, ElectionMessage, ElectionResult, Heartbeat, ProbeVerdict, RoundId,
+    CampaignKind, ElectionCause, ElectionMessage, ElectionResult, ElectionRoundId, Heartbeat, ProbeVerdict,
 };
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
 /// The Raft state relevant to the election. The Raft adapter reports it on every change.
@@ -33,14 +33,14 @@ pub struct RaftView {
 
 /// An input to the election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Input {
+pub enum ElectionInput {
     /// Timer tick (every 5 ms by default).
     Tick,
     /// The local Raft state changed.
     Raft(RaftView),
     /// This node's current load and state.
     Own {
-        load: Load,
+        load: NodeLoad,
         /// A Failed node does not participate: it abandons its round and sends no responses.
         state: NodeState,
     },
@@ -59,11 +59,11 @@ pub enum Input {
     /// (E4) and to record the standings of a native Raft election.
     Heartbeat(Heartbeat),
     /// A `StateSync` response reported this Raft-confirmed coordinator.
-    Learned(Leadership),
-    /// The probe result for [`Effect::AskFinding`].
+    Learned(ElectedCoordinator),
+    /// The probe result for [`ElectionEffect::AskFinding`].
     Found {
         /// The round that requested the probe.
-        round: RoundId,
+        round: ElectionRoundId,
         /// The probed node.
         node: NodeId,
         /// The probe verdict.
@@ -100,16 +100,16 @@ pub enum Input {
     },
     /// The latest round-trip time to a peer.
     RoundTrip(Duration),
-    /// [`Effect::HandOver`] was rejected because the target is not ready. The outcome of a transfer that did start
-    /// arrives as [`Input::Raft`].
+    /// [`ElectionEffect::HandOver`] was rejected because the target is not ready. The outcome of a transfer that did start
+    /// arrives as [`ElectionInput::Raft`].
     HandOverRefused {
         /// The `term` of that effect.
         term: Term,
         /// Human-readable reason.
         why: String,
     },
-    /// [`Effect::Campaign`] failed: Raft rejected it or did not respond within 100 ms. Success is reported only through
-    /// [`Input::Raft`].
+    /// [`ElectionEffect::Campaign`] failed: Raft rejected it or did not respond within 100 ms. Success is reported only through
+    /// [`ElectionInput::Raft`].
     CampaignRefused {
         /// The `term` of that effect.
         term: Term,
@@ -120,23 +120,23 @@ pub enum Input {
 
 /// A side effect requested by the election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Effect {
+pub enum ElectionEffect {
     /// Send a message to one peer.
     Send { to: NodeId, message: ElectionMessage },
-    /// Probe `node` and report the verdict as [`Input::Found`] within 20 ms.
+    /// Probe `node` and report the verdict as [`ElectionInput::Found`] within 20 ms.
     AskFinding {
         /// The round that needs the verdict.
-        round: RoundId,
+        round: ElectionRoundId,
         node: NodeId,
     },
     /// Start a single Raft campaign. The election state machine schedules any retries.
     Campaign {
         /// The campaign type.
         campaign: CampaignKind,
-        /// This node's term before the campaign. [`Input::CampaignRefused`] must echo it.
+        /// This node's term before the campaign. [`ElectionInput::CampaignRefused`] must echo it.
         term: Term,
         /// The leadership that was found vacant.
-        vacancy: Option<Leadership>,
+        vacancy: Option<ElectedCoordinator>,
         /// The initial members, for [`Campaign::Initialise`].
         members: Vec<MemberId>,
     },
@@ -151,10 +151,10 @@ pub enum Effect {
         with_entries: bool,
     },
     /// Log and record a completed leadership transfer. A transfer that completes an election is reported in
-    /// [`Effect::Decided`] instead.
+    /// [`ElectionEffect::Decided`] instead.
     HandedOver {
         /// The previous leadership.
-        from: Leadership,
+        from: ElectedCoordinator,
         /// The new leader.
         to: NodeId,
         cause: ElectionCause,
@@ -162,10 +162,10 @@ pub enum Effect {
         took: Duration,
     },
     /// Enable or disable Raft's native elections. They are initially disabled.
-    NativeElections(NativeElections),
+    NativeElections(RaftElectionToggle),
     /// A coordinator is known: Raft confirmed it in the latest known term and it is not suspected. Emitted again for
     /// the same leadership when a suspected coordinator becomes reachable.
-    CoordinatorConfirmed(Leadership),
+    CoordinatorConfirmed(ElectedCoordinator),
     /// There is no longer a known coordinator.
     CoordinatorLost,
     /// This leader lost contact with its quorum: stop sending appends and throttle heartbeats to one per second, so
@@ -203,8 +203,8 @@ pub enum Effect {
 
 /// Whether Raft runs its own elections, driven by randomized timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum NativeElections {
-    /// A node becomes leader only through [`Effect::Campaign`] or [`Effect::HandOver`].
+pub enum RaftElectionToggle {
+    /// A node becomes leader only through [`ElectionEffect::Campaign`] or [`ElectionEffect::HandOver`].
     Off,
     /// Raft also starts elections when its own election timeout fires.
     On,

@@ -5,12 +5,12 @@ use std::time::Duration;
 /// SplitMix64 (Steele, Lea and Flood, 2014): one word of state that can be compared and hashed, which the model checker
 /// needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Jitter(u64);
+pub struct JitterRng(u64);
 
-impl Jitter {
+impl JitterRng {
     /// Creates a generator. The same seed yields the same sequence.
     pub fn new(seed: u64) -> Self {
-        Jitter(seed)
+        JitterRng(seed)
     }
 
     /// Returns a random duration below `limit`, with microsecond granularity. Returns zero if `limit` is less than a

@@ -6,10 +6,10 @@ use std::time::Duration;
 use image_cloud_base::id::{MemberId, Term};
 use image_cloud_base::protocol::election::{ElectionCause, ElectionMessage, ElectionResult};
 use image_cloud_base::protocol::membership::MAX_CATCH_UP_LAG;
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::MonotonicTime;
 
-use super::{Effect, Election, ElectionRule};
+use super::{Election, ElectionEffect, ElectionRule};
 
 /// An in-progress leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -20,11 +20,11 @@ pub(super) struct LeadershipTransfer {
     cause: ElectionCause,
     /// The election that this transfer completes, if any. Its result is published when the transfer finishes.
     result: Option<ElectionResult>,
-    stage: TransferStage,
+    stage: LeaderTransferStage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum TransferStage {
+enum LeaderTransferStage {
     /// Waiting for the target to catch up, with a deadline.
     CatchingUp { until: MonotonicTime },
     /// The transfer has been requested from Raft.
@@ -33,8 +33,8 @@ enum TransferStage {
 
 /// A coordinator's notice that it is about to transfer leadership to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct TransferNotice {
-    pub from: Leadership,
+pub(super) struct LeaderTransferNotice {
+    pub from: ElectedCoordinator,
     pub cause: ElectionCause,
     pub received_at: MonotonicTime,
 }
@@ -43,7 +43,7 @@ impl Election {
     /// E1: makes the election winner wait for the less loaded node to catch up.
     pub(super) fn prepare_transfer(&mut self, now: MonotonicTime, to: MemberId, result: ElectionResult) {
         let (term, cause) = (result.coordinator.term, ElectionCause::HandOver);
-        let stage = TransferStage::CatchingUp { until: now + self.settings.catch_up };
+        let stage = LeaderTransferStage::CatchingUp { until: now + self.settings.catch_up };
         self.transfer = Some(LeadershipTransfer { to, term, cause, result: Some(result), stage });
     }
 
@@ -54,36 +54,41 @@ impl Election {
         to: MemberId,
         term: Term,
         cause: ElectionCause,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
-        let leadership = Leadership { term, node: self.local_id() };
-        effects.push(Effect::Send { to: to.node, message: ElectionMessage::HandingOver { leadership, cause } });
+        let leadership = ElectedCoordinator { term, node: self.local_id() };
+        effects.push(ElectionEffect::Send { to: to.node, message: ElectionMessage::HandingOver { leadership, cause } });
         let with_entries = !self.is_replication_stalled();
-        effects.push(Effect::HandOver { to, term, cause, with_entries });
-        self.transfer =
-            Some(LeadershipTransfer { to, term, cause, result: None, stage: TransferStage::Requested { since: now } });
+        effects.push(ElectionEffect::HandOver { to, term, cause, with_entries });
+        self.transfer = Some(LeadershipTransfer {
+            to,
+            term,
+            cause,
+            result: None,
+            stage: LeaderTransferStage::Requested { since: now },
+        });
     }
 
-    pub(super) fn advance_transfer(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    pub(super) fn advance_transfer(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(transfer) = &self.transfer else { return };
         let (to, term, cause, stage) = (transfer.to, transfer.term, transfer.cause, transfer.stage);
         let successor = self.latest_leadership.filter(|latest| latest.term > term);
         let is_leader = self.is_leader_in(term);
         match stage {
-            TransferStage::CatchingUp { until } => {
+            LeaderTransferStage::CatchingUp { until } => {
                 let should_abort =
                     !is_leader || self.suspected.contains_key(&to.node) || self.step_down_cause(now).is_some();
                 if successor.is_some() || should_abort || now >= until {
                     self.finish_transfer(now, None, effects);
                 } else if self.has_caught_up(to) {
-                    effects.push(Effect::HandOver { to, term, cause, with_entries: true });
+                    effects.push(ElectionEffect::HandOver { to, term, cause, with_entries: true });
                     self.transfer = self.transfer.take().map(|transfer| LeadershipTransfer {
-                        stage: TransferStage::Requested { since: now },
+                        stage: LeaderTransferStage::Requested { since: now },
                         ..transfer
                     });
                 }
             }
-            TransferStage::Requested { since } => match successor {
+            LeaderTransferStage::Requested { since } => match successor {
                 Some(successor) => {
                     let elapsed = now.since(since);
                     self.finish_transfer(now, (successor.node == to.node).then_some(elapsed), effects);
@@ -108,16 +113,16 @@ impl Election {
         now: MonotonicTime,
         term: Term,
         reason: String,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         // A rejection that arrives after the timeout finds this node marked as stuck. Clear the mark, because Raft
         // never started the transfer.
         self.stuck_transfer_term.take_if(|stuck_term| *stuck_term == term);
         let is_in_flight = |transfer: &&LeadershipTransfer| {
-            transfer.term == term && matches!(transfer.stage, TransferStage::Requested { .. })
+            transfer.term == term && matches!(transfer.stage, LeaderTransferStage::Requested { .. })
         };
         let Some(to) = self.transfer.as_ref().filter(is_in_flight).map(|transfer| transfer.to) else { return };
-        effects.push(Effect::HandOverRefused { to: to.node, term, why: reason });
+        effects.push(ElectionEffect::HandOverRefused { to: to.node, term, why: reason });
         self.transfer_policy.record_rejection(now + self.settings.back_off, to.node);
         self.finish_transfer(now, None, effects);
     }
@@ -148,18 +153,18 @@ impl Election {
         &mut self,
         now: MonotonicTime,
         completed_in: Option<Duration>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         let Some(LeadershipTransfer { to, term, cause, result, .. }) = self.transfer.take() else { return };
         self.transfer_policy.extend_cooldown(now + self.settings.hand_over_cool_down);
         match (result, completed_in) {
             (Some(mut result), completed_in) => {
                 result.handed_over_to = completed_in.map(|_| to.node);
-                effects.push(Effect::Decided(result));
+                effects.push(ElectionEffect::Decided(result));
             }
             (None, Some(elapsed)) => {
-                let from = Leadership { term, node: self.local_id() };
-                effects.push(Effect::HandedOver { from, to: to.node, cause, took: elapsed });
+                let from = ElectedCoordinator { term, node: self.local_id() };
+                effects.push(ElectionEffect::HandedOver { from, to: to.node, cause, took: elapsed });
             }
             (None, None) => {}
         }
@@ -170,11 +175,11 @@ impl Election {
         &mut self,
         now: MonotonicTime,
         from: MemberId,
-        leadership: Leadership,
+        leadership: ElectedCoordinator,
         cause: ElectionCause,
     ) {
         if leadership.node == from.node && cause.is_leadership_transfer() {
-            self.transfer_notice = Some(TransferNotice { from: leadership, cause, received_at: now });
+            self.transfer_notice = Some(LeaderTransferNotice { from: leadership, cause, received_at: now });
         }
     }
 

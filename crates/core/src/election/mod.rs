@@ -116,42 +116,44 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::{Load, MemberId, NodeId, Term};
-use image_cloud_base::protocol::election::{CandidateStatus, ElectionCause, ElectionMessage, Heartbeat, RoundId};
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::id::{MemberId, NodeId, NodeLoad, Term};
+use image_cloud_base::protocol::election::{
+    CandidateStatus, ElectionCause, ElectionMessage, ElectionRoundId, Heartbeat,
+};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
-pub use interface::{Effect, Input, NativeElections, RaftView};
-pub use settings::{BootstrapMode, ElectionRule, Settings, Strategy};
+pub use interface::{ElectionEffect, ElectionInput, RaftElectionToggle, RaftView};
+pub use settings::{BootstrapMode, ElectionRule, ElectionSettings, ElectionStrategy};
 
 use campaign::{CampaignHistory, Candidacy};
 use dead_man_switch::DeadManSwitch;
-use eligibility::Eligibility;
-use jitter::Jitter;
-use leadership_transfer::{LeadershipTransfer, TransferNotice};
-use rebalance::TransferPolicy;
-use respond::RoundResponse;
-use round::{Round, RoundScheduler, RoundStage};
+use eligibility::ElectionEligibility;
+use jitter::JitterRng;
+use leadership_transfer::{LeaderTransferNotice, LeadershipTransfer};
+use rebalance::LeaderRebalanceState;
+use respond::ElectionRoundResponse;
+use round::{ElectionRound, ElectionRoundBackoff, ElectionRoundStage};
 
 /// One node's election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Election {
-    settings: Settings,
-    jitter: Jitter,
-    load: Load,
+    settings: ElectionSettings,
+    jitter: JitterRng,
+    load: NodeLoad,
     state: NodeState,
     raft: RaftView,
     /// The latest leadership known to have been confirmed, even if it is now vacant.
-    latest_leadership: Option<Leadership>,
+    latest_leadership: Option<ElectedCoordinator>,
     /// The coordinator last published by `CoordinatorConfirmed`, or `None` after `CoordinatorLost`.
-    published: Option<Leadership>,
-    suspected: BTreeMap<NodeId, Suspicion>,
-    peer_reports: BTreeMap<NodeId, PeerReport>,
-    eligibility: Eligibility,
-    scheduler: RoundScheduler,
-    round: Option<Round>,
+    published: Option<ElectedCoordinator>,
+    suspected: BTreeMap<NodeId, PeerSuspicion>,
+    peer_reports: BTreeMap<NodeId, PeerElectionStatus>,
+    eligibility: ElectionEligibility,
+    scheduler: ElectionRoundBackoff,
+    round: Option<ElectionRound>,
     /// This node's response to the latest round of each initiator, including itself.
-    responses: BTreeMap<NodeId, RoundResponse>,
+    responses: BTreeMap<NodeId, ElectionRoundResponse>,
     candidacy: Option<Candidacy>,
     /// A candidacy that timed out, but whose votes may still be in flight.
     expired_candidacy: Option<Candidacy>,
@@ -160,9 +162,9 @@ pub struct Election {
     /// The last term in which this node announced itself.
     announced_term: Term,
     transfer: Option<LeadershipTransfer>,
-    transfer_policy: TransferPolicy,
+    transfer_policy: LeaderRebalanceState,
     /// The latest notice of a leadership transfer to this node.
-    transfer_notice: Option<TransferNotice>,
+    transfer_notice: Option<LeaderTransferNotice>,
     /// Time that the local disk has spent syncing without completing an fsync.
     pending_sync_time: Duration,
     /// Time that an entry sent by this leader has waited for a quorum acknowledgment.
@@ -183,16 +185,16 @@ pub struct Election {
 
 /// Why and since when a peer is suspected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Suspicion {
+struct PeerSuspicion {
     cause: ElectionCause,
     since: MonotonicTime,
 }
 
 /// The election-related fields of a peer's latest heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct PeerReport {
+struct PeerElectionStatus {
     member: MemberId,
-    load: Load,
+    load: NodeLoad,
     state: NodeState,
     last_log: image_cloud_base::id::LogPosition,
     pending_sync_time: Duration,
@@ -200,7 +202,7 @@ struct PeerReport {
 
 /// This node's current election phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Phase {
+pub enum ElectionPhase {
     /// No round, candidacy or leadership transfer is in progress.
     Idle,
     /// This node started a round and is collecting responses.
@@ -217,8 +219,8 @@ pub enum Phase {
 
 /// The nomination in a round that this node initiated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Nomination<'a> {
-    pub round: RoundId,
+pub struct CoordinatorNomination<'a> {
+    pub round: ElectionRoundId,
     pub nominee: NodeId,
     /// The frozen standings of the round, in rank order.
     pub standings: &'a [CandidateStatus],
@@ -227,18 +229,18 @@ pub struct Nomination<'a> {
 impl Election {
     /// Creates the initial state. Each process start needs a different `seed`, which determines the backoff jitter and
     /// the first round number.
-    pub fn new(settings: Settings, seed: u64) -> Self {
+    pub fn new(settings: ElectionSettings, seed: u64) -> Self {
         Election {
-            jitter: Jitter::new(seed),
-            load: Load::default(),
+            jitter: JitterRng::new(seed),
+            load: NodeLoad::default(),
             state: NodeState::Recovering,
             raft: RaftView::default(),
             latest_leadership: None,
             published: None,
             suspected: BTreeMap::new(),
             peer_reports: BTreeMap::new(),
-            eligibility: Eligibility::initial(settings.first_start),
-            scheduler: RoundScheduler::from_seed(seed, &settings),
+            eligibility: ElectionEligibility::initial(settings.first_start),
+            scheduler: ElectionRoundBackoff::from_seed(seed, &settings),
             round: None,
             responses: BTreeMap::new(),
             candidacy: None,
@@ -246,7 +248,7 @@ impl Election {
             campaign_history: None,
             announced_term: Term(0),
             transfer: None,
-            transfer_policy: TransferPolicy::default(),
+            transfer_policy: LeaderRebalanceState::default(),
             transfer_notice: None,
             pending_sync_time: Duration::ZERO,
             unacked_time: Duration::ZERO,
@@ -262,7 +264,7 @@ impl Election {
     }
 
     /// Processes one input at `now` and returns the effects to execute, in order.
-    pub fn step(&mut self, now: MonotonicTime, input: Input) -> Vec<Effect> {
+    pub fn step(&mut self, now: MonotonicTime, input: ElectionInput) -> Vec<ElectionEffect> {
         let mut effects = Vec::new();
         self.handle(now, input, &mut effects);
         self.check_quorum(now, &mut effects);
@@ -281,40 +283,55 @@ impl Election {
         effects
     }
 
-    fn handle(&mut self, now: MonotonicTime, input: Input, effects: &mut Vec<Effect>) {
+    fn handle(&mut self, now: MonotonicTime, input: ElectionInput, effects: &mut Vec<ElectionEffect>) {
         match input {
-            Input::Tick => {}
-            Input::Raft(view) => self.handle_raft_update(now, view),
-            Input::Own { load, state } => self.handle_local_update(now, load, state, effects),
-            Input::Suspected { node, cause } => {
-                self.suspected.entry(node).or_insert(Suspicion { cause, since: now });
+            ElectionInput::Tick => {}
+            ElectionInput::Raft(view) => self.handle_raft_update(now, view),
+            ElectionInput::Own { load, state } => self.handle_local_update(now, load, state, effects),
+            ElectionInput::Suspected { node, cause } => {
+                self.suspected.entry(node).or_insert(PeerSuspicion { cause, since: now });
             }
-            Input::Trusted { node } => {
+            ElectionInput::Trusted { node } => {
                 self.suspected.remove(&node);
                 self.reset_quick_retries();
                 self.clear_verdicts(node);
             }
-            Input::Heartbeat(heartbeat) if self.is_participating() => self.handle_heartbeat(now, heartbeat, effects),
-            Input::Learned(leadership) if self.is_participating() => self.observe_leadership(leadership),
-            Input::Found { round, node, finding: verdict } if self.is_participating() => {
+            ElectionInput::Heartbeat(heartbeat) if self.is_participating() => {
+                self.handle_heartbeat(now, heartbeat, effects)
+            }
+            ElectionInput::Learned(leadership) if self.is_participating() => self.observe_leadership(leadership),
+            ElectionInput::Found { round, node, finding: verdict } if self.is_participating() => {
                 self.handle_probe_verdict(now, round, node, verdict, effects);
             }
-            Input::Received { from, message } if self.is_participating() => {
+            ElectionInput::Received { from, message } if self.is_participating() => {
                 self.handle_message(now, from, message, effects)
             }
-            Input::Disk { waits } => self.pending_sync_time = waits,
-            Input::Entries { unconfirmed } => self.unacked_time = unconfirmed,
-            Input::RoundTrip(round_trip) => self.round_trip = round_trip,
-            Input::NotAMember => self.exclude_non_member(effects),
-            Input::OldCopy { why: reason } => self.exclude_stale_data(reason, effects),
-            Input::GiveUpLead { until } => self.step_down_until = until,
-            Input::HandOverRefused { term, why: reason } => self.handle_transfer_rejected(now, term, reason, effects),
-            Input::CampaignRefused { term, why: reason } => self.handle_campaign_rejected(now, term, reason, effects),
-            Input::Heartbeat(_) | Input::Learned(_) | Input::Found { .. } | Input::Received { .. } => {}
+            ElectionInput::Disk { waits } => self.pending_sync_time = waits,
+            ElectionInput::Entries { unconfirmed } => self.unacked_time = unconfirmed,
+            ElectionInput::RoundTrip(round_trip) => self.round_trip = round_trip,
+            ElectionInput::NotAMember => self.exclude_non_member(effects),
+            ElectionInput::OldCopy { why: reason } => self.exclude_stale_data(reason, effects),
+            ElectionInput::GiveUpLead { until } => self.step_down_until = until,
+            ElectionInput::HandOverRefused { term, why: reason } => {
+                self.handle_transfer_rejected(now, term, reason, effects)
+            }
+            ElectionInput::CampaignRefused { term, why: reason } => {
+                self.handle_campaign_rejected(now, term, reason, effects)
+            }
+            ElectionInput::Heartbeat(_)
+            | ElectionInput::Learned(_)
+            | ElectionInput::Found { .. }
+            | ElectionInput::Received { .. } => {}
         }
     }
 
-    fn handle_local_update(&mut self, now: MonotonicTime, load: Load, state: NodeState, effects: &mut Vec<Effect>) {
+    fn handle_local_update(
+        &mut self,
+        now: MonotonicTime,
+        load: NodeLoad,
+        state: NodeState,
+        effects: &mut Vec<ElectionEffect>,
+    ) {
         self.load = load;
         if self.state == NodeState::Failed && state != NodeState::Failed {
             self.back_off(now);
@@ -330,11 +347,12 @@ impl Election {
         }
     }
 
-    fn handle_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat, effects: &mut Vec<Effect>) {
+    fn handle_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat, effects: &mut Vec<ElectionEffect>) {
         let Heartbeat { member, load, state, last_log, coordinator, disk_waits_ms, .. } = heartbeat;
         let pending_sync_time = Duration::from_millis(disk_waits_ms.into());
         if member.node != self.local_id() && self.is_participant(member) {
-            self.peer_reports.insert(member.node, PeerReport { member, load, state, last_log, pending_sync_time });
+            self.peer_reports
+                .insert(member.node, PeerElectionStatus { member, load, state, last_log, pending_sync_time });
             if let Some(leadership) = coordinator {
                 self.observe_leadership(leadership);
             }
@@ -347,7 +365,7 @@ impl Election {
         now: MonotonicTime,
         from: MemberId,
         message: ElectionMessage,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         if !self.is_participant(from) {
             return;
@@ -370,19 +388,19 @@ impl Election {
 
     /// Sends a message. Messages to this node are handled inline, so that an initiator that nominates itself follows
     /// the same code path.
-    fn send(&mut self, now: MonotonicTime, to: NodeId, message: ElectionMessage, effects: &mut Vec<Effect>) {
+    fn send(&mut self, now: MonotonicTime, to: NodeId, message: ElectionMessage, effects: &mut Vec<ElectionEffect>) {
         if to == self.local_id() {
             self.handle_message(now, self.settings.me, message, effects);
         } else {
-            effects.push(Effect::Send { to, message });
+            effects.push(ElectionEffect::Send { to, message });
         }
     }
 
     /// Raises an operator alarm. Rate-limited to one per second; excess alarms are dropped.
-    fn raise_alarm(&mut self, now: MonotonicTime, message: String, effects: &mut Vec<Effect>) {
+    fn raise_alarm(&mut self, now: MonotonicTime, message: String, effects: &mut Vec<ElectionEffect>) {
         if self.last_alarm_at.is_none_or(|last| now.since(last) >= REPORT_INTERVAL) {
             self.last_alarm_at = Some(now);
-            effects.push(Effect::Alarm(message));
+            effects.push(ElectionEffect::Alarm(message));
         }
     }
 
@@ -425,7 +443,7 @@ impl Election {
     }
 
     /// Returns the confirmed coordinator, if it belongs to the latest known term and is not suspected.
-    pub fn coordinator(&self) -> Option<Leadership> {
+    pub fn coordinator(&self) -> Option<ElectedCoordinator> {
         self.latest_leadership.filter(|latest| {
             let in_latest_term = latest.term >= self.raft.term;
             let is_serving = if latest.node == self.local_id() {
@@ -438,26 +456,28 @@ impl Election {
     }
 
     /// Returns this node's current election phase.
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> ElectionPhase {
         match (&self.candidacy, &self.transfer, &self.round) {
             (Some(candidacy), _, _) => candidacy.phase(),
-            (None, Some(_), _) => Phase::HandingOver,
-            (None, None, Some(Round { stage: RoundStage::Querying, .. })) => Phase::Calling,
-            (None, None, Some(Round { stage: RoundStage::Nominated(_), .. })) => Phase::Nominated,
-            (None, None, None) => Phase::Idle,
+            (None, Some(_), _) => ElectionPhase::HandingOver,
+            (None, None, Some(ElectionRound { stage: ElectionRoundStage::Querying, .. })) => ElectionPhase::Calling,
+            (None, None, Some(ElectionRound { stage: ElectionRoundStage::Nominated(_), .. })) => {
+                ElectionPhase::Nominated
+            }
+            (None, None, None) => ElectionPhase::Idle,
         }
     }
 
     /// Returns the round in which this node accepted a nomination, if any. Used only by the model checker.
-    pub fn nominated_in(&self) -> Option<RoundId> {
+    pub fn nominated_in(&self) -> Option<ElectionRoundId> {
         self.candidacy.as_ref().map(|candidacy| candidacy.round)
     }
 
     /// Returns the nomination in this node's own round, if it has one. Used only by the model checker.
-    pub fn nomination(&self) -> Option<Nomination<'_>> {
+    pub fn nomination(&self) -> Option<CoordinatorNomination<'_>> {
         let round = self.round.as_ref()?;
-        let RoundStage::Nominated(stage) = &round.stage else { return None };
-        Some(Nomination { round: round.id, nominee: stage.nominee, standings: &stage.ranked })
+        let ElectionRoundStage::Nominated(stage) = &round.stage else { return None };
+        Some(CoordinatorNomination { round: round.id, nominee: stage.nominee, standings: &stage.ranked })
     }
 }
 

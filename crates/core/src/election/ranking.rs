@@ -5,11 +5,11 @@ use std::cmp::Ordering;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ProbeVerdict};
 use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 
 /// Tally of the voters' probe verdicts in one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VerdictTally {
+pub struct LeaderProbeTally {
     /// Voters that responded.
     pub responded: usize,
     /// Voters that reported the coordinator as gone.
@@ -19,7 +19,7 @@ pub struct VerdictTally {
     quorum: usize,
 }
 
-impl VerdictTally {
+impl LeaderProbeTally {
     /// Tallies the voters' responses. Responses from non-voters are ignored.
     pub fn from_standings(standings: &[CandidateStatus], voters: &[MemberId]) -> Self {
         let verdicts: Vec<ProbeVerdict> = standings
@@ -27,7 +27,7 @@ impl VerdictTally {
             .filter(|standing| voters.contains(&standing.member))
             .map(|standing| standing.finding)
             .collect();
-        VerdictTally {
+        LeaderProbeTally {
             responded: verdicts.len(),
             gone: verdicts.iter().filter(|verdict| **verdict == ProbeVerdict::Gone).count(),
             leaderless: verdicts.iter().filter(|verdict| **verdict != ProbeVerdict::Alive).count(),
@@ -98,7 +98,7 @@ fn compare_rank(a: &CandidateStatus, b: &CandidateStatus, prefer: &[NodeId]) -> 
 
 /// Returns the electable nodes in rank order, excluding Stopping nodes and a coordinator that is still Raft leader
 /// locally and therefore cannot campaign.
-pub fn candidates(ranked: &[CandidateStatus], voters: &[MemberId], vacancy: Option<Leadership>) -> Vec<NodeId> {
+pub fn candidates(ranked: &[CandidateStatus], voters: &[MemberId], vacancy: Option<ElectedCoordinator>) -> Vec<NodeId> {
     let is_still_leader = |standing: &CandidateStatus| {
         matches!(standing.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
             && vacancy.is_some_and(|vacancy| vacancy.node == standing.member.node)

@@ -21,7 +21,7 @@ use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 
 use super::ranking::preference_rank;
-use super::{Effect, Election, ElectionRule, PeerReport, Strategy};
+use super::{Election, ElectionEffect, ElectionRule, ElectionStrategy, PeerElectionStatus};
 
 /// Maximum gap between two load comparisons. A longer gap, e.g. a process pause, resets the hold timer of every node.
 const MAX_COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ const REPLICATION_STALL_FACTOR: u32 = 4;
 
 /// Coordinator-side state for deciding when to transfer leadership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct TransferPolicy {
+pub(super) struct LeaderRebalanceState {
     /// For each better node, the time since which it has been continuously better.
     better_since: BTreeMap<NodeId, MonotonicTime>,
     /// When the loads were last compared.
@@ -49,7 +49,7 @@ pub(super) struct TransferPolicy {
     retry_at: MonotonicTime,
 }
 
-impl TransferPolicy {
+impl LeaderRebalanceState {
     /// Extends the cooldown. Never shortens it.
     pub fn extend_cooldown(&mut self, until: MonotonicTime) {
         self.cooldown_until = self.cooldown_until.max(until);
@@ -64,12 +64,12 @@ impl TransferPolicy {
     /// Resets everything except the cooldown. Called when this node gains or loses leadership.
     pub fn reset(&mut self) {
         let cooldown_until = self.cooldown_until;
-        *self = TransferPolicy { cooldown_until, ..TransferPolicy::default() };
+        *self = LeaderRebalanceState { cooldown_until, ..LeaderRebalanceState::default() };
     }
 }
 
 impl Election {
-    pub(super) fn maybe_transfer_leadership(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    pub(super) fn maybe_transfer_leadership(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(term) = self.coordinator().filter(|latest| latest.node == self.local_id()).map(|latest| latest.term)
         else {
             return self.transfer_policy.reset();
@@ -105,11 +105,14 @@ impl Election {
     }
 
     /// Returns the reason why the peer would be a better coordinator, if any.
-    fn preference_cause(&self, report: &PeerReport) -> Option<ElectionCause> {
+    fn preference_cause(&self, report: &PeerElectionStatus) -> Option<ElectionCause> {
         let prefer = &self.settings.prefer;
         let (local_rank, peer_rank) =
             (preference_rank(prefer, self.local_id()), preference_rank(prefer, report.member.node));
-        if self.settings.strategy == Strategy::Raft || report.state != NodeState::Active || peer_rank > local_rank {
+        if self.settings.strategy == ElectionStrategy::Raft
+            || report.state != NodeState::Active
+            || peer_rank > local_rank
+        {
             None
         } else if peer_rank < local_rank {
             Some(ElectionCause::Preferred)
@@ -118,7 +121,7 @@ impl Election {
         }
     }
 
-    fn is_much_less_loaded(&self, report: &PeerReport) -> bool {
+    fn is_much_less_loaded(&self, report: &PeerElectionStatus) -> bool {
         let local_load = self.load.hundredths();
         // Exclude the leadership overhead, which would move to the new leader.
         let gap = local_load
@@ -132,12 +135,12 @@ impl Election {
     }
 
     /// Whether the peer could take over immediately.
-    fn is_ready_to_lead(&self, report: &PeerReport) -> bool {
+    fn is_ready_to_lead(&self, report: &PeerElectionStatus) -> bool {
         self.is_healthy_voter(report) && self.has_caught_up(report.member)
     }
 
     /// Whether the peer could take over, ignoring replication lag.
-    fn is_healthy_voter(&self, report: &PeerReport) -> bool {
+    fn is_healthy_voter(&self, report: &PeerElectionStatus) -> bool {
         self.raft.voters.contains(&report.member)
             && !self.suspected.contains_key(&report.member.node)
             && matches!(report.state, NodeState::Active | NodeState::Recovering)
@@ -146,7 +149,7 @@ impl Election {
     }
 
     /// Transfers leadership to the best node that has been better for the hold time, unless the cooldown is active.
-    fn transfer_to_better_node(&mut self, now: MonotonicTime, term: Term, effects: &mut Vec<Effect>) {
+    fn transfer_to_better_node(&mut self, now: MonotonicTime, term: Term, effects: &mut Vec<ElectionEffect>) {
         if now < self.transfer_policy.cooldown_until && self.enforces(ElectionRule::CoolDown) {
             return;
         }
@@ -191,12 +194,12 @@ impl Election {
         now: MonotonicTime,
         term: Term,
         cause: ElectionCause,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         if now < self.transfer_policy.retry_at {
             return;
         }
-        let sort_key = |report: &&PeerReport| {
+        let sort_key = |report: &&PeerElectionStatus| {
             let node = report.member.node;
             let was_rejected = self.transfer_policy.rejected_targets.contains(&node);
             (

@@ -1,20 +1,20 @@
 //! Responder side of an election round: reports this node's load, frozen per vacancy, and its probe verdict on the
 //! suspected coordinator.
 
-use image_cloud_base::id::{Load, MemberId, NodeId};
-use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ProbeVerdict, RoundId};
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionRoundId, ProbeVerdict};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
-use super::{Effect, Election};
+use super::{Election, ElectionEffect};
 
 /// This node's response to one round, retained to validate a later nomination (E3).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct RoundResponse {
-    pub round: RoundId,
-    pub vacancy: Option<Leadership>,
+pub(super) struct ElectionRoundResponse {
+    pub round: ElectionRoundId,
+    pub vacancy: Option<ElectedCoordinator>,
     pub queried_at: MonotonicTime,
-    load: Load,
+    load: NodeLoad,
     /// When the load was frozen, i.e. when the first query for this vacancy arrived.
     frozen_at: MonotonicTime,
     state: NodeState,
@@ -27,9 +27,9 @@ impl Election {
         &mut self,
         now: MonotonicTime,
         from: MemberId,
-        round: RoundId,
-        vacancy: Option<Leadership>,
-        effects: &mut Vec<Effect>,
+        round: ElectionRoundId,
+        vacancy: Option<ElectedCoordinator>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         // Ignore duplicate queries, so that a round never gets two different loads.
         let is_duplicate = self.responses.get(&round.caller).is_some_and(|response| response.round == round);
@@ -37,22 +37,29 @@ impl Election {
             return;
         }
         // Concurrent initiators must rank the same load, or they could nominate different nodes.
-        let has_frozen_load = |response: &&RoundResponse| {
+        let has_frozen_load = |response: &&ElectionRoundResponse| {
             response.vacancy == vacancy && now.since(response.frozen_at) < self.settings.round_timeout
         };
         let frozen = self.responses.values().find(has_frozen_load).map(|response| (response.load, response.frozen_at));
         let (load, frozen_at) = frozen.unwrap_or((self.load, now));
-        let response =
-            RoundResponse { round, vacancy, queried_at: now, load, frozen_at, state: self.state, verdict: None };
+        let response = ElectionRoundResponse {
+            round,
+            vacancy,
+            queried_at: now,
+            load,
+            frozen_at,
+            state: self.state,
+            verdict: None,
+        };
         self.responses.insert(round.caller, response);
         match self.local_verdict(vacancy, from.node) {
             Ok(verdict) => self.send_load_response(now, round, verdict, effects),
-            Err(node) => effects.push(Effect::AskFinding { round, node }),
+            Err(node) => effects.push(ElectionEffect::AskFinding { round, node }),
         }
     }
 
     /// Returns the verdict on the vacant leadership if no probe is needed. Otherwise, `Err` holds the node to probe.
-    fn local_verdict(&self, vacancy: Option<Leadership>, caller: NodeId) -> Result<ProbeVerdict, NodeId> {
+    fn local_verdict(&self, vacancy: Option<ElectedCoordinator>, caller: NodeId) -> Result<ProbeVerdict, NodeId> {
         let Some(vacancy) = vacancy else { return Ok(ProbeVerdict::Unknown) };
         let is_superseded = self.raft.term > vacancy.term
             || self.latest_leadership.is_some_and(|latest| latest.is_later_than(Some(vacancy)));
@@ -74,10 +81,10 @@ impl Election {
     pub(super) fn handle_probe_verdict(
         &mut self,
         now: MonotonicTime,
-        round: RoundId,
+        round: ElectionRoundId,
         node: NodeId,
         verdict: ProbeVerdict,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         let is_pending = self.responses.get(&round.caller).is_some_and(|response| {
             response.round == round
@@ -92,9 +99,9 @@ impl Election {
     fn send_load_response(
         &mut self,
         now: MonotonicTime,
-        round: RoundId,
+        round: ElectionRoundId,
         verdict: ProbeVerdict,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         let Some(response) = self.responses.get_mut(&round.caller) else { return };
         response.verdict = Some(verdict);
@@ -110,12 +117,16 @@ impl Election {
     /// Discards the verdicts on `node` once it is reachable again, so that a late nomination cannot rely on them.
     pub(super) fn clear_verdicts(&mut self, node: NodeId) {
         let concerns_node =
-            |response: &&mut RoundResponse| response.vacancy.is_some_and(|vacancy| vacancy.node == node);
+            |response: &&mut ElectionRoundResponse| response.vacancy.is_some_and(|vacancy| vacancy.node == node);
         self.responses.values_mut().filter(concerns_node).for_each(|response| response.verdict = None);
     }
 
     /// Returns this node's response to `round`, if that round was for `vacancy`.
-    pub(super) fn local_response(&self, round: RoundId, vacancy: Option<Leadership>) -> Option<&RoundResponse> {
+    pub(super) fn local_response(
+        &self,
+        round: ElectionRoundId,
+        vacancy: Option<ElectedCoordinator>,
+    ) -> Option<&ElectionRoundResponse> {
         self.responses.get(&round.caller).filter(|response| response.round == round && response.vacancy == vacancy)
     }
 }

@@ -5,27 +5,29 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ElectionCause, ElectionMessage, RoundId};
+use image_cloud_base::protocol::election::{
+    CampaignKind, CandidateStatus, ElectionCause, ElectionMessage, ElectionRoundId,
+};
 use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
-use super::ranking::{self, VerdictTally};
-use super::{BootstrapMode, Effect, Election, ElectionRule, Settings, Strategy};
+use super::ranking::{self, LeaderProbeTally};
+use super::{BootstrapMode, Election, ElectionEffect, ElectionRule, ElectionSettings, ElectionStrategy};
 
 /// A round that this node initiated.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Round {
-    pub id: RoundId,
-    pub vacancy: Option<Leadership>,
+pub(super) struct ElectionRound {
+    pub id: ElectionRoundId,
+    pub vacancy: Option<ElectedCoordinator>,
     pub cause: ElectionCause,
     started_at: MonotonicTime,
     responses: BTreeMap<NodeId, CandidateStatus>,
-    pub stage: RoundStage,
+    pub stage: ElectionRoundStage,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum RoundStage {
+pub(super) enum ElectionRoundStage {
     Querying,
     Nominated(NominationState),
 }
@@ -45,7 +47,7 @@ pub(super) struct NominationState {
 
 /// State carried across rounds: the last round number and the backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct RoundScheduler {
+pub(super) struct ElectionRoundBackoff {
     last_number: u64,
     not_before: MonotonicTime,
     quick_retries_left: u32,
@@ -53,11 +55,11 @@ pub(super) struct RoundScheduler {
     pub last_missing_report: Option<(MonotonicTime, Vec<NodeId>)>,
 }
 
-impl RoundScheduler {
+impl ElectionRoundBackoff {
     /// Derives the initial round number from `seed`, so that late responses to a previous process match no round.
-    pub fn from_seed(seed: u64, settings: &Settings) -> Self {
+    pub fn from_seed(seed: u64, settings: &ElectionSettings) -> Self {
         let last_number = (seed & 0xffff_ffff) << 20;
-        RoundScheduler {
+        ElectionRoundBackoff {
             last_number,
             not_before: MonotonicTime::default(),
             quick_retries_left: settings.quick_retries,
@@ -68,7 +70,7 @@ impl RoundScheduler {
 
 impl Election {
     /// Starts a round if the cluster needs a coordinator and this node has no election in progress.
-    pub(super) fn start_round_if_vacant(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    pub(super) fn start_round_if_vacant(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let is_busy = self.round.is_some() || self.candidacy.is_some() || self.transfer.is_some();
         let is_stopping = self.state == NodeState::Stopping;
         if is_busy || is_stopping || self.is_partitioned || now < self.scheduler.not_before {
@@ -76,7 +78,7 @@ impl Election {
         }
         if self.is_uninitialized() {
             self.start_round(now, None, ElectionCause::FirstStart, effects);
-        } else if self.settings.strategy == Strategy::Bully
+        } else if self.settings.strategy == ElectionStrategy::Bully
             && self.is_voter()
             && let Some(cause) = self.election_cause(now)
         {
@@ -109,19 +111,19 @@ impl Election {
     fn start_round(
         &mut self,
         now: MonotonicTime,
-        vacancy: Option<Leadership>,
+        vacancy: Option<ElectedCoordinator>,
         cause: ElectionCause,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         self.scheduler.last_number += 1;
-        let id = RoundId { caller: self.local_id(), number: self.scheduler.last_number };
-        self.round = Some(Round {
+        let id = ElectionRoundId { caller: self.local_id(), number: self.scheduler.last_number };
+        self.round = Some(ElectionRound {
             id,
             vacancy,
             cause,
             started_at: now,
             responses: BTreeMap::new(),
-            stage: RoundStage::Querying,
+            stage: ElectionRoundStage::Querying,
         });
         for to in self.peers() {
             self.send(now, to, ElectionMessage::LoadQuery { round: id, vacancy, cause }, effects);
@@ -133,13 +135,13 @@ impl Election {
     pub(super) fn handle_load_response(
         &mut self,
         from: MemberId,
-        id: RoundId,
+        id: ElectionRoundId,
         standing: CandidateStatus,
-        latest: Option<Leadership>,
+        latest: Option<ElectedCoordinator>,
         voters: Vec<MemberId>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
-        let is_pending = |round: &&mut Round| round.id == id && round.stage == RoundStage::Querying;
+        let is_pending = |round: &&mut ElectionRound| round.id == id && round.stage == ElectionRoundStage::Querying;
         if standing.member != from || self.round.as_mut().filter(is_pending).is_none() {
             return;
         }
@@ -153,7 +155,7 @@ impl Election {
         }
     }
 
-    pub(super) fn advance_round(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    pub(super) fn advance_round(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(round) = &self.round else { return };
         // Two kinds of round continue even if a coordinator is known: a coordinator replacing itself after a failed
         // transfer, and an empty node checking whether it is a member.
@@ -164,23 +166,23 @@ impl Election {
             return;
         }
         match &round.stage {
-            RoundStage::Querying
+            ElectionRoundStage::Querying
                 if self.has_all_responses(now, round) || now.since(round.started_at) >= self.settings.round_timeout =>
             {
                 self.close_round(now, effects);
             }
-            RoundStage::Nominated(nomination)
+            ElectionRoundStage::Nominated(nomination)
                 if now >= nomination.deadline || self.is_suspected_during(round, nomination.nominee) =>
             {
                 self.nominate_next(now, effects);
             }
-            RoundStage::Querying | RoundStage::Nominated(_) => {}
+            ElectionRoundStage::Querying | ElectionRoundStage::Nominated(_) => {}
         }
     }
 
     /// Whether all expected responses have arrived. The round skips suspected nodes, and waits only one suspicion
     /// timeout for nodes that have never sent a heartbeat. A bootstrap round waits for all nodes.
-    fn has_all_responses(&self, now: MonotonicTime, round: &Round) -> bool {
+    fn has_all_responses(&self, now: MonotonicTime, round: &ElectionRound) -> bool {
         let is_unseen =
             |node| !self.peer_reports.contains_key(node) && now.since(round.started_at) >= self.settings.suspicion;
         self.nodes().iter().all(|node| {
@@ -190,26 +192,26 @@ impl Election {
     }
 
     /// Whether `node` became suspected after the round started.
-    fn is_suspected_during(&self, round: &Round, node: NodeId) -> bool {
+    fn is_suspected_during(&self, round: &ElectionRound, node: NodeId) -> bool {
         self.suspected.get(&node).is_some_and(|suspicion| suspicion.since > round.started_at)
     }
 
     /// Queries a node that comes up during a bootstrap round. Repeated on each of its heartbeats until it responds,
     /// because bootstrap waits for all nodes.
-    pub(super) fn query_late_node(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<Effect>) {
-        let is_waiting = |round: &&Round| {
+    pub(super) fn query_late_node(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<ElectionEffect>) {
+        let is_waiting = |round: &&ElectionRound| {
             round.cause == ElectionCause::FirstStart
-                && round.stage == RoundStage::Querying
+                && round.stage == ElectionRoundStage::Querying
                 && !round.responses.contains_key(&node)
         };
-        if let Some(Round { id, vacancy, cause, .. }) = self.round.as_ref().filter(is_waiting) {
+        if let Some(ElectionRound { id, vacancy, cause, .. }) = self.round.as_ref().filter(is_waiting) {
             let query = ElectionMessage::LoadQuery { round: *id, vacancy: *vacancy, cause: *cause };
             self.send(now, node, query, effects);
         }
     }
 
     /// Ends the query phase and nominates a node if a quorum has responded.
-    fn close_round(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    fn close_round(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(round) = &self.round else { return };
         let (vacancy, cause) = (round.vacancy, round.cause);
         let mut standings: Vec<CandidateStatus> = round.responses.values().cloned().collect();
@@ -223,7 +225,7 @@ impl Election {
             return self.close_bootstrap_round(now, standings, effects);
         }
         let voters = self.raft.voters.clone();
-        if !VerdictTally::from_standings(&standings, &voters).has_quorum() {
+        if !LeaderProbeTally::from_standings(&standings, &voters).has_quorum() {
             return self.abandon_round(now);
         }
         self.release_dead_man_switch(effects);
@@ -243,7 +245,7 @@ impl Election {
         &mut self,
         now: MonotonicTime,
         standings: Vec<CandidateStatus>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
         let is_empty = |standing: &CandidateStatus| standing.last_log.length == 0;
         let missing: Vec<NodeId> = self
@@ -283,9 +285,9 @@ impl Election {
         now: MonotonicTime,
         ranked: Vec<CandidateStatus>,
         candidates: Vec<NodeId>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ElectionEffect>,
     ) {
-        let tally = VerdictTally::from_standings(&ranked, &self.raft.voters);
+        let tally = LeaderProbeTally::from_standings(&ranked, &self.raft.voters);
         let Some((&nominee, fallbacks)) = candidates.split_first() else {
             let message = format!("no node could be elected: {}", self.describe_failed_round(&ranked));
             self.raise_alarm(now, message, effects);
@@ -308,15 +310,21 @@ impl Election {
             CampaignKind::AgreedDeath | CampaignKind::Initialise => Duration::ZERO,
         };
         let standings = ranked.clone();
-        round.stage =
-            RoundStage::Nominated(NominationState { ranked, nominee, fallbacks: fallbacks.to_vec(), deadline, lease });
+        round.stage = ElectionRoundStage::Nominated(NominationState {
+            ranked,
+            nominee,
+            fallbacks: fallbacks.to_vec(),
+            deadline,
+            lease,
+        });
         self.send(now, nominee, ElectionMessage::Election { round: id, vacancy, cause, standings, campaign }, effects);
     }
 
     /// Handles the nominee's `Ok`. Extends the deadline by the lease, because the nominee cannot win before the lease
     /// expires.
-    pub(super) fn handle_nomination_ack(&mut self, from: MemberId, id: RoundId) {
-        if let Some(Round { id: current_id, stage: RoundStage::Nominated(nomination), .. }) = &mut self.round
+    pub(super) fn handle_nomination_ack(&mut self, from: MemberId, id: ElectionRoundId) {
+        if let Some(ElectionRound { id: current_id, stage: ElectionRoundStage::Nominated(nomination), .. }) =
+            &mut self.round
             && *current_id == id
             && nomination.nominee == from.node
         {
@@ -325,8 +333,8 @@ impl Election {
     }
 
     /// Falls back to the next candidate after the nominee failed to win.
-    fn nominate_next(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
-        let Some(Round { stage: RoundStage::Nominated(nomination), .. }) = &self.round else { return };
+    fn nominate_next(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
+        let Some(ElectionRound { stage: ElectionRoundStage::Nominated(nomination), .. }) = &self.round else { return };
         let (ranked, fallbacks) = (nomination.ranked.clone(), nomination.fallbacks.clone());
         self.nominate_first(now, ranked, fallbacks, effects);
     }

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::{Load, MemberId, NodeId};
+use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 
 /// Election settings. Defaults are given in parentheses.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Settings {
+pub struct ElectionSettings {
     /// This node's ID and current incarnation.
     pub me: MemberId,
     /// All configured nodes, including this one.
     pub nodes: Vec<NodeId>,
     /// `bully` (default) or `raft`.
-    pub strategy: Strategy,
+    pub strategy: ElectionStrategy,
     /// The nodes required to bootstrap the cluster.
     pub first_start: BootstrapMode,
     /// Heartbeat timeout after which the failure detector suspects a node (150 ms).
@@ -45,9 +45,9 @@ pub struct Settings {
     pub prefer: Vec<NodeId>,
     /// E4: minimum load gap between the coordinator and a transfer target (1.00 job per worker). Placement keeps loads
     /// closer than that.
-    pub hand_over_margin: Load,
+    pub hand_over_margin: NodeLoad,
     /// E4: leadership overhead, i.e. the part of the coordinator's load that would move to the new leader (0.25).
-    pub hand_over_cost: Load,
+    pub hand_over_cost: NodeLoad,
     /// E4: how long the target must have been continuously better (30 s).
     pub hand_over_hold: Duration,
     /// E4: cooldown after an election or transfer attempt, during which leadership does not move to a better node (60
@@ -60,13 +60,13 @@ pub struct Settings {
     pub broken: Vec<ElectionRule>,
 }
 
-impl Settings {
+impl ElectionSettings {
     /// Returns the default settings, matching `config/cluster.toml`, for node `me` among `nodes`.
     pub fn new(me: MemberId, nodes: Vec<NodeId>) -> Self {
-        Settings {
+        ElectionSettings {
             me,
             nodes,
-            strategy: Strategy::Bully,
+            strategy: ElectionStrategy::Bully,
             first_start: BootstrapMode::Everybody,
             suspicion: Duration::from_millis(150),
             round_timeout: Duration::from_millis(600),
@@ -80,8 +80,8 @@ impl Settings {
             catch_up: Duration::from_secs(2),
             hand_over: Duration::from_millis(800),
             prefer: Vec::new(),
-            hand_over_margin: Load::from_hundredths(100),
-            hand_over_cost: Load::from_hundredths(25),
+            hand_over_margin: NodeLoad::from_hundredths(100),
+            hand_over_cost: NodeLoad::from_hundredths(25),
             hand_over_hold: Duration::from_secs(30),
             hand_over_cool_down: Duration::from_secs(60),
             disk_stall: Duration::from_millis(500),
@@ -92,7 +92,7 @@ impl Settings {
 
 /// Coordinator election strategy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Strategy {
+pub enum ElectionStrategy {
     /// The least-loaded node is nominated and Raft confirms it.
     #[default]
     Bully,

@@ -15,15 +15,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::{ElectionCause, ProbeVerdict, RoundId};
+use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId, ProbeVerdict};
 use image_cloud_base::time::MonotonicTime;
 
-use peer::{PeerState, ProbeSeries};
+use peer::{PeerLivenessState, PortProbeSeries};
 
 /// Failure detector settings. Defaults are given in parentheses.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Settings {
-    /// The configured peers. [`Input::Peers`] replaces them once there is a membership.
+pub struct FailureDetectorSettings {
+    /// The configured peers. [`FailureDetectorInput::Peers`] replaces them once there is a membership.
     pub peers: Vec<NodeId>,
     /// Heartbeat timeout (150 ms). A node is suspected once it is exceeded on two consecutive ticks.
     pub suspicion: Duration,
@@ -42,11 +42,11 @@ pub struct Settings {
     pub patience: Duration,
 }
 
-impl Settings {
+impl FailureDetectorSettings {
     /// Returns the default settings, matching `config/cluster.toml`. With 24 busy threads on two cores, the longest
     /// measured heartbeat gap was 51 ms, so overload alone does not trigger the 150 ms timeout.
     pub fn new(peers: Vec<NodeId>) -> Self {
-        Settings {
+        FailureDetectorSettings {
             peers,
             suspicion: Duration::from_millis(150),
             tick: Duration::from_millis(5),
@@ -61,7 +61,7 @@ impl Settings {
 
 /// An input to the failure detector.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Input {
+pub enum FailureDetectorInput {
     /// Timer tick.
     Tick,
     /// A heartbeat arrived.
@@ -71,14 +71,14 @@ pub enum Input {
     },
     /// A peer's heartbeat connection was closed.
     Closed { node: NodeId },
-    /// The result of an [`Effect::Probe`].
-    Probed { node: NodeId, outcome: ProbeOutcome },
+    /// The result of an [`FailureDetectorEffect::Probe`].
+    Probed { node: NodeId, outcome: PortProbeOutcome },
     /// A simulated failure of this node ended. Heartbeats missed during it are not evidence against the peers.
     Resumed,
     /// An election round requests a verdict on whether `node` is gone.
     Asked {
         /// The requesting round.
-        round: RoundId,
+        round: ElectionRoundId,
         node: NodeId,
     },
     /// The membership changed; replaces the set of peers.
@@ -94,7 +94,7 @@ pub enum Input {
 
 /// The outcome of an attempt to connect to a node's port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ProbeOutcome {
+pub enum PortProbeOutcome {
     /// The port accepted the connection. Hung and Failed nodes also do.
     Connected,
     /// Nothing is listening on the port.
@@ -105,8 +105,8 @@ pub enum ProbeOutcome {
 
 /// A side effect requested by the failure detector.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Effect {
-    /// Try to connect to the node's port and report the result as [`Input::Probed`].
+pub enum FailureDetectorEffect {
+    /// Try to connect to the node's port and report the result as [`FailureDetectorInput::Probed`].
     Probe {
         node: NodeId,
         /// Delay before the attempt.
@@ -122,10 +122,10 @@ pub enum Effect {
     },
     /// The node is no longer suspected.
     Trusted { node: NodeId },
-    /// The verdict requested by [`Input::Asked`].
+    /// The verdict requested by [`FailureDetectorInput::Asked`].
     Found {
         /// The requesting round.
-        round: RoundId,
+        round: ElectionRoundId,
         node: NodeId,
         /// The local verdict.
         finding: ProbeVerdict,
@@ -135,9 +135,9 @@ pub enum Effect {
 /// One node's failure detector.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FailureDetector {
-    settings: Settings,
-    peers: BTreeMap<NodeId, PeerState>,
-    leader_state: Option<LeaderState>,
+    settings: FailureDetectorSettings,
+    peers: BTreeMap<NodeId, PeerLivenessState>,
+    leader_state: Option<LeaderAppendTracker>,
     started_at: Option<MonotonicTime>,
     last_tick: Option<MonotonicTime>,
     /// Whether the process was paused before the last tick.
@@ -146,7 +146,7 @@ pub struct FailureDetector {
 
 /// Append tracking for the current Raft leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct LeaderState {
+struct LeaderAppendTracker {
     leader: NodeId,
     last_append: MonotonicTime,
     overdue_ticks: u8,
@@ -157,8 +157,8 @@ const OVERDUE_TICK_THRESHOLD: u8 = 2;
 
 impl FailureDetector {
     /// Creates a failure detector with no heartbeats recorded. A peer is not suspected before its first heartbeat.
-    pub fn new(settings: Settings) -> Self {
-        let peers = settings.peers.iter().map(|node| (*node, PeerState::default())).collect();
+    pub fn new(settings: FailureDetectorSettings) -> Self {
+        let peers = settings.peers.iter().map(|node| (*node, PeerLivenessState::default())).collect();
         FailureDetector {
             settings,
             peers,
@@ -170,19 +170,21 @@ impl FailureDetector {
     }
 
     /// Processes one input at `now` and returns the effects to execute, in order. Inputs about non-peers are ignored.
-    pub fn step(&mut self, now: MonotonicTime, input: Input) -> Vec<Effect> {
+    pub fn step(&mut self, now: MonotonicTime, input: FailureDetectorInput) -> Vec<FailureDetectorEffect> {
         let mut effects = Vec::new();
         self.started_at.get_or_insert(now);
         match input {
-            Input::Tick => self.tick(now, &mut effects),
-            Input::Heard { node } => self.handle_heartbeat(now, node, &mut effects),
-            Input::Closed { node } => self.handle_close(node, &mut effects),
-            Input::Probed { node, outcome } => self.handle_probe_outcome(now, node, outcome, &mut effects),
-            Input::Resumed => self.handle_resume(now, &mut effects),
-            Input::Asked { round, node } => self.handle_verdict_request(now, round, node, &mut effects),
-            Input::Peers(peers) => self.replace_peers(peers),
-            Input::Follows { leader } => self.follow_leader(now, leader, &mut effects),
-            Input::Appended => self.handle_append(now, &mut effects),
+            FailureDetectorInput::Tick => self.tick(now, &mut effects),
+            FailureDetectorInput::Heard { node } => self.handle_heartbeat(now, node, &mut effects),
+            FailureDetectorInput::Closed { node } => self.handle_close(node, &mut effects),
+            FailureDetectorInput::Probed { node, outcome } => {
+                self.handle_probe_outcome(now, node, outcome, &mut effects)
+            }
+            FailureDetectorInput::Resumed => self.handle_resume(now, &mut effects),
+            FailureDetectorInput::Asked { round, node } => self.handle_verdict_request(now, round, node, &mut effects),
+            FailureDetectorInput::Peers(peers) => self.replace_peers(peers),
+            FailureDetectorInput::Follows { leader } => self.follow_leader(now, leader, &mut effects),
+            FailureDetectorInput::Appended => self.handle_append(now, &mut effects),
         }
         effects
     }
@@ -206,17 +208,17 @@ impl FailureDetector {
         }
     }
 
-    fn handle_heartbeat(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<Effect>) {
+    fn handle_heartbeat(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.record_heartbeat(now);
         if peer.suspicion.is_some_and(|cause| cause != ElectionCause::RaftSilence) {
             peer.suspicion = None;
-            effects.push(Effect::Trusted { node });
+            effects.push(FailureDetectorEffect::Trusted { node });
         }
     }
 
     /// Restarts the timers of all previously seen nodes, including the Raft leader's append timer.
-    fn handle_resume(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    fn handle_resume(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
         let seen_peers: Vec<NodeId> =
             self.peers.iter().filter(|(_, peer)| peer.last_heartbeat.is_some()).map(|(node, _)| *node).collect();
         for node in seen_peers {
@@ -226,7 +228,7 @@ impl FailureDetector {
         self.handle_append(now, effects);
     }
 
-    fn handle_close(&mut self, node: NodeId, effects: &mut Vec<Effect>) {
+    fn handle_close(&mut self, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
         let attempts = self.settings.probes;
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.last_heartbeat.is_some()) else { return };
         let is_probing = peer.probe_series.is_some();
@@ -236,48 +238,56 @@ impl FailureDetector {
         }
     }
 
-    fn probe(&self, node: NodeId, delay: Duration) -> Effect {
-        Effect::Probe { node, after: delay, limit: self.settings.probe_limit }
+    fn probe(&self, node: NodeId, delay: Duration) -> FailureDetectorEffect {
+        FailureDetectorEffect::Probe { node, after: delay, limit: self.settings.probe_limit }
     }
 
     fn handle_probe_outcome(
         &mut self,
         now: MonotonicTime,
         node: NodeId,
-        outcome: ProbeOutcome,
-        effects: &mut Vec<Effect>,
+        outcome: PortProbeOutcome,
+        effects: &mut Vec<FailureDetectorEffect>,
     ) {
         let is_unresponsive = self.is_unresponsive(now, node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        let Some(ProbeSeries { attempts_left, .. }) = &mut peer.probe_series else { return };
+        let Some(PortProbeSeries { attempts_left, .. }) = &mut peer.probe_series else { return };
         *attempts_left = attempts_left.saturating_sub(1);
         let can_retry = *attempts_left > 0;
         match outcome {
-            ProbeOutcome::Refused if !peer.has_heartbeat_since_probe() => {
+            PortProbeOutcome::Refused if !peer.has_heartbeat_since_probe() => {
                 if peer.last_heartbeat.is_some() && peer.suspicion.is_none() {
                     peer.suspicion = Some(ElectionCause::ConnectionRefused);
-                    effects.push(Effect::Suspected { node, cause: ElectionCause::ConnectionRefused });
+                    effects.push(FailureDetectorEffect::Suspected { node, cause: ElectionCause::ConnectionRefused });
                 }
                 peer.report_verdict(node, ProbeVerdict::Gone, effects);
             }
-            ProbeOutcome::NoAnswer if is_unresponsive => peer.report_verdict(node, ProbeVerdict::Gone, effects),
+            PortProbeOutcome::NoAnswer if is_unresponsive => peer.report_verdict(node, ProbeVerdict::Gone, effects),
             // A killed process closes its connections before its listening port, so the next probe may be refused.
-            ProbeOutcome::Connected | ProbeOutcome::Refused if can_retry => {
+            PortProbeOutcome::Connected | PortProbeOutcome::Refused if can_retry => {
                 peer.start_probe();
                 effects.push(self.probe(node, self.settings.probe_gap));
             }
-            ProbeOutcome::Connected | ProbeOutcome::Refused | ProbeOutcome::NoAnswer => {
+            PortProbeOutcome::Connected | PortProbeOutcome::Refused | PortProbeOutcome::NoAnswer => {
                 self.report_alive(now, node, effects);
             }
         }
     }
 
-    fn handle_verdict_request(&mut self, now: MonotonicTime, round: RoundId, node: NodeId, effects: &mut Vec<Effect>) {
+    fn handle_verdict_request(
+        &mut self,
+        now: MonotonicTime,
+        round: ElectionRoundId,
+        node: NodeId,
+        effects: &mut Vec<FailureDetectorEffect>,
+    ) {
         let is_gone = self.last_heard(node).is_some() && self.is_unresponsive(now, node) && !self.was_paused(now);
         let attempts = self.settings.probes;
         match self.peers.get_mut(&node) {
-            None => effects.push(Effect::Found { round, node, finding: ProbeVerdict::Alive }),
-            Some(_) if is_gone => effects.push(Effect::Found { round, node, finding: ProbeVerdict::Gone }),
+            None => effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Alive }),
+            Some(_) if is_gone => {
+                effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Gone })
+            }
             Some(peer) => {
                 if peer.request_verdict(now, round, attempts) {
                     effects.push(self.probe(node, Duration::ZERO));
@@ -286,14 +296,14 @@ impl FailureDetector {
         }
     }
 
-    fn follow_leader(&mut self, now: MonotonicTime, leader: Option<NodeId>, effects: &mut Vec<Effect>) {
+    fn follow_leader(&mut self, now: MonotonicTime, leader: Option<NodeId>, effects: &mut Vec<FailureDetectorEffect>) {
         if self.leader_state.map(|leader_state| leader_state.leader) != leader {
             self.clear_raft_suspicion(effects);
-            self.leader_state = leader.map(|leader| LeaderState { leader, last_append: now, overdue_ticks: 0 });
+            self.leader_state = leader.map(|leader| LeaderAppendTracker { leader, last_append: now, overdue_ticks: 0 });
         }
     }
 
-    fn handle_append(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    fn handle_append(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
         if let Some(leader_state) = &mut self.leader_state {
             (leader_state.last_append, leader_state.overdue_ticks) = (now, 0);
         }
@@ -301,27 +311,28 @@ impl FailureDetector {
     }
 
     /// Clears a suspicion that was based on missing appends from the Raft leader.
-    fn clear_raft_suspicion(&mut self, effects: &mut Vec<Effect>) {
+    fn clear_raft_suspicion(&mut self, effects: &mut Vec<FailureDetectorEffect>) {
         let Some(node) = self.leader_state.map(|leader_state| leader_state.leader) else { return };
         // A leader that has never sent a heartbeat can only be suspected for missing appends, regardless of the
         // reported cause.
-        let is_raft_suspect = |peer: &&mut PeerState| {
+        let is_raft_suspect = |peer: &&mut PeerLivenessState| {
             peer.suspicion == Some(ElectionCause::RaftSilence)
                 || (peer.suspicion.is_some() && peer.last_heartbeat.is_none())
         };
         if let Some(peer) = self.peers.get_mut(&node).filter(is_raft_suspect) {
             peer.suspicion = None;
-            effects.push(Effect::Trusted { node });
+            effects.push(FailureDetectorEffect::Trusted { node });
         }
     }
 
-    fn tick(&mut self, now: MonotonicTime, effects: &mut Vec<Effect>) {
+    fn tick(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
         let was_paused = self.is_tick_late(now);
         self.last_tick = Some(now);
         self.last_tick_was_late = was_paused;
         let verdict_timeout = self.settings.patience;
-        let if_overdue =
-            |(node, peer): (&NodeId, &PeerState)| peer.is_verdict_overdue(now, verdict_timeout).then_some(*node);
+        let if_overdue = |(node, peer): (&NodeId, &PeerLivenessState)| {
+            peer.is_verdict_overdue(now, verdict_timeout).then_some(*node)
+        };
         let overdue: Vec<NodeId> = self.peers.iter().filter_map(if_overdue).collect();
         for node in overdue {
             self.report_alive(now, node, effects);
@@ -337,7 +348,7 @@ impl FailureDetector {
                 && peer.suspicion.is_none_or(|cause| cause == ElectionCause::RaftSilence)
             {
                 peer.suspicion = Some(ElectionCause::Silence);
-                effects.push(Effect::Suspected { node: *node, cause: ElectionCause::Silence });
+                effects.push(FailureDetectorEffect::Suspected { node: *node, cause: ElectionCause::Silence });
             }
         }
         if let Some(leader_state) = &mut self.leader_state
@@ -351,7 +362,7 @@ impl FailureDetector {
                 let cause =
                     if peer.last_heartbeat.is_some() { ElectionCause::RaftSilence } else { ElectionCause::Silence };
                 peer.suspicion = Some(cause);
-                effects.push(Effect::Suspected { node: leader_state.leader, cause });
+                effects.push(FailureDetectorEffect::Suspected { node: leader_state.leader, cause });
             }
         }
     }
@@ -373,7 +384,7 @@ impl FailureDetector {
     }
 
     /// Reports that the node is not gone: it is either alive or only its Raft is unresponsive.
-    fn report_alive(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<Effect>) {
+    fn report_alive(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
         let is_raft_stalled = self.leader_state.is_some_and(|leader_state| {
             leader_state.leader == node && now.since(leader_state.last_append) > self.settings.lease
         });

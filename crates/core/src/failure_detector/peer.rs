@@ -4,27 +4,27 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::{ElectionCause, ProbeVerdict, RoundId};
+use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId, ProbeVerdict};
 use image_cloud_base::time::MonotonicTime;
 
-use super::{Effect, OVERDUE_TICK_THRESHOLD};
+use super::{FailureDetectorEffect, OVERDUE_TICK_THRESHOLD};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct PeerState {
+pub(super) struct PeerLivenessState {
     /// When the last heartbeat arrived, or `None` before the first.
     pub last_heartbeat: Option<MonotonicTime>,
     /// Number of consecutive ticks on which the heartbeat was overdue.
     pub overdue_ticks: u8,
     /// The cause of the current suspicion, if any.
     pub suspicion: Option<ElectionCause>,
-    pub probe_series: Option<ProbeSeries>,
-    connection: ConnectionState,
+    pub probe_series: Option<PortProbeSeries>,
+    connection: PeerConnectionState,
     /// Rounds waiting for a verdict on this peer, with their request times. Only each initiator's latest round is kept.
-    pending_rounds: BTreeMap<NodeId, (RoundId, MonotonicTime)>,
+    pending_rounds: BTreeMap<NodeId, (ElectionRoundId, MonotonicTime)>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum ConnectionState {
+enum PeerConnectionState {
     #[default]
     Open,
     Closed,
@@ -32,43 +32,43 @@ enum ConnectionState {
 
 /// An in-progress series of probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct ProbeSeries {
+pub(super) struct PortProbeSeries {
     /// Remaining probes, including the current one.
     pub attempts_left: u32,
     /// Activity from the peer since the current probe started.
-    activity: ProbeActivity,
+    activity: PeerActivityDuringProbe,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum ProbeActivity {
+enum PeerActivityDuringProbe {
     Idle,
     Heartbeat,
 }
 
-impl PeerState {
+impl PeerLivenessState {
     pub fn record_heartbeat(&mut self, now: MonotonicTime) {
         self.last_heartbeat = Some(now);
-        self.connection = ConnectionState::Open;
+        self.connection = PeerConnectionState::Open;
         if let Some(probe_series) = &mut self.probe_series {
-            probe_series.activity = ProbeActivity::Heartbeat;
+            probe_series.activity = PeerActivityDuringProbe::Heartbeat;
         }
     }
 
     /// Records that the connection closed and starts a new probe series, replacing any in progress.
     pub fn record_close(&mut self, attempts: u32) {
-        self.connection = ConnectionState::Closed;
-        self.probe_series = Some(ProbeSeries { attempts_left: attempts, activity: ProbeActivity::Idle });
+        self.connection = PeerConnectionState::Closed;
+        self.probe_series = Some(PortProbeSeries { attempts_left: attempts, activity: PeerActivityDuringProbe::Idle });
     }
 
     /// Registers a round as waiting for a verdict. Returns whether a probe must be sent.
-    pub fn request_verdict(&mut self, now: MonotonicTime, round: RoundId, attempts: u32) -> bool {
+    pub fn request_verdict(&mut self, now: MonotonicTime, round: ElectionRoundId, attempts: u32) -> bool {
         self.pending_rounds.insert(round.caller, (round, now));
         let is_probing = self.probe_series.is_some();
         if !is_probing {
             // One probe is enough while the connection is open. If the peer dies now, the connection closes, which
             // starts a new series.
-            let attempts_left = if self.connection == ConnectionState::Closed { attempts } else { 1 };
-            self.probe_series = Some(ProbeSeries { attempts_left, activity: ProbeActivity::Idle });
+            let attempts_left = if self.connection == PeerConnectionState::Closed { attempts } else { 1 };
+            self.probe_series = Some(PortProbeSeries { attempts_left, activity: PeerActivityDuringProbe::Idle });
         }
         !is_probing
     }
@@ -81,21 +81,21 @@ impl PeerState {
     /// Starts the next probe in the series.
     pub fn start_probe(&mut self) {
         if let Some(probe_series) = &mut self.probe_series {
-            probe_series.activity = ProbeActivity::Idle;
+            probe_series.activity = PeerActivityDuringProbe::Idle;
         }
     }
 
     /// Whether a heartbeat arrived after the current probe started. It overrides a refused connection, because the node
     /// may have just restarted.
     pub fn has_heartbeat_since_probe(&self) -> bool {
-        self.probe_series.is_some_and(|probe_series| probe_series.activity == ProbeActivity::Heartbeat)
+        self.probe_series.is_some_and(|probe_series| probe_series.activity == PeerActivityDuringProbe::Heartbeat)
     }
 
     /// Ends the probe series and reports the verdict to all waiting rounds.
-    pub fn report_verdict(&mut self, node: NodeId, verdict: ProbeVerdict, effects: &mut Vec<Effect>) {
+    pub fn report_verdict(&mut self, node: NodeId, verdict: ProbeVerdict, effects: &mut Vec<FailureDetectorEffect>) {
         self.probe_series = None;
         for (round, _) in std::mem::take(&mut self.pending_rounds).into_values() {
-            effects.push(Effect::Found { round, node, finding: verdict });
+            effects.push(FailureDetectorEffect::Found { round, node, finding: verdict });
         }
     }
 

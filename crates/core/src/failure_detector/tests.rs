@@ -4,48 +4,52 @@ use super::*;
 
 const NODE_1: NodeId = NodeId(1);
 
-fn settings(peers: Vec<NodeId>) -> Settings {
-    Settings { lease: Duration::from_millis(300), ..Settings::new(peers) }
+fn settings(peers: Vec<NodeId>) -> FailureDetectorSettings {
+    FailureDetectorSettings { lease: Duration::from_millis(300), ..FailureDetectorSettings::new(peers) }
 }
 
 fn ms(milliseconds: u64) -> MonotonicTime {
     MonotonicTime::from_millis(milliseconds)
 }
 
-fn round(number: u64) -> RoundId {
-    RoundId { caller: NodeId(3), number }
+fn round(number: u64) -> ElectionRoundId {
+    ElectionRoundId { caller: NodeId(3), number }
 }
 
 /// Returns node 2's failure detector, with a heartbeat from node 1 at 0 ms and none from node 3.
 fn detector_with_live_peer() -> FailureDetector {
     let mut detector = FailureDetector::new(settings(vec![NODE_1, NodeId(3)]));
-    assert_eq!(detector.step(ms(0), Input::Heard { node: NODE_1 }), []);
+    assert_eq!(detector.step(ms(0), FailureDetectorInput::Heard { node: NODE_1 }), []);
     detector
 }
 
 /// Ticks every 5 ms after `start_ms`, up to and including `end_ms`. Returns the effects with their times.
-fn run_ticks(detector: &mut FailureDetector, start_ms: u64, end_ms: u64) -> Vec<(u64, Effect)> {
+fn run_ticks(detector: &mut FailureDetector, start_ms: u64, end_ms: u64) -> Vec<(u64, FailureDetectorEffect)> {
     let mut effects = Vec::new();
     for now in (start_ms + 5..=end_ms).step_by(5) {
-        effects.extend(detector.step(ms(now), Input::Tick).into_iter().map(|effect| (now, effect)));
+        effects.extend(detector.step(ms(now), FailureDetectorInput::Tick).into_iter().map(|effect| (now, effect)));
     }
     effects
 }
 
-fn probe(delay_ms: u64) -> Effect {
-    Effect::Probe { node: NODE_1, after: Duration::from_millis(delay_ms), limit: Duration::from_millis(10) }
+fn probe(delay_ms: u64) -> FailureDetectorEffect {
+    FailureDetectorEffect::Probe {
+        node: NODE_1,
+        after: Duration::from_millis(delay_ms),
+        limit: Duration::from_millis(10),
+    }
 }
 
-fn probe_result(outcome: ProbeOutcome) -> Input {
-    Input::Probed { node: NODE_1, outcome }
+fn probe_result(outcome: PortProbeOutcome) -> FailureDetectorInput {
+    FailureDetectorInput::Probed { node: NODE_1, outcome }
 }
 
-fn suspected(cause: ElectionCause) -> Effect {
-    Effect::Suspected { node: NODE_1, cause }
+fn suspected(cause: ElectionCause) -> FailureDetectorEffect {
+    FailureDetectorEffect::Suspected { node: NODE_1, cause }
 }
 
-fn verdict_effect(number: u64, verdict: ProbeVerdict) -> Effect {
-    Effect::Found { round: round(number), node: NODE_1, finding: verdict }
+fn verdict_effect(number: u64, verdict: ProbeVerdict) -> FailureDetectorEffect {
+    FailureDetectorEffect::Found { round: round(number), node: NODE_1, finding: verdict }
 }
 
 /// E3: a node is suspected when two consecutive ticks see more than 150 ms without a heartbeat. Its next heartbeat
@@ -55,7 +59,10 @@ fn unresponsive_node_is_suspected_on_second_tick() {
     let mut detector = detector_with_live_peer();
     assert_eq!(run_ticks(&mut detector, 0, 155), []);
     assert_eq!(run_ticks(&mut detector, 155, 400), [(160, suspected(ElectionCause::Silence))]);
-    assert_eq!(detector.step(ms(401), Input::Heard { node: NODE_1 }), [Effect::Trusted { node: NODE_1 }]);
+    assert_eq!(
+        detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1 }),
+        [FailureDetectorEffect::Trusted { node: NODE_1 }]
+    );
     assert_eq!(detector.suspected().count(), 0);
 }
 
@@ -64,14 +71,21 @@ fn unresponsive_node_is_suspected_on_second_tick() {
 fn local_pause_raises_no_suspicion() {
     let mut detector = detector_with_live_peer();
     assert_eq!(run_ticks(&mut detector, 0, 100), []);
-    assert_eq!(detector.step(ms(400), Input::Tick), [], "a tick that is 300 ms late raises no suspicion");
     assert_eq!(
-        detector.step(ms(400), Input::Asked { round: round(1), node: NODE_1 }),
+        detector.step(ms(400), FailureDetectorInput::Tick),
+        [],
+        "a tick that is 300 ms late raises no suspicion"
+    );
+    assert_eq!(
+        detector.step(ms(400), FailureDetectorInput::Asked { round: round(1), node: NODE_1 }),
         [probe(0)],
         "heartbeats that arrived during the pause may still be unread"
     );
-    detector.step(ms(401), Input::Heard { node: NODE_1 });
-    assert_eq!(detector.step(ms(401), probe_result(ProbeOutcome::Connected)), [verdict_effect(1, ProbeVerdict::Alive)]);
+    detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1 });
+    assert_eq!(
+        detector.step(ms(401), probe_result(PortProbeOutcome::Connected)),
+        [verdict_effect(1, ProbeVerdict::Alive)]
+    );
     assert_eq!(run_ticks(&mut detector, 400, 550), []);
 }
 
@@ -81,51 +95,61 @@ fn local_pause_raises_no_suspicion() {
 fn verdict_after_local_pause_requires_probe() {
     let mut detector = detector_with_live_peer();
     assert_eq!(run_ticks(&mut detector, 0, 100), []);
-    assert_eq!(detector.step(ms(400), Input::Asked { round: round(1), node: NODE_1 }), [probe(0)]);
-    assert_eq!(detector.step(ms(400), Input::Heard { node: NODE_1 }), []);
-    assert_eq!(detector.step(ms(401), probe_result(ProbeOutcome::Connected)), [verdict_effect(1, ProbeVerdict::Alive)]);
+    assert_eq!(detector.step(ms(400), FailureDetectorInput::Asked { round: round(1), node: NODE_1 }), [probe(0)]);
+    assert_eq!(detector.step(ms(400), FailureDetectorInput::Heard { node: NODE_1 }), []);
+    assert_eq!(
+        detector.step(ms(401), probe_result(PortProbeOutcome::Connected)),
+        [verdict_effect(1, ProbeVerdict::Alive)]
+    );
 }
 
 /// E3: a port may briefly keep accepting after a connection closes, so up to four probes are sent, 2 ms apart.
 #[test]
 fn closed_connection_is_probed_until_refused() {
     let mut detector = detector_with_live_peer();
-    assert_eq!(detector.step(ms(10), Input::Closed { node: NODE_1 }), [probe(0)]);
-    assert_eq!(detector.step(ms(10), probe_result(ProbeOutcome::Connected)), [probe(2)]);
+    assert_eq!(detector.step(ms(10), FailureDetectorInput::Closed { node: NODE_1 }), [probe(0)]);
+    assert_eq!(detector.step(ms(10), probe_result(PortProbeOutcome::Connected)), [probe(2)]);
     assert_eq!(
-        detector.step(ms(12), probe_result(ProbeOutcome::Refused)),
+        detector.step(ms(12), probe_result(PortProbeOutcome::Refused)),
         [suspected(ElectionCause::ConnectionRefused)]
     );
-    assert_eq!(detector.step(ms(13), Input::Heard { node: NODE_1 }), [Effect::Trusted { node: NODE_1 }]);
+    assert_eq!(
+        detector.step(ms(13), FailureDetectorInput::Heard { node: NODE_1 }),
+        [FailureDetectorEffect::Trusted { node: NODE_1 }]
+    );
 
     let mut still_listening = detector_with_live_peer();
-    still_listening.step(ms(10), Input::Closed { node: NODE_1 });
+    still_listening.step(ms(10), FailureDetectorInput::Closed { node: NODE_1 });
     for now in [10, 12, 14] {
-        assert_eq!(still_listening.step(ms(now), probe_result(ProbeOutcome::Connected)), [probe(2)]);
+        assert_eq!(still_listening.step(ms(now), probe_result(PortProbeOutcome::Connected)), [probe(2)]);
     }
-    assert_eq!(still_listening.step(ms(16), probe_result(ProbeOutcome::Connected)), [], "the fourth probe is the last");
-    assert_eq!(still_listening.step(ms(17), probe_result(ProbeOutcome::Refused)), [], "no probe is in flight");
+    assert_eq!(
+        still_listening.step(ms(16), probe_result(PortProbeOutcome::Connected)),
+        [],
+        "the fourth probe is the last"
+    );
+    assert_eq!(still_listening.step(ms(17), probe_result(PortProbeOutcome::Refused)), [], "no probe is in flight");
 }
 
 /// A peer that recovers while being probed is not suspected.
 #[test]
 fn heartbeat_overrides_earlier_refused_probe() {
     let mut detector = detector_with_live_peer();
-    detector.step(ms(10), Input::Closed { node: NODE_1 });
-    assert_eq!(detector.step(ms(11), Input::Heard { node: NODE_1 }), []);
-    assert_eq!(detector.step(ms(12), probe_result(ProbeOutcome::Refused)), [probe(2)]);
-    assert_eq!(detector.step(ms(14), probe_result(ProbeOutcome::Connected)), [probe(2)]);
+    detector.step(ms(10), FailureDetectorInput::Closed { node: NODE_1 });
+    assert_eq!(detector.step(ms(11), FailureDetectorInput::Heard { node: NODE_1 }), []);
+    assert_eq!(detector.step(ms(12), probe_result(PortProbeOutcome::Refused)), [probe(2)]);
+    assert_eq!(detector.step(ms(14), probe_result(PortProbeOutcome::Connected)), [probe(2)]);
 }
 
 /// E3: a verdict reflects local observations at the time of the request. A refused connection or a heartbeat timeout
 /// yields `Gone`; otherwise the verdict is `Alive` or `RaftSilent`.
 #[test]
 fn verdict_reflects_local_observations() {
-    let request_verdict = |number| Input::Asked { round: round(number), node: NODE_1 };
+    let request_verdict = |number| FailureDetectorInput::Asked { round: round(number), node: NODE_1 };
     let mut detector = detector_with_live_peer();
     assert_eq!(detector.step(ms(10), request_verdict(1)), [probe(0)]);
     assert_eq!(
-        detector.step(ms(11), probe_result(ProbeOutcome::Refused)),
+        detector.step(ms(11), probe_result(PortProbeOutcome::Refused)),
         [suspected(ElectionCause::ConnectionRefused), verdict_effect(1, ProbeVerdict::Gone)],
         "the probe is refused before the connection is seen to close"
     );
@@ -133,23 +157,26 @@ fn verdict_reflects_local_observations() {
     let mut detector = detector_with_live_peer();
     detector.step(ms(10), request_verdict(1));
     assert_eq!(detector.step(ms(10), request_verdict(2)), [], "one probe serves both requests");
-    assert_eq!(detector.step(ms(11), probe_result(ProbeOutcome::Connected)), [verdict_effect(2, ProbeVerdict::Alive)]);
+    assert_eq!(
+        detector.step(ms(11), probe_result(PortProbeOutcome::Connected)),
+        [verdict_effect(2, ProbeVerdict::Alive)]
+    );
 
     let mut detector = detector_with_live_peer();
     assert_eq!(run_ticks(&mut detector, 0, 150), []);
     assert_eq!(detector.step(ms(151), request_verdict(1)), [verdict_effect(1, ProbeVerdict::Gone)]);
 
     let mut detector = detector_with_live_peer();
-    detector.step(ms(0), Input::Follows { leader: Some(NODE_1) });
-    assert_eq!(detector.step(ms(301), Input::Heard { node: NODE_1 }), []);
+    detector.step(ms(0), FailureDetectorInput::Follows { leader: Some(NODE_1) });
+    assert_eq!(detector.step(ms(301), FailureDetectorInput::Heard { node: NODE_1 }), []);
     assert_eq!(detector.step(ms(301), request_verdict(1)), [probe(0)]);
     assert_eq!(
-        detector.step(ms(302), probe_result(ProbeOutcome::Connected)),
+        detector.step(ms(302), probe_result(PortProbeOutcome::Connected)),
         [verdict_effect(1, ProbeVerdict::RaftSilent)]
     );
 
-    let non_peer_request = Input::Asked { round: round(1), node: NodeId(9) };
-    let alive = Effect::Found { round: round(1), node: NodeId(9), finding: ProbeVerdict::Alive };
+    let non_peer_request = FailureDetectorInput::Asked { round: round(1), node: NodeId(9) };
+    let alive = FailureDetectorEffect::Found { round: round(1), node: NodeId(9), finding: ProbeVerdict::Alive };
     assert_eq!(detector.step(ms(303), non_peer_request), [alive]);
 }
 
@@ -159,7 +186,7 @@ fn verdict_reflects_local_observations() {
 fn verdict_timeout_reports_alive() {
     let mut detector = detector_with_live_peer();
     assert_eq!(run_ticks(&mut detector, 0, 20), []);
-    assert_eq!(detector.step(ms(20), Input::Asked { round: round(1), node: NODE_1 }), [probe(0)]);
+    assert_eq!(detector.step(ms(20), FailureDetectorInput::Asked { round: round(1), node: NODE_1 }), [probe(0)]);
     assert_eq!(run_ticks(&mut detector, 20, 60), [(35, verdict_effect(1, ProbeVerdict::Alive))]);
 }
 
@@ -167,15 +194,18 @@ fn verdict_timeout_reports_alive() {
 #[test]
 fn leader_without_appends_is_suspected() {
     let mut detector = detector_with_live_peer();
-    detector.step(ms(0), Input::Follows { leader: Some(NODE_1) });
+    detector.step(ms(0), FailureDetectorInput::Follows { leader: Some(NODE_1) });
     let mut effects = Vec::new();
     for now in (5..=400).step_by(5) {
-        detector.step(ms(now), Input::Heard { node: NODE_1 });
-        effects.extend(detector.step(ms(now), Input::Tick).into_iter().map(|effect| (now, effect)));
+        detector.step(ms(now), FailureDetectorInput::Heard { node: NODE_1 });
+        effects.extend(detector.step(ms(now), FailureDetectorInput::Tick).into_iter().map(|effect| (now, effect)));
     }
     assert_eq!(effects, [(310, suspected(ElectionCause::RaftSilence))], "heartbeats do not clear this suspicion");
     let mut hung = detector.clone();
-    assert_eq!(detector.step(ms(401), Input::Appended), [Effect::Trusted { node: NODE_1 }]);
+    assert_eq!(
+        detector.step(ms(401), FailureDetectorInput::Appended),
+        [FailureDetectorEffect::Trusted { node: NODE_1 }]
+    );
     assert_eq!(
         run_ticks(&mut hung, 400, 600),
         [(560, suspected(ElectionCause::Silence))],
@@ -188,13 +218,19 @@ fn leader_without_appends_is_suspected() {
 #[test]
 fn leader_without_any_heartbeat_is_suspected_as_unresponsive() {
     let mut detector = FailureDetector::new(settings(vec![NODE_1, NodeId(3)]));
-    detector.step(ms(0), Input::Follows { leader: Some(NODE_1) });
+    detector.step(ms(0), FailureDetectorInput::Follows { leader: Some(NODE_1) });
     assert_eq!(run_ticks(&mut detector, 0, 400), [(310, suspected(ElectionCause::Silence))]);
     let mut with_append = detector.clone();
-    assert_eq!(with_append.step(ms(401), Input::Appended), [Effect::Trusted { node: NODE_1 }]);
-    assert_eq!(detector.step(ms(401), Input::Heard { node: NODE_1 }), [Effect::Trusted { node: NODE_1 }]);
     assert_eq!(
-        detector.step(ms(405), Input::Tick),
+        with_append.step(ms(401), FailureDetectorInput::Appended),
+        [FailureDetectorEffect::Trusted { node: NODE_1 }]
+    );
+    assert_eq!(
+        detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1 }),
+        [FailureDetectorEffect::Trusted { node: NODE_1 }]
+    );
+    assert_eq!(
+        detector.step(ms(405), FailureDetectorInput::Tick),
         [suspected(ElectionCause::RaftSilence)],
         "the leader sends heartbeats but no appends"
     );
@@ -204,12 +240,15 @@ fn leader_without_any_heartbeat_is_suspected_as_unresponsive() {
 #[test]
 fn leader_change_clears_raft_suspicion() {
     let mut detector = detector_with_live_peer();
-    detector.step(ms(0), Input::Follows { leader: Some(NODE_1) });
+    detector.step(ms(0), FailureDetectorInput::Follows { leader: Some(NODE_1) });
     for now in (5..=400).step_by(5) {
-        detector.step(ms(now), Input::Heard { node: NODE_1 });
-        detector.step(ms(now), Input::Tick);
+        detector.step(ms(now), FailureDetectorInput::Heard { node: NODE_1 });
+        detector.step(ms(now), FailureDetectorInput::Tick);
     }
-    assert_eq!(detector.step(ms(401), Input::Follows { leader: Some(NodeId(3)) }), [Effect::Trusted { node: NODE_1 }]);
+    assert_eq!(
+        detector.step(ms(401), FailureDetectorInput::Follows { leader: Some(NodeId(3)) }),
+        [FailureDetectorEffect::Trusted { node: NODE_1 }]
+    );
 }
 
 /// A peer is not suspected before its first heartbeat, but a probe can still report it as gone.
@@ -217,21 +256,27 @@ fn leader_change_clears_raft_suspicion() {
 fn peer_is_not_suspected_before_first_heartbeat() {
     let mut detector = FailureDetector::new(settings(vec![NODE_1]));
     assert_eq!(run_ticks(&mut detector, 0, 1000), []);
-    assert_eq!(detector.step(ms(1001), Input::Closed { node: NODE_1 }), []);
-    let request_verdict = |number| Input::Asked { round: round(number), node: NODE_1 };
+    assert_eq!(detector.step(ms(1001), FailureDetectorInput::Closed { node: NODE_1 }), []);
+    let request_verdict = |number| FailureDetectorInput::Asked { round: round(number), node: NODE_1 };
     assert_eq!(detector.step(ms(1002), request_verdict(1)), [probe(0)]);
-    assert_eq!(detector.step(ms(1003), probe_result(ProbeOutcome::Refused)), [verdict_effect(1, ProbeVerdict::Gone)]);
+    assert_eq!(
+        detector.step(ms(1003), probe_result(PortProbeOutcome::Refused)),
+        [verdict_effect(1, ProbeVerdict::Gone)]
+    );
     assert_eq!(detector.step(ms(1004), request_verdict(2)), [probe(0)]);
-    assert_eq!(detector.step(ms(1005), probe_result(ProbeOutcome::NoAnswer)), [verdict_effect(2, ProbeVerdict::Gone)]);
+    assert_eq!(
+        detector.step(ms(1005), probe_result(PortProbeOutcome::NoAnswer)),
+        [verdict_effect(2, ProbeVerdict::Gone)]
+    );
 }
 
 #[test]
 fn non_peers_are_ignored() {
     let mut detector = detector_with_live_peer();
     for input in [
-        Input::Heard { node: NodeId(9) },
-        Input::Closed { node: NodeId(9) },
-        Input::Probed { node: NodeId(9), outcome: ProbeOutcome::Refused },
+        FailureDetectorInput::Heard { node: NodeId(9) },
+        FailureDetectorInput::Closed { node: NodeId(9) },
+        FailureDetectorInput::Probed { node: NodeId(9), outcome: PortProbeOutcome::Refused },
     ] {
         assert_eq!(detector.step(ms(1), input), []);
     }

@@ -64,7 +64,7 @@ impl BlobRefCounts {
 
 /// The blobs referenced by open offers. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredKept")]
+#[serde(from = "OfferBlobsSnapshot")]
 #[serde(rename = "Kept")]
 pub struct OfferBlobs {
     /// The owner and blob of each open offer, keyed by inbox item number.
@@ -75,13 +75,14 @@ pub struct OfferBlobs {
 
 /// The snapshot representation of the table, without the derived reference counts.
 #[derive(Deserialize)]
-struct StoredKept {
+#[serde(rename = "StoredKept")]
+struct OfferBlobsSnapshot {
     #[serde(deserialize_with = "snapshot_serde::map::<u64, _, _, _>")]
     offers: OrdMap<u64, (UserId, OfferBlob)>,
 }
 
-impl From<StoredKept> for OfferBlobs {
-    fn from(StoredKept { offers }: StoredKept) -> OfferBlobs {
+impl From<OfferBlobsSnapshot> for OfferBlobs {
+    fn from(OfferBlobsSnapshot { offers }: OfferBlobsSnapshot) -> OfferBlobs {
         let mut table = OfferBlobs::default();
         offers.into_iter().for_each(|(number, (owner, offer))| table.insert(number, owner, offer));
         table

@@ -30,12 +30,12 @@ pub(super) const fn with_drift_margin(duration_ms: u64) -> u64 {
 /// The clock that this node uses to timestamp entries while it is leader.
 #[derive(Clone, Debug, Default)]
 pub struct LeaderClock {
-    last: Option<ClockReading>,
+    last: Option<LeaderClockReading>,
 }
 
 /// The most recent clock reading.
 #[derive(Clone, Copy, Debug)]
-struct ClockReading {
+struct LeaderClockReading {
     /// The leader term in which the reading was taken.
     term: Term,
     read_at: MonotonicTime,
@@ -54,14 +54,14 @@ impl LeaderClock {
         ledger_time: LedgerTime,
     ) -> LedgerTime {
         let start = if ledger_time == LedgerTime::default() { wall_time } else { ledger_time };
-        let first = ClockReading { term, read_at: now, micros: to_micros(start) };
+        let first = LeaderClockReading { term, read_at: now, micros: to_micros(start) };
         let last = self.last.filter(|last| last.term == term).unwrap_or(first);
         let elapsed = now.since(last.read_at).as_micros() as u64;
         let (expected, drift) = (last.micros.saturating_add(elapsed), elapsed / MAX_DRIFT_DIVISOR);
         let corrected = to_micros(wall_time).clamp(expected - drift, expected.saturating_add(drift));
         // A new leader may still be applying its predecessor's entries, whose timestamps can be later than its own.
         let reading =
-            ClockReading { term, read_at: last.read_at.max(now), micros: corrected.max(to_micros(ledger_time)) };
+            LeaderClockReading { term, read_at: last.read_at.max(now), micros: corrected.max(to_micros(ledger_time)) };
         self.last = Some(reading);
         LedgerTime(reading.micros / 1000)
     }

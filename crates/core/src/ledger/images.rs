@@ -25,8 +25,8 @@ use std::collections::BTreeMap;
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::ledger::LedgerError;
 use image_cloud_base::protocol::rights::{
-    AuditEntry, ImageAction, ImageCommand, ImageOutcome, ImageRecord, Link, MAX_RIGHTS, MAX_VIEWS, Right, WrapTerms,
-    check_rights, genesis_link,
+    ImageAuditEntry, ImageRightsAction, ImageRightsCommand, ImageRightsOutcome, ImageRightsRecord, Link, MAX_RIGHTS,
+    MAX_VIEWS, UnwrappedAccessTerms, ViewBalance, check_rights, genesis_link,
 };
 use image_cloud_base::protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet, Vector};
@@ -54,9 +54,9 @@ const MAX_EXPIRIES_PER_ENTRY: usize = 1024;
 
 /// Image records and their derived indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredImages")]
+#[serde(from = "ImageTableSnapshot")]
 pub(super) struct ImageTable {
-    records: OrdMap<ImageId, ImageState>,
+    records: OrdMap<ImageId, LedgerImageRecord>,
     /// Expiry index: when each record can be removed.
     #[serde(skip_serializing)]
     due: OrdSet<(UnixMillis, ImageId)>,
@@ -72,13 +72,14 @@ pub(super) struct ImageTable {
 
 /// The snapshot representation of the table, without the derived indexes.
 #[derive(Deserialize)]
-struct StoredImages {
+#[serde(rename = "StoredImages")]
+struct ImageTableSnapshot {
     #[serde(deserialize_with = "snapshot_serde::map::<ImageId, _, _, _>")]
-    records: OrdMap<ImageId, ImageState>,
+    records: OrdMap<ImageId, LedgerImageRecord>,
 }
 
-impl From<StoredImages> for ImageTable {
-    fn from(StoredImages { records }: StoredImages) -> ImageTable {
+impl From<ImageTableSnapshot> for ImageTable {
+    fn from(ImageTableSnapshot { records }: ImageTableSnapshot) -> ImageTable {
         let due = records.iter().filter_map(|(image, record)| Some((record.removable_at()?, *image))).collect();
         let owned = records.iter().map(|(image, record)| (record.terms.owner, *image)).collect();
         let mut bytes: OrdMap<UserId, u64> = OrdMap::new();
@@ -92,38 +93,39 @@ impl From<StoredImages> for ImageTable {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Record")]
-struct ImageState {
-    terms: WrapTerms,
-    standing: RightsState,
+struct LedgerImageRecord {
+    terms: UnwrappedAccessTerms,
+    standing: ImageRightsState,
     #[serde(deserialize_with = "snapshot_serde::vector")]
-    audit: Vector<AuditEntry>,
+    audit: Vector<ImageAuditEntry>,
     /// Maps each applied request to its audit entry number. Deduplicates requests for the lifetime of the record.
     #[serde(deserialize_with = "snapshot_serde::map::<(UserId, RequestId), _, _, _>")]
     done: OrdMap<(UserId, RequestId), u64>,
     /// Returned views per lease, keyed by the request that created the lease.
     #[serde(deserialize_with = "snapshot_serde::map::<(UserId, RequestId), _, _, _>")]
-    returned: OrdMap<(UserId, RequestId), LeaseReturns>,
+    returned: OrdMap<(UserId, RequestId), ReturnedViewCounts>,
     link: Link,
 }
 
 /// The number of views returned from one lease, and the number of returns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Returned")]
-struct LeaseReturns {
+struct ReturnedViewCounts {
     views: u64,
     times: u64,
 }
 
 /// The current rights to an image. Commands modify a cheap copy, which is discarded if the command is rejected midway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct RightsState {
+#[serde(rename = "RightsState")]
+struct ImageRightsState {
     expires: Option<UnixMillis>,
-    rights: BTreeMap<UserId, Right>,
+    rights: BTreeMap<UserId, ViewBalance>,
     leases_returnable: bool,
 }
 
 /// A lease whose views can still be returned.
-struct ReturnableLease {
+struct ReturnableViewLease {
     leased_at: UnixMillis,
     duration_ms: u64,
     /// Number of views that can still be returned.
@@ -137,18 +139,18 @@ pub(super) struct ImageCommandContext<'a> {
     /// The user who issued the command.
     pub caller: UserId,
     pub id: RequestId,
-    pub command: &'a ImageCommand,
+    pub command: &'a ImageRightsCommand,
     /// The highest timestamp of any entry so far. Anything expired by this time stays expired.
     pub max_timestamp: UnixMillis,
     /// This entry's timestamp. Recorded in the audit chain and used to check lease expiry.
     pub entry_timestamp: UnixMillis,
 }
 
-impl ImageState {
-    fn new(image: ImageId, terms: &WrapTerms) -> ImageState {
-        ImageState {
+impl LedgerImageRecord {
+    fn new(image: ImageId, terms: &UnwrappedAccessTerms) -> LedgerImageRecord {
+        LedgerImageRecord {
             terms: terms.clone(),
-            standing: RightsState::new(terms),
+            standing: ImageRightsState::new(terms),
             audit: Vector::new(),
             done: OrdMap::new(),
             returned: OrdMap::new(),
@@ -160,17 +162,17 @@ impl ImageState {
     /// owner and the users listed in the wrap.
     fn from_wrap(
         image: ImageId,
-        terms: &WrapTerms,
+        terms: &UnwrappedAccessTerms,
         caller: UserId,
         max_timestamp: UnixMillis,
-    ) -> Result<ImageState, LedgerError> {
+    ) -> Result<LedgerImageRecord, LedgerError> {
         if terms.expires.is_some_and(|expires| expires <= max_timestamp) {
             let is_listed = terms.owner == caller || terms.rights.contains_key(&caller);
             return Err(if is_listed { LedgerError::Expired } else { LedgerError::NoRight });
         }
         // Nodes run the same check when sealing, so a wrap that fails it was not created by a node.
         check_rights(&terms.rights)?;
-        Ok(ImageState::new(image, terms))
+        Ok(LedgerImageRecord::new(image, terms))
     }
 
     /// When the record can be removed, or `None` if it is permanent.
@@ -188,8 +190,8 @@ impl ImageState {
         &self,
         caller: UserId,
         id: RequestId,
-        action: &ImageAction,
-    ) -> Option<Result<&AuditEntry, LedgerError>> {
+        action: &ImageRightsAction,
+    ) -> Option<Result<&ImageAuditEntry, LedgerError>> {
         let number = *self.done.get(&(caller, id))?;
         let entry = self.audit.get(number as usize - 1)?;
         Some(if entry.action == *action { Ok(entry) } else { Err(LedgerError::IdReused) })
@@ -197,9 +199,9 @@ impl ImageState {
 
     /// Returns the lease created by the given request, or `None` if there is none or the user has reached the return
     /// limit.
-    fn returnable_lease(&self, caller: UserId, id: RequestId) -> Option<ReturnableLease> {
+    fn returnable_lease(&self, caller: UserId, id: RequestId) -> Option<ReturnableViewLease> {
         let number = *self.done.get(&(caller, id))?;
-        let AuditEntry { at: leased_at, action: ImageAction::Lease { views, for_ms: duration_ms }, .. } =
+        let ImageAuditEntry { at: leased_at, action: ImageRightsAction::Lease { views, for_ms: duration_ms }, .. } =
             *self.audit.get(number as usize - 1)?
         else {
             return None;
@@ -208,24 +210,33 @@ impl ImageState {
         let return_count: u64 = self.returned.range(first..=last).map(|(_, returned)| returned.times).sum();
         let returned = self.returned.get(&(caller, id)).copied().unwrap_or_default();
         let views = views.checked_sub(returned.views)?;
-        (return_count < MAX_RETURNS_PER_USER).then_some(ReturnableLease { leased_at, duration_ms, views })
+        (return_count < MAX_RETURNS_PER_USER).then_some(ReturnableViewLease { leased_at, duration_ms, views })
     }
 
     /// Appends an applied command to the audit chain.
-    fn append_to_audit(&mut self, context: &ImageCommandContext<'_>, right: Option<Right>) {
+    fn append_to_audit(&mut self, context: &ImageCommandContext<'_>, right: Option<ViewBalance>) {
         let number = self.audit.len() as u64 + 1;
         let ImageCommandContext { commit, caller, id, command, entry_timestamp, .. } = *context;
         let (node, action) = (command.node, command.action);
-        let mut entry =
-            AuditEntry { number, commit, at: entry_timestamp, by: caller, node, id, action, right, link: self.link };
+        let mut entry = ImageAuditEntry {
+            number,
+            commit,
+            at: entry_timestamp,
+            by: caller,
+            node,
+            id,
+            action,
+            right,
+            link: self.link,
+        };
         entry.link = entry.compute_link(self.link);
         self.link = entry.link;
         self.audit.push_back(entry);
         self.done.insert((caller, id), number);
     }
 
-    fn to_image_record(&self) -> ImageRecord {
-        ImageRecord {
+    fn to_image_record(&self) -> ImageRightsRecord {
+        ImageRightsRecord {
             terms: self.terms.clone(),
             expires: self.standing.expires,
             rights: self.standing.rights.clone(),
@@ -236,20 +247,20 @@ impl ImageState {
     }
 }
 
-impl RightsState {
-    fn new(terms: &WrapTerms) -> RightsState {
-        let rights = terms.rights.iter().map(|(user, views)| (*user, Right::with_views(*views))).collect();
-        let WrapTerms { expires, leases_returnable, .. } = *terms;
-        RightsState { expires, rights, leases_returnable }
+impl ImageRightsState {
+    fn new(terms: &UnwrappedAccessTerms) -> ImageRightsState {
+        let rights = terms.rights.iter().map(|(user, views)| (*user, ViewBalance::with_views(*views))).collect();
+        let UnwrappedAccessTerms { expires, leases_returnable, .. } = *terms;
+        ImageRightsState { expires, rights, leases_returnable }
     }
 
-    /// Performs the action if the rights permit it. `lease` is the lease that an [`ImageAction::Return`] refers to.
+    /// Performs the action if the rights permit it. `lease` is the lease that an [`ImageRightsAction::Return`] refers to.
     fn perform(
         &mut self,
         context: &ImageCommandContext<'_>,
         owner: UserId,
-        lease: Option<ReturnableLease>,
-    ) -> Result<Option<Right>, LedgerError> {
+        lease: Option<ReturnableViewLease>,
+    ) -> Result<Option<ViewBalance>, LedgerError> {
         let caller = context.caller;
         let is_owner = caller == owner;
         let action = &context.command.action;
@@ -260,34 +271,34 @@ impl RightsState {
             return Err(LedgerError::NotTheOwner);
         }
         match *action {
-            ImageAction::View => self.spend(caller, context.max_timestamp, 1, |right| right.spent += 1).map(Some),
-            ImageAction::Lease { views, .. } => {
+            ImageRightsAction::View => self.spend(caller, context.max_timestamp, 1, |right| right.spent += 1).map(Some),
+            ImageRightsAction::Lease { views, .. } => {
                 self.spend(caller, context.max_timestamp, views, |right| right.leased += views).map(Some)
             }
-            ImageAction::Burn => {
+            ImageRightsAction::Burn => {
                 let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
                 right.burnt += std::mem::take(&mut right.left);
                 Ok(Some(*right))
             }
-            ImageAction::Return { views, .. } => {
+            ImageRightsAction::Return { views, .. } => {
                 self.return_views(caller, context.entry_timestamp, lease, views).map(Some)
             }
-            ImageAction::Grant { user, views } => {
+            ImageRightsAction::Grant { user, views } => {
                 let left = self.rights.get(&user).map_or(0, |right| right.left);
                 self.set_left(user, left.checked_add(views).ok_or(LedgerError::TooManyViews)?).map(Some)
             }
-            ImageAction::SetQuota { user, left } => self.set_left(user, left).map(Some),
-            ImageAction::Revoke { user } => {
+            ImageRightsAction::SetQuota { user, left } => self.set_left(user, left).map(Some),
+            ImageRightsAction::Revoke { user } => {
                 let right = self.rights.get_mut(&user).ok_or(LedgerError::NotNamed)?;
                 right.revoked += std::mem::take(&mut right.left);
                 right.is_revoked = true;
                 Ok(Some(*right))
             }
-            ImageAction::Expire { at } => {
+            ImageRightsAction::Expire { at } => {
                 self.expires = at;
                 Ok(None)
             }
-            ImageAction::AllowReturns { allowed } => {
+            ImageRightsAction::AllowReturns { allowed } => {
                 self.leases_returnable = allowed;
                 Ok(None)
             }
@@ -300,8 +311,8 @@ impl RightsState {
         caller: UserId,
         max_timestamp: UnixMillis,
         views: u64,
-        record_usage: impl FnOnce(&mut Right),
-    ) -> Result<Right, LedgerError> {
+        record_usage: impl FnOnce(&mut ViewBalance),
+    ) -> Result<ViewBalance, LedgerError> {
         let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
         if self.expires.is_some_and(|expires| expires <= max_timestamp) {
             return Err(LedgerError::Expired);
@@ -321,10 +332,10 @@ impl RightsState {
         &mut self,
         caller: UserId,
         entry_timestamp: UnixMillis,
-        lease: Option<ReturnableLease>,
+        lease: Option<ReturnableViewLease>,
         views: u64,
-    ) -> Result<Right, LedgerError> {
-        let ReturnableLease { leased_at, duration_ms, views: left } = lease.ok_or(LedgerError::NotReturnable)?;
+    ) -> Result<ViewBalance, LedgerError> {
+        let ReturnableViewLease { leased_at, duration_ms, views: left } = lease.ok_or(LedgerError::NotReturnable)?;
         if !self.leases_returnable || lease_end(leased_at, duration_ms, self.expires) <= entry_timestamp {
             return Err(LedgerError::NotReturnable);
         }
@@ -339,7 +350,7 @@ impl RightsState {
     }
 
     /// Sets the number of remaining views. An increase counts as granted, a decrease as revoked.
-    fn set_left(&mut self, user: UserId, left: u64) -> Result<Right, LedgerError> {
+    fn set_left(&mut self, user: UserId, left: u64) -> Result<ViewBalance, LedgerError> {
         let existing = self.rights.get(&user).copied();
         if existing.is_none() && self.rights.len() >= MAX_RIGHTS {
             return Err(LedgerError::TooManyRights);
@@ -370,36 +381,36 @@ impl ImageTable {
         &mut self,
         context: &ImageCommandContext<'_>,
         can_hold_rights: impl Fn(UserId) -> bool,
-    ) -> Result<AppliedCommand, LedgerError> {
+    ) -> Result<AppliedCommandOutput, LedgerError> {
         let (image, action) = (context.command.image, &context.command.action);
         let existing = self.records.get(&image);
         if let Some(duplicate) = existing.and_then(|record| record.find_duplicate(context.caller, context.id, action)) {
             let (expires, entry) = (existing.and_then(|record| record.standing.expires), duplicate?);
             let output = build_output(entry.at, &entry.action, entry.right, expires);
-            return Ok(AppliedCommand { commit: entry.commit, output, is_recorded: true });
+            return Ok(AppliedCommandOutput { commit: entry.commit, output, is_recorded: true });
         }
-        let unrecorded = |output| Ok(AppliedCommand { commit: context.commit, output, is_recorded: false });
+        let unrecorded = |output| Ok(AppliedCommandOutput { commit: context.commit, output, is_recorded: false });
         // The node omits the terms if it has seen a record. If that record was removed, do not reveal that it existed.
         let terms =
             existing.map(|record| &record.terms).or(context.command.terms.as_ref()).ok_or(LedgerError::NoRight)?;
         if is_owner_view(terms, context.caller, action) {
             // The owner's own views are not counted, so nothing is stored.
-            return unrecorded(ImageOutcome { right: None, until: None });
+            return unrecorded(ImageRightsOutcome { right: None, until: None });
         }
         let owner = terms.owner;
         let new_record = match existing {
             Some(_) => None,
-            None => Some(ImageState::from_wrap(image, terms, context.caller, context.max_timestamp)?),
+            None => Some(LedgerImageRecord::from_wrap(image, terms, context.caller, context.max_timestamp)?),
         };
         let Some(record) = existing.or(new_record.as_ref()) else { return Err(LedgerError::NoRight) };
-        if let ImageAction::Grant { user, .. } | ImageAction::SetQuota { user, .. } = action
+        if let ImageRightsAction::Grant { user, .. } | ImageRightsAction::SetQuota { user, .. } = action
             && owner == context.caller
             && !can_hold_rights(*user)
         {
             return Err(LedgerError::NoSuchUser);
         }
         let lease = match *action {
-            ImageAction::Return { lease, .. } => record.returnable_lease(context.caller, lease),
+            ImageRightsAction::Return { lease, .. } => record.returnable_lease(context.caller, lease),
             _ => None,
         };
         let mut updated = record.standing.clone();
@@ -409,24 +420,25 @@ impl ImageTable {
             // No-op commands are never recorded, no matter how often they are repeated.
             return unrecorded(output);
         }
-        let added_bytes = new_record.as_ref().map_or(0, ImageState::footprint_bytes) + RIGHT_BYTES + AUDIT_ENTRY_BYTES;
+        let added_bytes =
+            new_record.as_ref().map_or(0, LedgerImageRecord::footprint_bytes) + RIGHT_BYTES + AUDIT_ENTRY_BYTES;
         let is_within_quota = self.owner_bytes(owner) + added_bytes <= MAX_BYTES_PER_OWNER;
         if !is_within_quota && (new_record.is_some() || !action.only_reduces_rights()) {
             return Err(LedgerError::OwnerIsFull);
         }
         self.update(image, owner, new_record, |record| {
             record.standing = updated;
-            if let ImageAction::Return { lease, views } = *action {
+            if let ImageRightsAction::Return { lease, views } = *action {
                 let returned = record.returned.entry((context.caller, lease)).or_default();
                 (returned.views, returned.times) = (returned.views + views, returned.times + 1);
             }
             record.append_to_audit(context, right);
         });
-        Ok(AppliedCommand { commit: context.commit, output, is_recorded: true })
+        Ok(AppliedCommandOutput { commit: context.commit, output, is_recorded: true })
     }
 
     /// Whether the command adds nothing to the ledger, because it is a duplicate or the owner's own view.
-    pub fn is_no_op(&self, caller: UserId, id: RequestId, command: &ImageCommand) -> bool {
+    pub fn is_no_op(&self, caller: UserId, id: RequestId, command: &ImageRightsCommand) -> bool {
         let existing = self.records.get(&command.image);
         let is_repeated = existing.is_some_and(|record| record.find_duplicate(caller, id, &command.action).is_some());
         let terms = existing.map(|record| &record.terms).or(command.terms.as_ref());
@@ -456,8 +468,8 @@ impl ImageTable {
         &mut self,
         image: ImageId,
         owner: UserId,
-        new_record: Option<ImageState>,
-        update: impl FnOnce(&mut ImageState),
+        new_record: Option<LedgerImageRecord>,
+        update: impl FnOnce(&mut LedgerImageRecord),
     ) {
         let bytes = self.bytes.entry(owner).or_default();
         if let Some(new_record) = new_record {
@@ -512,8 +524,8 @@ impl ImageTable {
         right.is_some_and(|right| right.is_revoked)
     }
 
-    pub fn get(&self, image: ImageId) -> Option<ImageRecord> {
-        self.records.get(&image).map(ImageState::to_image_record)
+    pub fn get(&self, image: ImageId) -> Option<ImageRightsRecord> {
+        self.records.get(&image).map(LedgerImageRecord::to_image_record)
     }
 
     /// Returns an image's rights for a user who holds its wrap, from the record if there is one and otherwise from the
@@ -521,20 +533,20 @@ impl ImageTable {
     pub fn effective_rights(
         &self,
         image: ImageId,
-        terms: &WrapTerms,
+        terms: &UnwrappedAccessTerms,
         caller: UserId,
         max_timestamp: UnixMillis,
-    ) -> Result<ImageRecord, LedgerError> {
+    ) -> Result<ImageRightsRecord, LedgerError> {
         let record = match self.records.get(&image) {
             Some(record) => record.to_image_record(),
-            None => ImageState::from_wrap(image, terms, caller, max_timestamp)?.to_image_record(),
+            None => LedgerImageRecord::from_wrap(image, terms, caller, max_timestamp)?.to_image_record(),
         };
         let has_right = terms.owner == caller || record.rights.contains_key(&caller);
         if has_right { Ok(record) } else { Err(LedgerError::NoRight) }
     }
 
     /// Lists an owner's images in ID order, starting after `after`.
-    pub fn owned_by(&self, owner: UserId, after: Option<ImageId>, limit: usize) -> Vec<(ImageId, ImageRecord)> {
+    pub fn owned_by(&self, owner: UserId, after: Option<ImageId>, limit: usize) -> Vec<(ImageId, ImageRightsRecord)> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let start = after.map_or(Included((owner, ImageId([0; 32]))), |after| Excluded((owner, after)));
         let owned_images = self.owned.range((start, Unbounded)).take_while(|(user, _)| *user == owner).take(limit);
@@ -542,7 +554,7 @@ impl ImageTable {
     }
 
     /// Lists an image's audit entries, starting after entry number `after`.
-    pub fn audit(&self, image: ImageId, after: u64, limit: usize) -> Vec<AuditEntry> {
+    pub fn audit(&self, image: ImageId, after: u64, limit: usize) -> Vec<ImageAuditEntry> {
         let entries = self.records.get(&image).map(|record| &record.audit);
         let Some(entries) = entries else { return Vec::new() };
         (after as usize..entries.len()).take(limit).filter_map(|index| entries.get(index).cloned()).collect()
@@ -559,9 +571,9 @@ impl ImageTable {
 }
 
 /// A command's output and the log index at which it was applied.
-pub(super) struct AppliedCommand {
+pub(super) struct AppliedCommandOutput {
     pub commit: u64,
-    pub output: ImageOutcome,
+    pub output: ImageRightsOutcome,
     /// Whether the command, including its request ID, is stored in the image's record.
     pub is_recorded: bool,
 }
@@ -569,19 +581,19 @@ pub(super) struct AppliedCommand {
 /// Builds the output of an action applied at `applied_at`.
 fn build_output(
     applied_at: UnixMillis,
-    action: &ImageAction,
-    right: Option<Right>,
+    action: &ImageRightsAction,
+    right: Option<ViewBalance>,
     expires: Option<UnixMillis>,
-) -> ImageOutcome {
-    let until = if let ImageAction::Lease { for_ms: duration_ms, .. } = action {
+) -> ImageRightsOutcome {
+    let until = if let ImageRightsAction::Lease { for_ms: duration_ms, .. } = action {
         Some(lease_end(applied_at, *duration_ms, expires))
     } else {
         None
     };
-    ImageOutcome { right, until }
+    ImageRightsOutcome { right, until }
 }
 
 /// Whether the owner is viewing their own image, which is not counted.
-fn is_owner_view(terms: &WrapTerms, caller: UserId, action: &ImageAction) -> bool {
-    terms.owner == caller && *action == ImageAction::View
+fn is_owner_view(terms: &UnwrappedAccessTerms, caller: UserId, action: &ImageRightsAction) -> bool {
+    terms.owner == caller && *action == ImageRightsAction::View
 }

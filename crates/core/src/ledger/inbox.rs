@@ -10,10 +10,10 @@
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::inbox::{
     INBOX_ITEM_TTL_MS, InboxAction, InboxCommand, InboxItemKind, InboxItemState, InboxOutcome, MAX_OPEN_OFFERS,
-    MAX_OPEN_REQUESTS, NewInboxItem, PRESENCE_TTL_MS, Presence,
+    MAX_OPEN_REQUESTS, NewInboxItem, PRESENCE_TTL_MS, UserPresence,
 };
 use image_cloud_base::protocol::ledger::LedgerError;
-use image_cloud_base::protocol::rights::{ImageAction, ImageCommand};
+use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand};
 use image_cloud_base::protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -34,12 +34,12 @@ const MAX_EXPIRIES_PER_ENTRY: usize = 1_000;
 
 /// Inbox items and presence records. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredLetters")]
+#[serde(from = "InboxTableSnapshot")]
 pub struct InboxTable {
     /// The last assigned item number.
     last: u64,
     letters: OrdMap<u64, InboxRecord>,
-    present: OrdMap<UserId, PresenceRecord>,
+    present: OrdMap<UserId, UserPresenceRecord>,
     /// Index of each user's sent and received items.
     #[serde(skip_serializing)]
     of: OrdSet<(UserId, u64)>,
@@ -64,16 +64,17 @@ pub struct InboxTable {
 
 /// The snapshot representation of the table, without the derived indexes.
 #[derive(Deserialize)]
-struct StoredLetters {
+#[serde(rename = "StoredLetters")]
+struct InboxTableSnapshot {
     last: u64,
     #[serde(deserialize_with = "snapshot_serde::map::<u64, _, _, _>")]
     letters: OrdMap<u64, InboxRecord>,
     #[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")]
-    present: OrdMap<UserId, PresenceRecord>,
+    present: OrdMap<UserId, UserPresenceRecord>,
 }
 
-impl From<StoredLetters> for InboxTable {
-    fn from(StoredLetters { last, letters, present }: StoredLetters) -> InboxTable {
+impl From<InboxTableSnapshot> for InboxTable {
+    fn from(InboxTableSnapshot { last, letters, present }: InboxTableSnapshot) -> InboxTable {
         let leaving = present.iter().map(|(user, record)| (record.until, *user)).collect();
         let mut table = InboxTable { last, present, leaving, ..InboxTable::default() };
         letters.into_iter().for_each(|(number, record)| table.insert(number, record));
@@ -117,9 +118,9 @@ impl InboxRecord {
 /// A user's presence and its expiry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Present")]
-struct PresenceRecord {
+struct UserPresenceRecord {
     until: UnixMillis,
-    presence: Presence,
+    presence: UserPresence,
 }
 
 /// An inbox command and all inputs, other than the tables, that determine its result.
@@ -174,12 +175,12 @@ impl InboxTable {
                 }
                 let views = views.unwrap_or(requested);
                 let InboxCommandContext { commit, id, command, max_timestamp, entry_timestamp, .. } = *context;
-                let command = ImageCommand {
+                let command = ImageRightsCommand {
                     image: item.image,
                     terms: Some(item.terms.clone()),
                     node: command.node,
                     signed: command.signed,
-                    action: ImageAction::Grant { user: *from, views },
+                    action: ImageRightsAction::Grant { user: *from, views },
                 };
                 images.apply(
                     &ImageCommandContext { commit, caller, id, command: &command, max_timestamp, entry_timestamp },
@@ -216,7 +217,7 @@ impl InboxTable {
                 }
                 if !presence.is_offline() {
                     let until = UnixMillis(context.entry_timestamp.0.saturating_add(PRESENCE_TTL_MS));
-                    self.present.insert(caller, PresenceRecord { until, presence: presence.clone() });
+                    self.present.insert(caller, UserPresenceRecord { until, presence: presence.clone() });
                     self.leaving.insert((until, caller));
                 }
                 return Ok(InboxOutcome { letter: None });
@@ -362,7 +363,7 @@ impl InboxTable {
     }
 
     /// Returns the user's presence, unless it has expired by `now`.
-    pub fn presence(&self, user: UserId, now: UnixMillis) -> Option<&Presence> {
+    pub fn presence(&self, user: UserId, now: UnixMillis) -> Option<&UserPresence> {
         self.present.get(&user).filter(|record| record.until > now).map(|record| &record.presence)
     }
 

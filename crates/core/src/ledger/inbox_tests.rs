@@ -6,10 +6,12 @@ use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
 use image_cloud_base::protocol::inbox::{
     FileHash, INBOX_ITEM_TTL_MS, InboxAction, InboxItemKind, InboxItemState, MAX_OPEN_REQUESTS, NewInboxItem,
-    PRESENCE_TTL_MS, Presence,
+    PRESENCE_TTL_MS, UserPresence,
 };
 use image_cloud_base::protocol::share_links::NewShareLink;
-use image_cloud_base::protocol::user::{Admission, PublicKey, SignatureInfo, UserCommand, UserKeys};
+use image_cloud_base::protocol::user::{
+    PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand, UserPublicKeys,
+};
 
 use super::*;
 
@@ -18,40 +20,44 @@ const ALICE: u8 = 1;
 const BOB: u8 = 2;
 const CAROL: u8 = 3;
 
-fn keys(number: u8) -> UserKeys {
-    UserKeys { signing: PublicKey([number; 32]), agreement: PublicKey([number + 100; 32]) }
+fn keys(number: u8) -> UserPublicKeys {
+    UserPublicKeys { signing: PublicKey([number; 32]), agreement: PublicKey([number + 100; 32]) }
 }
 
 fn user(number: u8) -> UserId {
     keys(number).user()
 }
 
-struct Harness {
+struct InboxTestHarness {
     ledger: Ledger,
     commit: u64,
     now: u64,
 }
 
-impl Harness {
-    fn new() -> Harness {
-        let mut harness = Harness { ledger: Ledger::default(), commit: 0, now: NOW };
+impl InboxTestHarness {
+    fn new() -> InboxTestHarness {
+        let mut harness = InboxTestHarness { ledger: Ledger::default(), commit: 0, now: NOW };
         for (number, name) in [(ALICE, "alice"), (BOB, "bob"), (CAROL, "carol")] {
-            let command =
-                UserCommand::Register { name: name.to_owned(), keys: keys(number), admission: Admission::Open };
+            let command = UserAccountCommand::Register {
+                name: name.to_owned(),
+                keys: keys(number),
+                admission: RegistrationAuthorization::Open,
+            };
             let signed = Some(harness.signed(number));
             harness.apply(number, 1, LedgerRequest::User { signed, command }).unwrap();
         }
         harness
     }
 
-    fn signed(&self, number: u8) -> SignatureInfo {
-        SignatureInfo { key: keys(number).id(), at: UnixMillis(self.now) }
+    fn signed(&self, number: u8) -> SignatureKeyAndTime {
+        SignatureKeyAndTime { key: keys(number).id(), at: UnixMillis(self.now) }
     }
 
     fn apply(&mut self, caller: u8, id: u128, request: LedgerRequest) -> Result<CommandOutput, LedgerError> {
         self.commit += 1;
         self.ledger.advance(LedgerTime(self.now), UnixMillis(self.now));
-        let write = WriteCommand { caller: Caller::User(user(caller)), id: RequestId(id.to_be_bytes()), request };
+        let write =
+            LedgerWriteCommand { caller: CommandCaller::User(user(caller)), id: RequestId(id.to_be_bytes()), request };
         self.ledger.apply(self.commit, &write).outcome.map_err(|error| error.why)
     }
 
@@ -80,7 +86,7 @@ impl Harness {
 /// Builds an item about an image that Alice owns. Its wrap grants Bob three views.
 fn create_item(to: u8, image: u8, kind: InboxItemKind) -> InboxAction {
     let rights = BTreeMap::from([(user(BOB), 3)]);
-    let terms = WrapTerms { owner: user(ALICE), rights, expires: None, leases_returnable: false };
+    let terms = UnwrappedAccessTerms { owner: user(ALICE), rights, expires: None, leases_returnable: false };
     InboxAction::Write(NewInboxItem {
         to: user(to),
         image: ImageId([image; 32]),
@@ -100,7 +106,7 @@ fn offer(to: u8, image: u8) -> InboxAction {
 
 #[test]
 fn request_can_be_approved_only_once() {
-    let mut harness = Harness::new();
+    let mut harness = InboxTestHarness::new();
     assert_eq!(harness.submit(CAROL, request(9, 5)), Ok(Some((1, InboxItemState::Open))));
     for non_owner in [BOB, CAROL] {
         let approved = harness.submit(non_owner, InboxAction::Approve { number: 1, views: None });
@@ -123,7 +129,7 @@ fn request_can_be_approved_only_once() {
 
 #[test]
 fn duplicate_items_are_merged_and_open_items_are_limited() {
-    let mut harness = Harness::new();
+    let mut harness = InboxTestHarness::new();
     assert_eq!(harness.submit(CAROL, request(0, 1)), Ok(Some((1, InboxItemState::Open))));
     assert_eq!(
         harness.submit(CAROL, request(0, 1)),
@@ -146,7 +152,7 @@ fn duplicate_items_are_merged_and_open_items_are_limited() {
 
 #[test]
 fn offer_can_be_fetched_declined_or_withdrawn() {
-    let mut harness = Harness::new();
+    let mut harness = InboxTestHarness::new();
     for (number, action, state) in [
         (1, InboxAction::Fetched { number: 1 }, InboxItemState::Fetched),
         (2, InboxAction::Close { number: 2 }, InboxItemState::Refused),
@@ -168,7 +174,7 @@ fn offer_can_be_fetched_declined_or_withdrawn() {
 /// after Alice has declined.
 #[test]
 fn retried_request_creates_no_second_item() {
-    let mut harness = Harness::new();
+    let mut harness = InboxTestHarness::new();
     assert_eq!(harness.submit_with_id(BOB, 71, request(1, 2)), Ok(Some((1, InboxItemState::Open))));
     assert_eq!(harness.submit_with_id(BOB, 72, request(1, 2)), Ok(Some((1, InboxItemState::Open))));
     harness.submit(ALICE, InboxAction::Close { number: 1 }).unwrap();
@@ -177,21 +183,22 @@ fn retried_request_creates_no_second_item() {
 
 #[test]
 fn items_and_presence_expire_and_numbers_are_not_reused() {
-    let mut harness = Harness::new();
+    let mut harness = InboxTestHarness::new();
     harness.submit(ALICE, offer(BOB, 1)).unwrap();
-    let presence = Presence { addresses: vec!["127.0.0.1:7000".parse().unwrap()], node: Some(NodeId(2)) };
+    let presence = UserPresence { addresses: vec!["127.0.0.1:7000".parse().unwrap()], node: Some(NodeId(2)) };
     harness.submit(ALICE, InboxAction::Appear(presence.clone())).unwrap();
-    let presence_at = |harness: &Harness, now| harness.ledger.inbox().presence(user(ALICE), UnixMillis(now)).cloned();
+    let presence_at =
+        |harness: &InboxTestHarness, now| harness.ledger.inbox().presence(user(ALICE), UnixMillis(now)).cloned();
     assert_eq!(presence_at(&harness, NOW + PRESENCE_TTL_MS - 1), Some(presence.clone()));
     assert_eq!(presence_at(&harness, NOW + PRESENCE_TTL_MS), None);
-    harness.submit(ALICE, InboxAction::Appear(Presence::default())).unwrap();
+    harness.submit(ALICE, InboxAction::Appear(UserPresence::default())).unwrap();
     assert_eq!(presence_at(&harness, NOW), None);
     let used_bytes = harness.ledger.footprint_bytes();
     // Alice's client exits without clearing her presence.
     harness.submit(ALICE, InboxAction::Appear(presence)).unwrap();
     assert!(harness.ledger.footprint_bytes() > used_bytes);
     harness.now += PRESENCE_TTL_MS;
-    harness.submit(BOB, InboxAction::Appear(Presence::default())).unwrap();
+    harness.submit(BOB, InboxAction::Appear(UserPresence::default())).unwrap();
     assert_eq!(harness.ledger.footprint_bytes(), used_bytes);
     harness.now += INBOX_ITEM_TTL_MS;
     assert_eq!(harness.submit(BOB, InboxAction::Fetched { number: 1 }), Err(LedgerError::NoSuchLetter));
@@ -206,9 +213,9 @@ fn offer_with_blob(to: u8, image: u8, blob: BlobRef, max_bytes: u64) -> InboxAct
 
 #[test]
 fn blob_is_retained_while_an_offer_references_it() {
-    let mut harness = Harness::new();
+    let mut harness = InboxTestHarness::new();
     let [small, large] = [(1, 40), (2, 70)].map(|(byte, bytes)| BlobRef { hash: FileHash([byte; 32]), bytes });
-    let blobs = |harness: &Harness| harness.ledger.referenced_blobs().into_iter().collect::<Vec<_>>();
+    let blobs = |harness: &InboxTestHarness| harness.ledger.referenced_blobs().into_iter().collect::<Vec<_>>();
     harness.submit_with_id(ALICE, 7, offer_with_blob(BOB, 1, small, 100)).unwrap();
     harness.submit(ALICE, offer_with_blob(CAROL, 1, small, 40)).unwrap();
     let over_quota = Err(LedgerError::TooMuchKept { most_bytes: 100 });
@@ -230,21 +237,21 @@ fn blob_is_retained_while_an_offer_references_it() {
     assert_eq!(blobs(&harness), []);
 
     harness.submit(ALICE, offer_with_blob(BOB, 2, large, 100)).unwrap();
-    let mut expelled = Harness { ledger: harness.ledger.clone(), commit: 0, now: harness.now };
-    let expel = LedgerRequest::User { signed: None, command: UserCommand::Expel { user: user(ALICE) } };
-    let write = WriteCommand { caller: Caller::Administrator, id: RequestId([9; 16]), request: expel };
+    let mut expelled = InboxTestHarness { ledger: harness.ledger.clone(), commit: 0, now: harness.now };
+    let expel = LedgerRequest::User { signed: None, command: UserAccountCommand::Expel { user: user(ALICE) } };
+    let write = LedgerWriteCommand { caller: CommandCaller::Administrator, id: RequestId([9; 16]), request: expel };
     expelled.ledger.apply(99, &write).outcome.unwrap();
     assert_eq!((blobs(&expelled), expelled.ledger.find_blob(user(BOB), 3)), (vec![], None));
     harness.now += INBOX_ITEM_TTL_MS;
-    harness.submit(ALICE, InboxAction::Appear(Presence::default())).unwrap();
+    harness.submit(ALICE, InboxAction::Appear(UserPresence::default())).unwrap();
     assert_eq!(blobs(&harness), [], "the offer has expired");
 }
 
 #[test]
 fn only_closing_the_last_offer_of_a_blob_records_a_withdrawal() {
-    let mut harness = Harness::new();
+    let mut harness = InboxTestHarness::new();
     let blob = BlobRef { hash: FileHash([1; 32]), bytes: 40 };
-    let withdrawn = |harness: &Harness| harness.ledger.withdrawals().withdrawn_at(blob.hash);
+    let withdrawn = |harness: &InboxTestHarness| harness.ledger.withdrawals().withdrawn_at(blob.hash);
     harness.submit(ALICE, offer_with_blob(BOB, 1, blob, 100)).unwrap();
     harness.submit(ALICE, offer_with_blob(CAROL, 1, blob, 100)).unwrap();
     harness.submit(ALICE, InboxAction::Close { number: 1 }).unwrap();
@@ -257,7 +264,7 @@ fn only_closing_the_last_offer_of_a_blob_records_a_withdrawal() {
     harness.submit(ALICE, offer_with_blob(BOB, 1, blob, 100)).unwrap();
     assert_eq!(withdrawn(&harness), None, "the blob was shared again");
     harness.now += INBOX_ITEM_TTL_MS;
-    harness.submit(ALICE, InboxAction::Appear(Presence::default())).unwrap();
+    harness.submit(ALICE, InboxAction::Appear(UserPresence::default())).unwrap();
     assert!(harness.ledger.referenced_blobs().is_empty());
     assert_eq!(withdrawn(&harness), None, "expiry is not a withdrawal");
 }
@@ -265,14 +272,15 @@ fn only_closing_the_last_offer_of_a_blob_records_a_withdrawal() {
 #[test]
 fn link_view_retry_is_free_for_one_hour_and_close_withdraws_blobs() {
     const LINK: u8 = 9;
-    let mut harness = Harness::new();
-    let submit_link = |harness: &mut Harness, caller, id, action| {
+    let mut harness = InboxTestHarness::new();
+    let submit_link = |harness: &mut InboxTestHarness, caller, id, action| {
         let command = ShareLinkCommand { node: NodeId(1), signed: Some(harness.signed(ALICE)), action };
         harness.apply(caller, id, LedgerRequest::Link(Box::new(command)))
     };
     let [list, blob] = [1, 2].map(|byte| BlobRef { hash: FileHash([byte; 32]), bytes: 10 });
     let image = ImageId([1; 32]);
-    let terms = WrapTerms { owner: user(ALICE), rights: BTreeMap::new(), expires: None, leases_returnable: false };
+    let terms =
+        UnwrappedAccessTerms { owner: user(ALICE), rights: BTreeMap::new(), expires: None, leases_returnable: false };
     let images = vec![(blob, image, terms)];
     let link = NewShareLink {
         id: user(LINK),

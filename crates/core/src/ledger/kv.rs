@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::{
-    CommandRejection, Expectation, KeyValue, KvOperation, KvResult, LedgerError, LedgerTime,
+    KvOperation, KvOperationResult, KvPrecondition, LedgerCommandRejection, LedgerError, LedgerTime, VersionedKeyValue,
 };
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ pub(super) const MAX_KEY_EXPIRIES_PER_ENTRY: usize = 1024;
 
 /// The key-value table. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredTable")]
+#[serde(from = "KvTableSnapshot")]
 pub(super) struct KvTable {
     values: OrdMap<Bytes, VersionedValue>,
     /// Expiry index: keys with a TTL, ordered by expiry time.
@@ -32,16 +32,17 @@ pub(super) struct KvTable {
 
 /// The snapshot representation of the table.
 #[derive(Deserialize)]
-struct StoredTable {
-    #[serde(deserialize_with = "snapshot_serde::map::<snapshot_serde::Key, _, _, _>")]
+#[serde(rename = "StoredTable")]
+struct KvTableSnapshot {
+    #[serde(deserialize_with = "snapshot_serde::map::<snapshot_serde::SnapshotKvKey, _, _, _>")]
     values: OrdMap<Bytes, VersionedValue>,
-    #[serde(deserialize_with = "snapshot_serde::set::<snapshot_serde::DueKey, _, _>")]
+    #[serde(deserialize_with = "snapshot_serde::set::<snapshot_serde::KvExpiryIndexEntry, _, _>")]
     due: OrdSet<(LedgerTime, Bytes)>,
     size_bytes: u64,
 }
 
-impl From<StoredTable> for KvTable {
-    fn from(StoredTable { values, due, size_bytes }: StoredTable) -> KvTable {
+impl From<KvTableSnapshot> for KvTable {
+    fn from(KvTableSnapshot { values, due, size_bytes }: KvTableSnapshot) -> KvTable {
         let due_bytes = due.iter().map(|(_, key)| key.len() as u64).sum();
         KvTable { values, due, size_bytes, due_bytes }
     }
@@ -63,9 +64,9 @@ impl VersionedValue {
         self.expires.is_none_or(|expires| expires > now)
     }
 
-    fn to_key_value(&self, key: &Bytes) -> KeyValue {
+    fn to_key_value(&self, key: &Bytes) -> VersionedKeyValue {
         let VersionedValue { value, create_revision, mod_revision, version, expires } = self.clone();
-        KeyValue { key: key.clone(), value, create_revision, mod_revision, version, expires }
+        VersionedKeyValue { key: key.clone(), value, create_revision, mod_revision, version, expires }
     }
 }
 
@@ -73,7 +74,7 @@ impl VersionedValue {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KvPage {
     /// The keys and values, in order.
-    pub items: Vec<KeyValue>,
+    pub items: Vec<VersionedKeyValue>,
     /// Whether more keys follow the last one.
     pub more: bool,
 }
@@ -85,7 +86,7 @@ impl KvTable {
         operations: &[KvOperation],
         now: LedgerTime,
         revision: u64,
-    ) -> Result<(Vec<KvResult>, bool), CommandRejection> {
+    ) -> Result<(Vec<KvOperationResult>, bool), LedgerCommandRejection> {
         // Take a cheap clone for rollback. A single operation needs none, because it fails before modifying anything.
         let checkpoint = (operations.len() > 1).then(|| self.clone());
         let mut results = Vec::with_capacity(operations.len());
@@ -96,7 +97,7 @@ impl KvTable {
                     if let Some(checkpoint) = checkpoint {
                         *self = checkpoint;
                     }
-                    return Err(CommandRejection { operation: index as u32, why: reason });
+                    return Err(LedgerCommandRejection { operation: index as u32, why: reason });
                 }
             }
         }
@@ -109,12 +110,12 @@ impl KvTable {
         operation: &KvOperation,
         now: LedgerTime,
         revision: u64,
-    ) -> Result<KvResult, LedgerError> {
+    ) -> Result<KvOperationResult, LedgerError> {
         match operation {
             KvOperation::Put { key, value, expires_in_ms } => {
                 let expires = expires_in_ms.map(|ttl_ms| LedgerTime(now.0.saturating_add(ttl_ms)));
                 self.put(key, value.clone(), expires, now, revision);
-                Ok(KvResult::Put)
+                Ok(KvOperationResult::Put)
             }
             KvOperation::Delete { key } => {
                 let existed = self.get_live(key, now).is_some();
@@ -122,19 +123,23 @@ impl KvTable {
                 if existed {
                     self.remove(key);
                 }
-                Ok(KvResult::Deleted(existed))
+                Ok(KvOperationResult::Deleted(existed))
             }
             KvOperation::Require { key, expect } => {
                 let current = self.get_live(key, now);
                 let is_satisfied = match (expect, current) {
-                    (Expectation::Absent, current) => current.is_none(),
+                    (KvPrecondition::Absent, current) => current.is_none(),
                     (_, None) => false,
-                    (Expectation::Present, Some(_)) => true,
-                    (Expectation::ModRevision(expected), Some(value)) => value.mod_revision == *expected,
-                    (Expectation::Value(expected), Some(value)) => value.value == *expected,
+                    (KvPrecondition::Present, Some(_)) => true,
+                    (KvPrecondition::ModRevision(expected), Some(value)) => value.mod_revision == *expected,
+                    (KvPrecondition::Value(expected), Some(value)) => value.value == *expected,
                 };
                 let mod_revision = current.map(|value| value.mod_revision);
-                if is_satisfied { Ok(KvResult::AsExpected) } else { Err(LedgerError::NotAsExpected { mod_revision }) }
+                if is_satisfied {
+                    Ok(KvOperationResult::AsExpected)
+                } else {
+                    Err(LedgerError::NotAsExpected { mod_revision })
+                }
             }
             KvOperation::Add { key, by, floor } => {
                 let current = self.get_live(key, now);
@@ -146,7 +151,7 @@ impl KvTable {
                     return Err(LedgerError::BelowFloor { value, floor });
                 }
                 self.put(key, Bytes::from(sum.to_string()), expires, now, revision);
-                Ok(KvResult::Sum(sum))
+                Ok(KvOperationResult::Sum(sum))
             }
         }
     }
@@ -197,7 +202,7 @@ impl KvTable {
         self.due.get_min().is_some_and(|(expires, _)| *expires <= now)
     }
 
-    pub fn get(&self, key: &[u8], now: LedgerTime) -> Option<KeyValue> {
+    pub fn get(&self, key: &[u8], now: LedgerTime) -> Option<VersionedKeyValue> {
         let (key, value) = self.values.get_key_value(key)?;
         value.is_live(now).then(|| value.to_key_value(key))
     }

@@ -38,9 +38,9 @@ const SKEW_REPORT_DELAY: Duration = Duration::from_secs(1);
 /// One node's view of the members' wall clocks.
 #[derive(Clone, Debug, Default)]
 pub struct MajorityClock {
-    readings: BTreeMap<MemberId, Reading>,
+    readings: BTreeMap<MemberId, PeerClockReading>,
     /// The last cluster time computed from a majority of readings.
-    last_quorum_reading: Option<Reading>,
+    last_quorum_reading: Option<PeerClockReading>,
     /// The last cluster time returned.
     last_returned: UnixMillis,
     /// Members with skewed clocks, and when the skew was first observed.
@@ -49,12 +49,12 @@ pub struct MajorityClock {
 
 /// A wall-clock reading and the local monotonic time at which it was received.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
+struct PeerClockReading {
     wall_time: UnixMillis,
     received_at: MonotonicTime,
 }
 
-impl Reading {
+impl PeerClockReading {
     /// Extrapolates the reading to `now`, assuming that the clock has not been adjusted.
     fn extrapolate(self, now: MonotonicTime) -> UnixMillis {
         UnixMillis(self.wall_time.0.saturating_add(now.since(self.received_at).as_millis() as u64))
@@ -64,20 +64,20 @@ impl Reading {
 impl MajorityClock {
     /// Records a member's wall-clock reading. The local clock is recorded the same way.
     pub fn observe(&mut self, member: MemberId, wall_time: UnixMillis, received_at: MonotonicTime) {
-        self.readings.insert(member, Reading { wall_time, received_at });
+        self.readings.insert(member, PeerClockReading { wall_time, received_at });
     }
 
     /// Returns the current cluster time, or `None` if there have not yet been readings from a majority since startup.
-    /// If the majority is lost later, the time advances with the local monotonic clock. `last_applied` is the timestamp of
+    /// If the majority is lost later, the time advances with the local monotonic clock. `last_applied_timestamp` is the timestamp of
     /// the last applied entry.
     pub fn cluster_time(
         &mut self,
         now: MonotonicTime,
         voters: &BTreeSet<MemberId>,
-        last_applied: UnixMillis,
+        last_applied_timestamp: UnixMillis,
     ) -> Option<UnixMillis> {
         self.readings.retain(|_, reading| now.since(reading.received_at) < READING_TTL);
-        let floor = self.last_returned.max(last_applied);
+        let floor = self.last_returned.max(last_applied_timestamp);
         let expected = self
             .last_quorum_reading
             .map_or(floor, |last_quorum_reading| last_quorum_reading.extrapolate(now).max(floor));
@@ -96,7 +96,8 @@ impl MajorityClock {
         }
         let quorum_time = clocks[quorum.min(clocks.len()) - 1];
         let time = if is_far_behind(quorum_time, floor) { quorum_time } else { quorum_time.max(floor) };
-        (self.last_quorum_reading, self.last_returned) = (Some(Reading { wall_time: time, received_at: now }), time);
+        (self.last_quorum_reading, self.last_returned) =
+            (Some(PeerClockReading { wall_time: time, received_at: now }), time);
         Some(time)
     }
 
@@ -104,7 +105,8 @@ impl MajorityClock {
     /// hysteresis, a skewed clock clears only at half the threshold, so that a borderline clock is not reported
     /// repeatedly.
     pub fn skewed_clocks(&mut self, now: MonotonicTime, time: UnixMillis) -> Vec<ClockSkew> {
-        let ahead_ms = |reading: &Reading| reading.extrapolate(now).0.checked_signed_diff(time.0).unwrap_or(i64::MAX);
+        let ahead_ms =
+            |reading: &PeerClockReading| reading.extrapolate(now).0.checked_signed_diff(time.0).unwrap_or(i64::MAX);
         let threshold =
             |member: &MemberId| if self.skewed_since.contains_key(member) { MAX_SKEW_MS / 2 } else { MAX_SKEW_MS };
         let offsets = self.readings.iter().map(|(member, reading)| (*member, ahead_ms(reading)));

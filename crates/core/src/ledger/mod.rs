@@ -37,26 +37,28 @@ pub use self::inbox::{InboxRecord, InboxTable};
 pub use self::kv::{KvPage, MAX_PAGE_BYTES};
 pub use self::majority_clock::MajorityClock;
 pub use self::share_links::{ShareLinkRecord, ShareLinkTable};
-pub use self::withdrawals::Withdrawals;
+pub use self::withdrawals::WithdrawnBlobTable;
 
 use self::dedup::{DedupLookup, DedupTable, UNRECORDED_DEDUP_TTL_MS};
-use self::images::{AppliedCommand, ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
+use self::images::{AppliedCommandOutput, ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
 use self::inbox::InboxCommandContext;
 use self::kv::KvTable;
-pub use self::users::KeyResets;
+pub use self::users::UserKeyResetTable;
 use image_cloud_base::id::{ImageId, UserId, UserKeyId};
 use image_cloud_base::protocol::backup::RecordCounts;
 use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::inbox::{InboxAction, InboxCommand, InboxItemState, InboxOutcome};
 use image_cloud_base::protocol::ledger::{
-    Caller, CommandOutput, CommandRejection, CommandResult, KeyValue, KvChange, KvOperation, LedgerError,
-    LedgerRequest, LedgerTime, WriteCommand,
+    CommandCaller, CommandOutput, CommandResult, KvChange, KvOperation, LedgerCommandRejection, LedgerError,
+    LedgerRequest, LedgerTime, LedgerWriteCommand, VersionedKeyValue,
 };
-use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, ImageCommand, ImageRecord, WrapTerms};
+use image_cloud_base::protocol::rights::{
+    ImageAuditEntry, ImageRightsAction, ImageRightsCommand, ImageRightsRecord, UnwrappedAccessTerms,
+};
 use image_cloud_base::protocol::share_links::{
     MAX_IMAGES_PER_LINK, MAX_LINK_TTL_MS, MAX_OPEN_LINKS, ShareLinkAction, ShareLinkCommand, VIEW_TTL_MS,
 };
-use image_cloud_base::protocol::user::{InvitationId, SignatureInfo, UnixMillis, User};
+use image_cloud_base::protocol::user::{InvitationId, SignatureKeyAndTime, UnixMillis, User};
 
 use self::users::UserTable;
 
@@ -97,7 +99,7 @@ pub struct Ledger {
     links: ShareLinkTable,
     /// Serialized separately, from cluster version 9.
     #[serde(skip)]
-    withdrawals: Withdrawals,
+    withdrawals: WithdrawnBlobTable,
 }
 
 impl Ledger {
@@ -120,7 +122,7 @@ impl Ledger {
 
     /// Returns one change per key that the write modified. Must be called immediately after the write is applied,
     /// because it reads the current values.
-    pub fn changes(&self, write: &WriteCommand, result: &CommandResult) -> Vec<KvChange> {
+    pub fn changes(&self, write: &LedgerWriteCommand, result: &CommandResult) -> Vec<KvChange> {
         let Ok(results) = result.kv() else { return Vec::new() };
         let mutations = write.operations().iter().zip(results).filter(|(_, result)| result.is_mutation());
         let keys: BTreeSet<&Bytes> = mutations.map(|(operation, _)| operation.key()).collect();
@@ -131,8 +133,8 @@ impl Ledger {
 
     /// Applies a write atomically at log index `commit`. A duplicate request ID returns the original result and changes
     /// nothing.
-    pub fn apply(&mut self, commit: u64, write: &WriteCommand) -> CommandResult {
-        let reject = |reason| Err(CommandRejection { operation: 0, why: reason });
+    pub fn apply(&mut self, commit: u64, write: &LedgerWriteCommand) -> CommandResult {
+        let reject = |reason| Err(LedgerCommandRejection { operation: 0, why: reason });
         let (commit, outcome) = match &write.request {
             LedgerRequest::Kv(operations) => return self.apply_operations(commit, write, operations),
             LedgerRequest::User { signed, command } => {
@@ -152,12 +154,17 @@ impl Ledger {
         CommandResult { commit, revision: self.revision, outcome }
     }
 
-    fn apply_operations(&mut self, commit: u64, write: &WriteCommand, operations: &[KvOperation]) -> CommandResult {
+    fn apply_operations(
+        &mut self,
+        commit: u64,
+        write: &LedgerWriteCommand,
+        operations: &[KvOperation],
+    ) -> CommandResult {
         let fingerprint = dedup::kv_fingerprint(operations);
         match self.answers.lookup(write.caller, write.id, fingerprint) {
             DedupLookup::Hit(result) => return result,
             DedupLookup::IdReused => {
-                let outcome = Err(CommandRejection { operation: 0, why: LedgerError::IdReused });
+                let outcome = Err(LedgerCommandRejection { operation: 0, why: LedgerError::IdReused });
                 return CommandResult { commit, revision: self.revision, outcome };
             }
             DedupLookup::Miss => {}
@@ -176,10 +183,13 @@ impl Ledger {
     /// Applies an image command. A rejection for an expired signature or an unauthorized user is not cached, so the
     /// caller can sign the request again. Every other command is evaluated once, and a delayed duplicate gets the
     /// cached result, except that a rejected view is reevaluated.
-    fn apply_image(&mut self, commit: u64, write: &WriteCommand, command: &ImageCommand) -> CommandResult {
+    fn apply_image(&mut self, commit: u64, write: &LedgerWriteCommand, command: &ImageRightsCommand) -> CommandResult {
         let revision = self.revision;
-        let reject =
-            |reason| CommandResult { commit, revision, outcome: Err(CommandRejection { operation: 0, why: reason }) };
+        let reject = |reason| CommandResult {
+            commit,
+            revision,
+            outcome: Err(LedgerCommandRejection { operation: 0, why: reason }),
+        };
         let caller = match self.users.authenticate(write.caller, command.signed, self.entry_date) {
             Ok(caller) => caller,
             Err(reason) => return reject(reason),
@@ -200,7 +210,7 @@ impl Ledger {
             Err(reason) => *reason == LedgerError::IdReused,
         };
         let result = match applied {
-            Ok(AppliedCommand { commit, output, .. }) => {
+            Ok(AppliedCommandOutput { commit, output, .. }) => {
                 CommandResult { commit, revision, outcome: Ok(CommandOutput::Image(output)) }
             }
             Err(reason) => reject(reason),
@@ -214,7 +224,7 @@ impl Ledger {
     fn apply_inbox(
         &mut self,
         commit: u64,
-        write: &WriteCommand,
+        write: &LedgerWriteCommand,
         command: &InboxCommand,
     ) -> Result<InboxOutcome, LedgerError> {
         let caller = self.users.authenticate(write.caller, command.signed, self.entry_date)?;
@@ -255,14 +265,14 @@ impl Ledger {
     fn apply_link(
         &mut self,
         commit: u64,
-        write: &WriteCommand,
+        write: &LedgerWriteCommand,
         command: &ShareLinkCommand,
     ) -> Result<(u64, CommandOutput), LedgerError> {
         let (id, max_timestamp, entry_timestamp, node) = (write.id, self.latest_date, self.entry_date, command.node);
         let item_result =
             |number, state| Ok((commit, CommandOutput::Letter(InboxOutcome { letter: Some((number, state)) })));
         if let ShareLinkAction::View { image } = command.action {
-            let Caller::User(caller) = write.caller else { return Err(LedgerError::NoSuchLink) };
+            let CommandCaller::User(caller) = write.caller else { return Err(LedgerError::NoSuchLink) };
             let link = self.active_link(caller).filter(|link| link.pictures.contains_key(&image));
             let owner = link.ok_or(LedgerError::NoSuchLink)?.owner;
             // Link holders are untrusted and must not exhaust the owner's quota for all other recipients.
@@ -281,10 +291,10 @@ impl Ledger {
             {
                 return Err(LedgerError::ViewOver);
             }
-            let signed = SignatureInfo { key: UserKeyId([0; 8]), at: entry_timestamp };
-            let command = ImageCommand { image, terms: None, node, signed, action: ImageAction::View };
+            let signed = SignatureKeyAndTime { key: UserKeyId([0; 8]), at: entry_timestamp };
+            let command = ImageRightsCommand { image, terms: None, node, signed, action: ImageRightsAction::View };
             let context = ImageCommandContext { commit, caller, id, command: &command, max_timestamp, entry_timestamp };
-            let AppliedCommand { commit, output, .. } = self.images.apply(&context, |_| false)?;
+            let AppliedCommandOutput { commit, output, .. } = self.images.apply(&context, |_| false)?;
             return Ok((commit, CommandOutput::Image(output)));
         }
         let signed = command.signed.ok_or(LedgerError::UnknownCaller)?;
@@ -322,8 +332,9 @@ impl Ledger {
                 // Grant the views atomically, on a cheap clone of the table.
                 let mut images = self.images.clone();
                 for (_, image, terms) in &link.pictures {
-                    let action = ImageAction::SetQuota { user: link.id, left: link.views };
-                    let command = ImageCommand { image: *image, terms: Some(terms.clone()), node, signed, action };
+                    let action = ImageRightsAction::SetQuota { user: link.id, left: link.views };
+                    let command =
+                        ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action };
                     let context =
                         ImageCommandContext { commit, caller, id, command: &command, max_timestamp, entry_timestamp };
                     images.apply(&context, |user| user == link.id)?;
@@ -367,12 +378,12 @@ impl Ledger {
         &self.links
     }
 
-    pub fn resets(&self) -> &KeyResets {
+    pub fn resets(&self) -> &UserKeyResetTable {
         &self.users.resets
     }
 
     /// Attaches the key resets, which a snapshot stores separately.
-    pub fn with_resets(mut self, resets: KeyResets) -> Ledger {
+    pub fn with_resets(mut self, resets: UserKeyResetTable) -> Ledger {
         self.users.resets = resets;
         self
     }
@@ -388,12 +399,12 @@ impl Ledger {
         Ledger { links, ..self }
     }
 
-    pub fn withdrawals(&self) -> &Withdrawals {
+    pub fn withdrawals(&self) -> &WithdrawnBlobTable {
         &self.withdrawals
     }
 
     /// Attaches the withdrawals, which a snapshot stores separately.
-    pub fn with_withdrawals(self, withdrawals: Withdrawals) -> Ledger {
+    pub fn with_withdrawals(self, withdrawals: WithdrawnBlobTable) -> Ledger {
         Ledger { withdrawals, ..self }
     }
 
@@ -422,7 +433,7 @@ impl Ledger {
     }
 
     /// Returns the entry for `key`, unless it is missing or expired.
-    pub fn get(&self, key: &[u8]) -> Option<KeyValue> {
+    pub fn get(&self, key: &[u8]) -> Option<VersionedKeyValue> {
         self.table.get(key, self.stamp)
     }
 
@@ -460,9 +471,9 @@ impl Ledger {
     pub fn effective_rights(
         &self,
         image: ImageId,
-        terms: &WrapTerms,
+        terms: &UnwrappedAccessTerms,
         caller: UserId,
-    ) -> Result<ImageRecord, LedgerError> {
+    ) -> Result<ImageRightsRecord, LedgerError> {
         self.images.effective_rights(image, terms, caller, self.latest_date)
     }
 
@@ -477,17 +488,17 @@ impl Ledger {
     }
 
     /// Returns an image's record, whose rights supersede those in the wrap.
-    pub fn image(&self, image: ImageId) -> Option<ImageRecord> {
+    pub fn image(&self, image: ImageId) -> Option<ImageRightsRecord> {
         self.images.get(image)
     }
 
     /// Lists an owner's image records in ID order, starting after `after`.
-    pub fn images_of(&self, owner: UserId, after: Option<ImageId>, limit: usize) -> Vec<(ImageId, ImageRecord)> {
+    pub fn images_of(&self, owner: UserId, after: Option<ImageId>, limit: usize) -> Vec<(ImageId, ImageRightsRecord)> {
         self.images.owned_by(owner, after, limit)
     }
 
     /// Lists an image's audit entries, starting after entry number `after`.
-    pub fn audit(&self, image: ImageId, after: u64, limit: usize) -> Vec<AuditEntry> {
+    pub fn audit(&self, image: ImageId, after: u64, limit: usize) -> Vec<ImageAuditEntry> {
         self.images.audit(image, after, limit)
     }
 
@@ -537,7 +548,7 @@ impl Ledger {
 
     /// Whether the write can be applied under a size limit of `limit` bytes. A full ledger still accepts pure deletions
     /// and duplicates of applied writes.
-    pub fn has_capacity_for(&self, write: &WriteCommand, limit: u64) -> bool {
+    pub fn has_capacity_for(&self, write: &LedgerWriteCommand, limit: u64) -> bool {
         let fits = self.footprint_bytes() + write.size_bytes() as u64 <= limit;
         // Removing a right needs space only if the image has no record yet, because the command must then create one.
         let is_shrinking = match &write.request {
@@ -550,19 +561,19 @@ impl Ledger {
     }
 
     /// Whether the write's result is already known, so that applying it changes nothing.
-    pub fn is_duplicate(&self, write: &WriteCommand) -> bool {
+    pub fn is_duplicate(&self, write: &LedgerWriteCommand) -> bool {
         match &write.request {
             LedgerRequest::Kv(operations) => !matches!(
                 self.answers.lookup(write.caller, write.id, dedup::kv_fingerprint(operations)),
                 DedupLookup::Miss
             ),
             LedgerRequest::Image(command) => match write.caller {
-                Caller::User(user) => {
+                CommandCaller::User(user) => {
                     let fingerprint = dedup::image_fingerprint(command);
                     let lookup = self.without_trace.lookup(write.caller, write.id, fingerprint);
                     !matches!(lookup, DedupLookup::Miss) || self.images.is_no_op(user, write.id, command)
                 }
-                Caller::Anyone | Caller::Administrator => false,
+                CommandCaller::Anyone | CommandCaller::Administrator => false,
             },
             LedgerRequest::User { .. } | LedgerRequest::Letter(_) | LedgerRequest::Link(_) => false,
         }

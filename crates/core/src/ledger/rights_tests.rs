@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use image_cloud_base::id::{NodeId, RequestId, UserKeyId};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::Caller;
+use image_cloud_base::protocol::ledger::CommandCaller;
 use image_cloud_base::protocol::rights::{
-    ImageAction, ImageOutcome, MAX_RIGHTS, MAX_VIEWS, Right, WrapTerms, genesis_link,
+    ImageRightsAction, ImageRightsOutcome, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms, ViewBalance, genesis_link,
 };
 use image_cloud_base::protocol::user::{
-    Admission, InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, SignatureInfo, UserCommand, UserKeys,
+    InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand,
+    UserPublicKeys,
 };
 use proptest::prelude::*;
 
@@ -19,8 +20,8 @@ use super::*;
 const NOW: u64 = 1_700_000_000_000;
 const IMAGE: ImageId = ImageId([9; 32]);
 
-fn keys(number: u8) -> UserKeys {
-    UserKeys { signing: PublicKey([number; 32]), agreement: PublicKey([number + 100; 32]) }
+fn keys(number: u8) -> UserPublicKeys {
+    UserPublicKeys { signing: PublicKey([number; 32]), agreement: PublicKey([number + 100; 32]) }
 }
 
 fn user(number: u8) -> UserId {
@@ -32,27 +33,27 @@ const BOB: u8 = 2;
 const CAROL: u8 = 3;
 const MALLORY: u8 = 4;
 
-struct Harness {
+struct RightsTestHarness {
     ledger: Ledger,
     commit: u64,
     now: u64,
-    terms: WrapTerms,
+    terms: UnwrappedAccessTerms,
 }
 
-impl Harness {
+impl RightsTestHarness {
     /// Sets up an image that Alice sealed with 3 views for Bob and 1 for Carol.
-    fn new(expires: Option<u64>) -> Harness {
+    fn new(expires: Option<u64>) -> RightsTestHarness {
         let rights = BTreeMap::from([(user(BOB), 3), (user(CAROL), 1)]);
         let expires = expires.map(UnixMillis);
-        let terms = WrapTerms { owner: user(ALICE), rights, expires, leases_returnable: false };
-        let mut harness = Harness { ledger: Ledger::default(), commit: 0, now: NOW, terms };
+        let terms = UnwrappedAccessTerms { owner: user(ALICE), rights, expires, leases_returnable: false };
+        let mut harness = RightsTestHarness { ledger: Ledger::default(), commit: 0, now: NOW, terms };
         for (number, name) in [(ALICE, "alice"), (BOB, "bob"), (CAROL, "carol"), (MALLORY, "mallory")] {
-            assert_eq!(harness.register(number, name, Admission::Open), Ok(()));
+            assert_eq!(harness.register(number, name, RegistrationAuthorization::Open), Ok(()));
         }
         harness
     }
 
-    fn apply(&mut self, write: &WriteCommand) -> CommandResult {
+    fn apply(&mut self, write: &LedgerWriteCommand) -> CommandResult {
         self.commit += 1;
         self.ledger.advance(LedgerTime(self.now), UnixMillis(self.now));
         self.ledger.apply(self.commit, write)
@@ -60,38 +61,43 @@ impl Harness {
 
     fn user_command(
         &mut self,
-        caller: Caller,
-        signed: Option<SignatureInfo>,
-        command: UserCommand,
+        caller: CommandCaller,
+        signed: Option<SignatureKeyAndTime>,
+        command: UserAccountCommand,
     ) -> Result<(), LedgerError> {
         let request = LedgerRequest::User { signed, command };
         let id = RequestId(u128::from(self.commit + 1).to_be_bytes());
-        self.apply(&WriteCommand { caller, id, request }).outcome.map(|_| ()).map_err(|error| error.why)
+        self.apply(&LedgerWriteCommand { caller, id, request }).outcome.map(|_| ()).map_err(|error| error.why)
     }
 
-    fn register(&mut self, number: u8, name: &str, admission: Admission) -> Result<(), LedgerError> {
+    fn register(&mut self, number: u8, name: &str, admission: RegistrationAuthorization) -> Result<(), LedgerError> {
         let (keys, signed) = (keys(number), self.signed(number));
-        let command = UserCommand::Register { name: name.to_owned(), keys, admission };
-        self.user_command(Caller::User(keys.user()), Some(signed), command)
+        let command = UserAccountCommand::Register { name: name.to_owned(), keys, admission };
+        self.user_command(CommandCaller::User(keys.user()), Some(signed), command)
     }
 
-    fn signed(&self, number: u8) -> SignatureInfo {
-        SignatureInfo { key: keys(number).id(), at: UnixMillis(self.now) }
+    fn signed(&self, number: u8) -> SignatureKeyAndTime {
+        SignatureKeyAndTime { key: keys(number).id(), at: UnixMillis(self.now) }
     }
 
-    fn write(&self, caller: u8, id: u128, action: ImageAction) -> WriteCommand {
+    fn write(&self, caller: u8, id: u128, action: ImageRightsAction) -> LedgerWriteCommand {
         let terms = Some(self.terms.clone());
-        let command = ImageCommand { image: IMAGE, terms, node: NodeId(1), signed: self.signed(caller), action };
+        let command = ImageRightsCommand { image: IMAGE, terms, node: NodeId(1), signed: self.signed(caller), action };
         let request = LedgerRequest::Image(Box::new(command));
-        WriteCommand { caller: Caller::User(user(caller)), id: RequestId(id.to_be_bytes()), request }
+        LedgerWriteCommand { caller: CommandCaller::User(user(caller)), id: RequestId(id.to_be_bytes()), request }
     }
 
-    fn submit_with_id(&mut self, caller: u8, id: u128, action: ImageAction) -> Result<ImageOutcome, LedgerError> {
+    fn submit_with_id(
+        &mut self,
+        caller: u8,
+        id: u128,
+        action: ImageRightsAction,
+    ) -> Result<ImageRightsOutcome, LedgerError> {
         let write = self.write(caller, id, action);
         self.outcome(&write)
     }
 
-    fn outcome(&mut self, write: &WriteCommand) -> Result<ImageOutcome, LedgerError> {
+    fn outcome(&mut self, write: &LedgerWriteCommand) -> Result<ImageRightsOutcome, LedgerError> {
         match self.apply(write).outcome {
             Ok(CommandOutput::Image(output)) => Ok(output),
             Ok(other) => panic!("{other:?}"),
@@ -99,7 +105,7 @@ impl Harness {
         }
     }
 
-    fn submit(&mut self, caller: u8, action: ImageAction) -> Result<ImageOutcome, LedgerError> {
+    fn submit(&mut self, caller: u8, action: ImageRightsAction) -> Result<ImageRightsOutcome, LedgerError> {
         let id = 1_000_000 + u128::from(self.commit);
         self.submit_with_id(caller, id, action)
     }
@@ -125,39 +131,42 @@ impl Harness {
 
 #[test]
 fn exactly_the_granted_views_are_spent() {
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     for left in [2, 1, 0] {
-        let right = harness.submit(BOB, ImageAction::View).unwrap().right.unwrap();
+        let right = harness.submit(BOB, ImageRightsAction::View).unwrap().right.unwrap();
         assert_eq!((right.left, right.granted), (left, 3));
     }
-    assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::NoneLeft));
-    assert_eq!(harness.submit(ALICE, ImageAction::Grant { user: user(BOB), views: 1 }).unwrap().right.unwrap().left, 1);
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
-    assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::NoneLeft));
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::NoneLeft));
+    assert_eq!(
+        harness.submit(ALICE, ImageRightsAction::Grant { user: user(BOB), views: 1 }).unwrap().right.unwrap().left,
+        1
+    );
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::NoneLeft));
     harness.assert_invariants();
 }
 
 #[test]
 fn retry_spends_no_view_while_record_exists() {
-    let mut harness = Harness::new(None);
-    let first = harness.submit_with_id(BOB, 7, ImageAction::View).unwrap();
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
+    let mut harness = RightsTestHarness::new(None);
+    let first = harness.submit_with_id(BOB, 7, ImageRightsAction::View).unwrap();
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
     harness.now += 365 * 24 * 3_600_000;
     assert_eq!(
-        harness.submit_with_id(BOB, 7, ImageAction::View),
+        harness.submit_with_id(BOB, 7, ImageRightsAction::View),
         Ok(first),
         "the same request, signed again a year later"
     );
     assert_eq!(harness.views_left(BOB), 1);
-    assert_eq!(harness.submit_with_id(BOB, 7, ImageAction::Burn), Err(LedgerError::IdReused));
-    assert!(harness.submit_with_id(CAROL, 7, ImageAction::View).is_ok(), "request IDs are scoped per user");
+    assert_eq!(harness.submit_with_id(BOB, 7, ImageRightsAction::Burn), Err(LedgerError::IdReused));
+    assert!(harness.submit_with_id(CAROL, 7, ImageRightsAction::View).is_ok(), "request IDs are scoped per user");
     harness.assert_invariants();
 }
 
 #[test]
 fn request_outside_signature_window_is_rejected() {
-    let mut harness = Harness::new(None);
-    let view = harness.write(BOB, 7, ImageAction::View);
+    let mut harness = RightsTestHarness::new(None);
+    let view = harness.write(BOB, 7, ImageRightsAction::View);
     harness.now += MAX_SIGNATURE_SKEW_MS;
     assert!(harness.outcome(&view).is_ok());
     harness.now += 1;
@@ -173,57 +182,63 @@ fn request_outside_signature_window_is_rejected() {
 
 #[test]
 fn past_clock_skew_does_not_lock_users_out() {
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     harness.now += 24 * 3_600_000;
     harness.ledger.advance(LedgerTime(0), UnixMillis(harness.now));
     harness.now = NOW + 5;
-    assert!(harness.submit(BOB, ImageAction::View).is_ok(), "the next leader's clock is correct");
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok(), "the next leader's clock is correct");
 }
 
 #[test]
 fn rotated_keys_and_expelled_users_are_rejected() {
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     let signed = Some(harness.signed(BOB));
-    let old_view = harness.write(BOB, 7, ImageAction::View);
+    let old_view = harness.write(BOB, 7, ImageRightsAction::View);
     assert!(harness.outcome(&old_view).is_ok());
-    assert_eq!(harness.user_command(Caller::User(user(BOB)), signed, UserCommand::Rotate { to: keys(50) }), Ok(()));
+    assert_eq!(
+        harness.user_command(CommandCaller::User(user(BOB)), signed, UserAccountCommand::Rotate { to: keys(50) }),
+        Ok(())
+    );
     assert_eq!(harness.outcome(&old_view), Err(LedgerError::KeyReplaced), "the cached result is not returned either");
     let LedgerRequest::Image(mut command) = old_view.request.clone() else { unreachable!() };
     command.signed.key = keys(50).id();
     assert!(
-        harness.outcome(&WriteCommand { request: LedgerRequest::Image(command), ..old_view }).is_ok(),
+        harness.outcome(&LedgerWriteCommand { request: LedgerRequest::Image(command), ..old_view }).is_ok(),
         "the user ID is unchanged"
     );
     assert_eq!(harness.ledger.user(user(BOB)).unwrap().keys, keys(50));
 
-    let expel = UserCommand::Expel { user: user(CAROL) };
+    let expel = UserAccountCommand::Expel { user: user(CAROL) };
     assert!(
-        harness.user_command(Caller::User(user(ALICE)), signed, expel.clone()).is_err(),
+        harness.user_command(CommandCaller::User(user(ALICE)), signed, expel.clone()).is_err(),
         "only an administrator may expel users"
     );
-    assert_eq!(harness.user_command(Caller::Administrator, None, expel), Ok(()));
-    assert_eq!(harness.submit(CAROL, ImageAction::View), Err(LedgerError::UserExpelled));
-    let grant = ImageAction::Grant { user: user(CAROL), views: 1 };
+    assert_eq!(harness.user_command(CommandCaller::Administrator, None, expel), Ok(()));
+    assert_eq!(harness.submit(CAROL, ImageRightsAction::View), Err(LedgerError::UserExpelled));
+    let grant = ImageRightsAction::Grant { user: user(CAROL), views: 1 };
     assert_eq!(harness.submit(ALICE, grant), Err(LedgerError::NoSuchUser));
 }
 
 #[test]
 fn rejected_commands_create_no_record() {
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     let before = harness.ledger.clone();
     for action in [
-        ImageAction::View,
-        ImageAction::Burn,
-        ImageAction::Revoke { user: user(BOB) },
-        ImageAction::Grant { user: user(MALLORY), views: 5 },
-        ImageAction::Expire { at: None },
-        ImageAction::Lease { views: 1, for_ms: 1 },
+        ImageRightsAction::View,
+        ImageRightsAction::Burn,
+        ImageRightsAction::Revoke { user: user(BOB) },
+        ImageRightsAction::Grant { user: user(MALLORY), views: 5 },
+        ImageRightsAction::Expire { at: None },
+        ImageRightsAction::Lease { views: 1, for_ms: 1 },
     ] {
         assert_eq!(harness.submit(MALLORY, action), Err(LedgerError::NoRight), "{action:?}");
     }
-    assert_eq!(harness.submit(BOB, ImageAction::Grant { user: user(BOB), views: 5 }), Err(LedgerError::NotTheOwner));
     assert_eq!(
-        harness.submit(BOB, ImageAction::Lease { views: 4, for_ms: 1 }),
+        harness.submit(BOB, ImageRightsAction::Grant { user: user(BOB), views: 5 }),
+        Err(LedgerError::NotTheOwner)
+    );
+    assert_eq!(
+        harness.submit(BOB, ImageRightsAction::Lease { views: 4, for_ms: 1 }),
         Err(LedgerError::NotSoMany { left: 3 })
     );
     assert_eq!(harness.ledger.images, before.images);
@@ -232,25 +247,27 @@ fn rejected_commands_create_no_record() {
 /// Repeating a command does not grow the ledger. A full ledger still allows rights to be removed.
 #[test]
 fn no_op_commands_are_not_recorded() {
-    let mut harness = Harness::new(None);
-    assert!(harness.submit(BOB, ImageAction::Burn).is_ok());
+    let mut harness = RightsTestHarness::new(None);
+    assert!(harness.submit(BOB, ImageRightsAction::Burn).is_ok());
     let before = harness.ledger.images.clone();
     for _ in 0..10 {
-        assert!(harness.submit(BOB, ImageAction::Burn).is_ok(), "nothing is left to burn");
-        assert!(harness.submit(ALICE, ImageAction::Expire { at: None }).is_ok());
-        assert!(harness.submit(ALICE, ImageAction::AllowReturns { allowed: false }).is_ok());
-        assert!(harness.submit(ALICE, ImageAction::SetQuota { user: user(CAROL), left: 1 }).is_ok());
+        assert!(harness.submit(BOB, ImageRightsAction::Burn).is_ok(), "nothing is left to burn");
+        assert!(harness.submit(ALICE, ImageRightsAction::Expire { at: None }).is_ok());
+        assert!(harness.submit(ALICE, ImageRightsAction::AllowReturns { allowed: false }).is_ok());
+        assert!(harness.submit(ALICE, ImageRightsAction::SetQuota { user: user(CAROL), left: 1 }).is_ok());
     }
     assert_eq!(harness.ledger.images, before);
-    let revoke = harness.write(ALICE, 1, ImageAction::Revoke { user: user(CAROL) });
-    let view = harness.write(CAROL, 2, ImageAction::View);
+    let revoke = harness.write(ALICE, 1, ImageRightsAction::Revoke { user: user(CAROL) });
+    let view = harness.write(CAROL, 2, ImageRightsAction::View);
     assert!(harness.ledger.has_capacity_for(&revoke, 0) && !harness.ledger.has_capacity_for(&view, 0));
     assert!(harness.outcome(&view).is_ok());
     assert!(harness.ledger.has_capacity_for(&view, 0), "a duplicate needs no space");
-    let owner_view = harness.write(ALICE, 3, ImageAction::View);
+    let owner_view = harness.write(ALICE, 3, ImageRightsAction::View);
     assert!(harness.ledger.has_capacity_for(&owner_view, 0), "an owner's view needs no space");
     assert!(
-        !harness.ledger.has_capacity_for(&harness.write(ALICE, 4, ImageAction::Expire { at: Some(UnixMillis(1)) }), 0)
+        !harness
+            .ledger
+            .has_capacity_for(&harness.write(ALICE, 4, ImageRightsAction::Expire { at: Some(UnixMillis(1)) }), 0)
     );
 }
 
@@ -258,20 +275,20 @@ fn no_op_commands_are_not_recorded() {
 /// current leader's timestamp.
 #[test]
 fn lease_and_audit_entry_use_log_entry_timestamp() {
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     harness.ledger.advance(LedgerTime(0), UnixMillis(NOW + 70 * 365 * 24 * 3_600_000));
-    let lease = harness.submit(BOB, ImageAction::Lease { views: 1, for_ms: 1_000 }).unwrap();
+    let lease = harness.submit(BOB, ImageRightsAction::Lease { views: 1, for_ms: 1_000 }).unwrap();
     assert_eq!(lease.until, Some(UnixMillis(NOW + 1_000)));
     assert_eq!(harness.ledger.audit(IMAGE, 0, 1)[0].at, UnixMillis(NOW));
 }
 
 #[test]
 fn owner_views_are_not_counted() {
-    let mut harness = Harness::new(Some(NOW + 10));
+    let mut harness = RightsTestHarness::new(Some(NOW + 10));
     harness.now += 100;
     assert_eq!(
-        harness.submit(ALICE, ImageAction::View),
-        Ok(ImageOutcome { right: None, until: None }),
+        harness.submit(ALICE, ImageRightsAction::View),
+        Ok(ImageRightsOutcome { right: None, until: None }),
         "the owner can view an expired image"
     );
     assert!(harness.ledger.image(IMAGE).is_none());
@@ -279,42 +296,42 @@ fn owner_views_are_not_counted() {
 
 #[test]
 fn revocation_lasts_until_next_grant() {
-    let mut harness = Harness::new(None);
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
-    let right = harness.submit(ALICE, ImageAction::Revoke { user: user(BOB) }).unwrap().right.unwrap();
+    let mut harness = RightsTestHarness::new(None);
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
+    let right = harness.submit(ALICE, ImageRightsAction::Revoke { user: user(BOB) }).unwrap().right.unwrap();
     assert_eq!((right.left, right.revoked, right.spent), (0, 2, 1));
-    assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::RightRevoked));
-    assert_eq!(harness.submit(ALICE, ImageAction::Revoke { user: user(MALLORY) }), Err(LedgerError::NotNamed));
-    assert!(harness.submit(ALICE, ImageAction::SetQuota { user: user(BOB), left: 1 }).is_ok());
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
-    assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::NoneLeft));
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::RightRevoked));
+    assert_eq!(harness.submit(ALICE, ImageRightsAction::Revoke { user: user(MALLORY) }), Err(LedgerError::NotNamed));
+    assert!(harness.submit(ALICE, ImageRightsAction::SetQuota { user: user(BOB), left: 1 }).is_ok());
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::NoneLeft));
     harness.assert_invariants();
 }
 
 #[test]
 fn rights_and_views_have_limits() {
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     for views in [MAX_VIEWS, u64::MAX] {
         assert_eq!(
-            harness.submit(ALICE, ImageAction::Grant { user: user(BOB), views }),
+            harness.submit(ALICE, ImageRightsAction::Grant { user: user(BOB), views }),
             Err(LedgerError::TooManyViews)
         );
         let left = views.saturating_add(3);
         assert_eq!(
-            harness.submit(ALICE, ImageAction::SetQuota { user: user(BOB), left }),
+            harness.submit(ALICE, ImageRightsAction::SetQuota { user: user(BOB), left }),
             Err(LedgerError::TooManyViews)
         );
     }
     for number in 10..10 + MAX_RIGHTS as u8 - 2 {
-        harness.register(number, &format!("user{number}"), Admission::Open).unwrap();
-        assert!(harness.submit(ALICE, ImageAction::Grant { user: user(number), views: 1 }).is_ok());
+        harness.register(number, &format!("user{number}"), RegistrationAuthorization::Open).unwrap();
+        assert!(harness.submit(ALICE, ImageRightsAction::Grant { user: user(number), views: 1 }).is_ok());
     }
-    let extra_grant = ImageAction::Grant { user: user(MALLORY), views: 1 };
+    let extra_grant = ImageRightsAction::Grant { user: user(MALLORY), views: 1 };
     assert_eq!(harness.submit(ALICE, extra_grant), Err(LedgerError::TooManyRights));
     harness.terms.rights = (0..=MAX_RIGHTS as u8).map(|number| (UserId([number; 32]), 1)).collect();
-    harness.ledger = Harness::new(None).ledger;
+    harness.ledger = RightsTestHarness::new(None).ledger;
     assert_eq!(
-        harness.submit(ALICE, ImageAction::Expire { at: None }),
+        harness.submit(ALICE, ImageRightsAction::Expire { at: None }),
         Err(LedgerError::TooManyRights),
         "a wrap with too many rights"
     );
@@ -323,20 +340,20 @@ fn rights_and_views_have_limits() {
 /// Removing the record must not restore spent views, even if the owner changed the expiry.
 #[test]
 fn expired_image_stays_expired_after_record_removal() {
-    let mut harness = Harness::new(Some(NOW + 1_000_000));
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
-    assert!(harness.submit(ALICE, ImageAction::Expire { at: Some(UnixMillis(NOW + 10)) }).is_ok());
+    let mut harness = RightsTestHarness::new(Some(NOW + 1_000_000));
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
+    assert!(harness.submit(ALICE, ImageRightsAction::Expire { at: Some(UnixMillis(NOW + 10)) }).is_ok());
     harness.now += 20;
-    assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::Expired));
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::Expired));
     assert!(harness.ledger.image(IMAGE).is_some(), "without the record, the wrap would still grant views");
     harness.now = NOW + 1_000_000;
     assert!(harness.ledger.has_expired_images(UnixMillis(harness.now)));
-    assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::Expired));
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::Expired));
     assert!(harness.ledger.image(IMAGE).is_none());
-    let extend = ImageAction::Expire { at: None };
+    let extend = ImageRightsAction::Expire { at: None };
     assert_eq!(harness.submit(ALICE, extend), Err(LedgerError::Expired), "not even the owner can recreate the record");
     assert_eq!(
-        harness.submit(MALLORY, ImageAction::View),
+        harness.submit(MALLORY, ImageRightsAction::View),
         Err(LedgerError::NoRight),
         "the expiry is not revealed to unlisted users"
     );
@@ -344,24 +361,24 @@ fn expired_image_stays_expired_after_record_removal() {
 
 #[test]
 fn record_is_permanent_if_wrap_has_no_expiry() {
-    let mut harness = Harness::new(None);
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
-    assert!(harness.submit(ALICE, ImageAction::Expire { at: Some(UnixMillis(NOW + 10)) }).is_ok());
+    let mut harness = RightsTestHarness::new(None);
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
+    assert!(harness.submit(ALICE, ImageRightsAction::Expire { at: Some(UnixMillis(NOW + 10)) }).is_ok());
     harness.now += 100 * 365 * 24 * 3_600_000;
-    assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::Expired));
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::Expired));
     assert!(harness.ledger.image(IMAGE).is_some());
 }
 
 #[test]
 fn lease_is_charged_up_front_and_returnable_only_if_allowed() {
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     let lease = RequestId(7_u128.to_be_bytes());
-    let receipt = harness.submit_with_id(BOB, 7, ImageAction::Lease { views: 2, for_ms: 1_000 }).unwrap();
+    let receipt = harness.submit_with_id(BOB, 7, ImageRightsAction::Lease { views: 2, for_ms: 1_000 }).unwrap();
     assert_eq!((receipt.right.unwrap().left, receipt.right.unwrap().leased), (1, 2));
     assert_eq!(receipt.until, Some(UnixMillis(harness.now + 1_000)));
-    let return_views = |views| ImageAction::Return { lease, views };
+    let return_views = |views| ImageRightsAction::Return { lease, views };
     assert_eq!(harness.submit(BOB, return_views(1)), Err(LedgerError::NotReturnable));
-    assert!(harness.submit(ALICE, ImageAction::AllowReturns { allowed: true }).is_ok());
+    assert!(harness.submit(ALICE, ImageRightsAction::AllowReturns { allowed: true }).is_ok());
     assert_eq!(harness.submit(CAROL, return_views(1)), Err(LedgerError::NotReturnable), "another user's lease");
     assert!(harness.submit(BOB, return_views(1)).is_ok());
     assert_eq!(harness.submit(BOB, return_views(2)), Err(LedgerError::NotSoMany { left: 1 }));
@@ -370,11 +387,11 @@ fn lease_is_charged_up_front_and_returnable_only_if_allowed() {
     assert_eq!(harness.submit(BOB, return_views(1)), Err(LedgerError::NotReturnable), "an expired lease stays spent");
     harness.assert_invariants();
 
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     harness.terms.leases_returnable = true;
-    assert!(harness.submit_with_id(BOB, 7, ImageAction::Lease { views: 2, for_ms: 1_000 }).is_ok());
+    assert!(harness.submit_with_id(BOB, 7, ImageRightsAction::Lease { views: 2, for_ms: 1_000 }).is_ok());
     assert!(harness.submit(BOB, return_views(1)).is_ok(), "the wrap allows returns");
-    assert!(harness.submit(ALICE, ImageAction::AllowReturns { allowed: false }).is_ok());
+    assert!(harness.submit(ALICE, ImageRightsAction::AllowReturns { allowed: false }).is_ok());
     assert_eq!(harness.submit(BOB, return_views(1)), Err(LedgerError::NotReturnable), "the owner can disallow returns");
     harness.assert_invariants();
 }
@@ -382,36 +399,36 @@ fn lease_is_charged_up_front_and_returnable_only_if_allowed() {
 /// Returning leased views after a revocation does not restore access.
 #[test]
 fn views_returned_to_a_revoked_right_count_as_revoked() {
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     harness.terms.leases_returnable = true;
-    assert!(harness.submit_with_id(BOB, 7, ImageAction::Lease { views: 2, for_ms: 1_000 }).is_ok());
-    assert!(harness.submit(ALICE, ImageAction::Revoke { user: user(BOB) }).is_ok());
-    let return_views = ImageAction::Return { lease: RequestId(7_u128.to_be_bytes()), views: 2 };
+    assert!(harness.submit_with_id(BOB, 7, ImageRightsAction::Lease { views: 2, for_ms: 1_000 }).is_ok());
+    assert!(harness.submit(ALICE, ImageRightsAction::Revoke { user: user(BOB) }).is_ok());
+    let return_views = ImageRightsAction::Return { lease: RequestId(7_u128.to_be_bytes()), views: 2 };
     let right = harness.submit(BOB, return_views).unwrap().right.unwrap();
     assert_eq!((right.left, right.leased, right.revoked), (0, 0, 3));
-    assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::RightRevoked));
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::RightRevoked));
     harness.assert_invariants();
 }
 
 /// Once a command has been reported as a no-op or rejected, a delayed duplicate must not take effect.
 #[test]
 fn delayed_duplicate_of_unrecorded_command_has_no_effect() {
-    let mut harness = Harness::new(None);
-    let quota = ImageAction::SetQuota { user: user(BOB), left: 3 };
+    let mut harness = RightsTestHarness::new(None);
+    let quota = ImageRightsAction::SetQuota { user: user(BOB), left: 3 };
     assert!(harness.submit_with_id(ALICE, 1, quota).is_ok(), "Bob already has three views");
-    let lease = ImageAction::Lease { views: 4, for_ms: 1_000 };
+    let lease = ImageRightsAction::Lease { views: 4, for_ms: 1_000 };
     assert_eq!(harness.submit_with_id(BOB, 2, lease), Err(LedgerError::NotSoMany { left: 3 }));
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
     assert!(harness.submit_with_id(ALICE, 1, quota).is_ok());
     assert_eq!(harness.views_left(BOB), 2, "the view stays spent");
-    assert!(harness.submit(ALICE, ImageAction::Grant { user: user(BOB), views: 5 }).is_ok());
+    assert!(harness.submit(ALICE, ImageRightsAction::Grant { user: user(BOB), views: 5 }).is_ok());
     assert_eq!(harness.submit_with_id(BOB, 2, lease), Err(LedgerError::NotSoMany { left: 3 }));
-    assert_eq!(harness.submit_with_id(BOB, 2, ImageAction::Burn), Err(LedgerError::IdReused));
+    assert_eq!(harness.submit_with_id(BOB, 2, ImageRightsAction::Burn), Err(LedgerError::IdReused));
     assert_eq!(harness.views_left(BOB), 7);
     // Only a rejected view is reevaluated. Other results are cached for as long as the signature can be valid.
-    assert_eq!(harness.submit_with_id(MALLORY, 3, ImageAction::View), Err(LedgerError::NoRight));
-    assert!(harness.submit(ALICE, ImageAction::Grant { user: user(MALLORY), views: 1 }).is_ok());
-    assert!(harness.submit_with_id(MALLORY, 3, ImageAction::View).is_ok());
+    assert_eq!(harness.submit_with_id(MALLORY, 3, ImageRightsAction::View), Err(LedgerError::NoRight));
+    assert!(harness.submit(ALICE, ImageRightsAction::Grant { user: user(MALLORY), views: 1 }).is_ok());
+    assert!(harness.submit_with_id(MALLORY, 3, ImageRightsAction::View).is_ok());
     harness.now += 2 * MAX_SIGNATURE_SKEW_MS;
     assert!(harness.submit_with_id(ALICE, 1, quota).is_ok());
     assert_eq!(harness.views_left(BOB), 7);
@@ -426,21 +443,21 @@ fn delayed_duplicate_of_unrecorded_command_has_no_effect() {
 /// A returned lease costs no views. Without a limit, a user could inflate the record and slow down every command on it.
 #[test]
 fn lease_returns_are_limited_to_64_per_user() {
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     harness.terms.leases_returnable = true;
     let mut rounds = 0;
     loop {
         let id = 1_000 + rounds;
-        assert!(harness.submit_with_id(BOB, id, ImageAction::Lease { views: 1, for_ms: 1_000_000 }).is_ok());
-        let return_views = ImageAction::Return { lease: RequestId(id.to_be_bytes()), views: 1 };
+        assert!(harness.submit_with_id(BOB, id, ImageRightsAction::Lease { views: 1, for_ms: 1_000_000 }).is_ok());
+        let return_views = ImageRightsAction::Return { lease: RequestId(id.to_be_bytes()), views: 1 };
         if harness.submit(BOB, return_views) == Err(LedgerError::NotReturnable) {
             break;
         }
         rounds += 1;
     }
     assert_eq!(rounds, 64);
-    assert!(harness.submit_with_id(CAROL, 1_000, ImageAction::Lease { views: 1, for_ms: 1_000_000 }).is_ok());
-    let return_views = ImageAction::Return { lease: RequestId(1_000_u128.to_be_bytes()), views: 1 };
+    assert!(harness.submit_with_id(CAROL, 1_000, ImageRightsAction::Lease { views: 1, for_ms: 1_000_000 }).is_ok());
+    let return_views = ImageRightsAction::Return { lease: RequestId(1_000_u128.to_be_bytes()), views: 1 };
     assert!(harness.submit(CAROL, return_views).is_ok(), "the limit and lease IDs are scoped per user");
     harness.assert_invariants();
 }
@@ -448,10 +465,10 @@ fn lease_returns_are_limited_to_64_per_user() {
 /// Two users may use the same request ID. One user's returns must not count against the other's lease.
 #[test]
 fn leases_with_same_id_are_separate_per_user() {
-    let mut harness = Harness::new(None);
+    let mut harness = RightsTestHarness::new(None);
     harness.terms.leases_returnable = true;
-    let lease = |views| ImageAction::Lease { views, for_ms: 1_000_000 };
-    let return_views = |views| ImageAction::Return { lease: RequestId(7_u128.to_be_bytes()), views };
+    let lease = |views| ImageRightsAction::Lease { views, for_ms: 1_000_000 };
+    let return_views = |views| ImageRightsAction::Return { lease: RequestId(7_u128.to_be_bytes()), views };
     assert!(harness.submit_with_id(CAROL, 7, lease(1)).is_ok());
     assert!(harness.submit_with_id(BOB, 7, lease(2)).is_ok());
     assert!(harness.submit(BOB, return_views(2)).is_ok());
@@ -464,17 +481,20 @@ fn leases_with_same_id_are_separate_per_user() {
 /// An owner who exhausts their quota does not affect other owners.
 #[test]
 fn quota_is_enforced_per_owner() {
-    let mut harness = Harness::new(None);
-    let toggle = |allowed| ImageAction::AllowReturns { allowed };
+    let mut harness = RightsTestHarness::new(None);
+    let toggle = |allowed| ImageRightsAction::AllowReturns { allowed };
     let first_error = (0..1_000_000).find_map(|round| harness.submit(ALICE, toggle(round % 2 == 0)).err());
     assert_eq!(first_error, Some(LedgerError::OwnerIsFull));
     assert!(harness.ledger.images.footprint_bytes() <= 64 << 20);
-    assert_eq!(harness.submit(BOB, ImageAction::View), Err(LedgerError::OwnerIsFull));
-    assert!(harness.submit(ALICE, ImageAction::Revoke { user: user(BOB) }).is_ok(), "rights can still be revoked");
-    assert!(harness.submit(CAROL, ImageAction::Burn).is_ok());
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::OwnerIsFull));
+    assert!(
+        harness.submit(ALICE, ImageRightsAction::Revoke { user: user(BOB) }).is_ok(),
+        "rights can still be revoked"
+    );
+    assert!(harness.submit(CAROL, ImageRightsAction::Burn).is_ok());
     harness.terms.owner = user(MALLORY);
     let other_image = ImageId([77; 32]);
-    let mut write = harness.write(BOB, 5, ImageAction::View);
+    let mut write = harness.write(BOB, 5, ImageRightsAction::View);
     let LedgerRequest::Image(command) = &mut write.request else { unreachable!() };
     command.image = other_image;
     assert!(harness.outcome(&write).is_ok(), "another owner's quota is unaffected");
@@ -484,12 +504,12 @@ fn quota_is_enforced_per_owner() {
 /// reveal that it existed.
 #[test]
 fn command_without_terms_requires_record() {
-    let mut harness = Harness::new(None);
-    let mut write = harness.write(BOB, 1, ImageAction::View);
+    let mut harness = RightsTestHarness::new(None);
+    let mut write = harness.write(BOB, 1, ImageRightsAction::View);
     let LedgerRequest::Image(command) = &mut write.request else { unreachable!() };
     command.terms = None;
     assert_eq!(harness.outcome(&write), Err(LedgerError::NoRight));
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
     assert!(harness.outcome(&write).is_ok());
     assert_eq!(harness.views_left(BOB), 1);
     assert!(harness.ledger.is_duplicate(&write));
@@ -499,40 +519,41 @@ fn command_without_terms_requires_record() {
 /// A full ledger allows a revocation, unless it would have to create a record.
 #[test]
 fn full_ledger_allows_revocation_but_no_new_records() {
-    let mut harness = Harness::new(None);
-    let revoke = harness.write(ALICE, 1, ImageAction::Revoke { user: user(BOB) });
+    let mut harness = RightsTestHarness::new(None);
+    let revoke = harness.write(ALICE, 1, ImageRightsAction::Revoke { user: user(BOB) });
     assert!(!harness.ledger.has_capacity_for(&revoke, 0));
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
     assert!(harness.ledger.has_capacity_for(&revoke, 0));
-    assert!(!harness.ledger.has_capacity_for(&harness.write(BOB, 2, ImageAction::View), 0));
+    assert!(!harness.ledger.has_capacity_for(&harness.write(BOB, 2, ImageRightsAction::View), 0));
 }
 
 #[test]
 fn names_are_unique_and_invitations_are_single_use() {
-    let mut harness = Harness::new(None);
-    assert_eq!(harness.register(10, "Alice", Admission::Open), Err(LedgerError::NameTaken));
-    assert_eq!(harness.register(ALICE, "alice", Admission::Open), Ok(()), "registration is idempotent");
-    assert_eq!(harness.register(ALICE, "alicia", Admission::Open), Err(LedgerError::KeysTaken));
+    let mut harness = RightsTestHarness::new(None);
+    assert_eq!(harness.register(10, "Alice", RegistrationAuthorization::Open), Err(LedgerError::NameTaken));
+    assert_eq!(harness.register(ALICE, "alice", RegistrationAuthorization::Open), Ok(()), "registration is idempotent");
+    assert_eq!(harness.register(ALICE, "alicia", RegistrationAuthorization::Open), Err(LedgerError::KeysTaken));
     let invitation = InvitationId([5; 32]);
-    let invited = Admission::Invited(invitation);
+    let invited = RegistrationAuthorization::Invited(invitation);
     assert_eq!(harness.register(10, "dave", invited), Err(LedgerError::NotInvited));
     assert_eq!(
         harness.register(10, "alice", invited),
         Err(LedgerError::NotInvited),
         "uninvited callers cannot probe for names"
     );
-    let invite = UserCommand::Invite { invitation, until: UnixMillis(NOW + 10) };
-    assert!(harness.user_command(Caller::Anyone, None, invite.clone()).is_err());
-    assert_eq!(harness.user_command(Caller::Administrator, None, invite.clone()), Ok(()));
+    let invite = UserAccountCommand::Invite { invitation, until: UnixMillis(NOW + 10) };
+    assert!(harness.user_command(CommandCaller::Anyone, None, invite.clone()).is_err());
+    assert_eq!(harness.user_command(CommandCaller::Administrator, None, invite.clone()), Ok(()));
     assert_eq!(harness.register(10, "dave", invited), Ok(()));
     assert_eq!(harness.register(11, "erin", invited), Err(LedgerError::NotInvited), "the invitation was already used");
-    assert_eq!(harness.user_command(Caller::Administrator, None, invite), Ok(()));
+    assert_eq!(harness.user_command(CommandCaller::Administrator, None, invite), Ok(()));
     harness.now += 10;
     assert_eq!(harness.register(11, "erin", invited), Err(LedgerError::NotInvited), "the invitation has expired");
-    let registration = UserCommand::Register { name: "eve".into(), keys: keys(12), admission: Admission::Open };
+    let registration =
+        UserAccountCommand::Register { name: "eve".into(), keys: keys(12), admission: RegistrationAuthorization::Open };
     let signed = Some(harness.signed(MALLORY));
     assert_eq!(
-        harness.user_command(Caller::User(user(12)), signed, registration),
+        harness.user_command(CommandCaller::User(user(12)), signed, registration),
         Err(LedgerError::KeyReplaced),
         "signed with another user's keys"
     );
@@ -540,9 +561,9 @@ fn names_are_unique_and_invitations_are_single_use() {
 
 #[test]
 fn snapshot_restores_tables() {
-    let mut harness = Harness::new(Some(NOW + 1_000_000));
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
-    assert!(harness.submit(CAROL, ImageAction::Burn).is_ok());
+    let mut harness = RightsTestHarness::new(Some(NOW + 1_000_000));
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
+    assert!(harness.submit(CAROL, ImageRightsAction::Burn).is_ok());
     let bytes = codec::encode(&harness.ledger).unwrap();
     let mut restored: Ledger = codec::decode(&bytes).unwrap();
     assert_eq!(restored, harness.ledger);
@@ -555,32 +576,35 @@ fn snapshot_restores_tables() {
 
 #[test]
 fn tampering_breaks_audit_chain() {
-    let mut harness = Harness::new(None);
-    assert!(harness.submit(BOB, ImageAction::View).is_ok());
-    assert!(harness.submit(ALICE, ImageAction::Grant { user: user(BOB), views: 2 }).is_ok());
+    let mut harness = RightsTestHarness::new(None);
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
+    assert!(harness.submit(ALICE, ImageRightsAction::Grant { user: user(BOB), views: 2 }).is_ok());
     let entries = harness.ledger.audit(IMAGE, 0, 10);
     let first = genesis_link(IMAGE, &harness.terms);
     let mut tampered = entries[0].clone();
     tampered.by = user(CAROL);
     assert_ne!(tampered.compute_link(first), entries[0].link);
     assert_ne!(entries[1].compute_link(first), entries[1].link, "an entry was skipped");
-    assert_ne!(genesis_link(IMAGE, &WrapTerms { expires: Some(UnixMillis(0)), ..harness.terms.clone() }), first);
-    assert_ne!(genesis_link(IMAGE, &WrapTerms { leases_returnable: true, ..harness.terms.clone() }), first);
+    assert_ne!(
+        genesis_link(IMAGE, &UnwrappedAccessTerms { expires: Some(UnixMillis(0)), ..harness.terms.clone() }),
+        first
+    );
+    assert_ne!(genesis_link(IMAGE, &UnwrappedAccessTerms { leases_returnable: true, ..harness.terms.clone() }), first);
     assert_eq!(harness.ledger.audit(IMAGE, 1, 10), entries[1..]);
 }
 
-fn action() -> impl Strategy<Value = ImageAction> {
+fn action() -> impl Strategy<Value = ImageRightsAction> {
     let any_user = || prop_oneof![Just(BOB), Just(CAROL), Just(MALLORY)].prop_map(user);
     prop_oneof![
-        4 => Just(ImageAction::View),
-        1 => (any_user(), 0_u64..4).prop_map(|(user, views)| ImageAction::Grant { user, views }),
-        1 => (any_user(), 0_u64..4).prop_map(|(user, left)| ImageAction::SetQuota { user, left }),
-        1 => any_user().prop_map(|user| ImageAction::Revoke { user }),
-        1 => Just(ImageAction::Burn),
-        1 => (0_u64..3, 0_u64..50).prop_map(|(views, for_ms)| ImageAction::Lease { views, for_ms }),
-        1 => (0_u128..20, 0_u64..3).prop_map(|(id, views)| ImageAction::Return { lease: RequestId(id.to_be_bytes()), views }),
-        1 => any::<bool>().prop_map(|allowed| ImageAction::AllowReturns { allowed }),
-        1 => prop::option::of(NOW..NOW + 100).prop_map(|at| ImageAction::Expire { at: at.map(UnixMillis) }),
+        4 => Just(ImageRightsAction::View),
+        1 => (any_user(), 0_u64..4).prop_map(|(user, views)| ImageRightsAction::Grant { user, views }),
+        1 => (any_user(), 0_u64..4).prop_map(|(user, left)| ImageRightsAction::SetQuota { user, left }),
+        1 => any_user().prop_map(|user| ImageRightsAction::Revoke { user }),
+        1 => Just(ImageRightsAction::Burn),
+        1 => (0_u64..3, 0_u64..50).prop_map(|(views, for_ms)| ImageRightsAction::Lease { views, for_ms }),
+        1 => (0_u128..20, 0_u64..3).prop_map(|(id, views)| ImageRightsAction::Return { lease: RequestId(id.to_be_bytes()), views }),
+        1 => any::<bool>().prop_map(|allowed| ImageRightsAction::AllowReturns { allowed }),
+        1 => prop::option::of(NOW..NOW + 100).prop_map(|at| ImageRightsAction::Expire { at: at.map(UnixMillis) }),
     ]
 }
 
@@ -589,19 +613,19 @@ proptest! {
     /// exactly the successful views are recorded as spent.
     #[test]
     fn views_are_conserved(commands in prop::collection::vec((ALICE..=MALLORY, 0_u128..20, action(), 0_u64..5), 1..80)) {
-        let mut harness = Harness::new(Some(NOW + 150));
+        let mut harness = RightsTestHarness::new(Some(NOW + 150));
         let mut opened = std::collections::BTreeSet::new();
         for (caller, id, action, elapsed) in commands {
             harness.now += elapsed;
             let result = harness.submit_with_id(caller, id, action);
             harness.assert_invariants();
-            if result.is_ok() && action == ImageAction::View && caller != ALICE {
+            if result.is_ok() && action == ImageRightsAction::View && caller != ALICE {
                 opened.insert((caller, id));
             }
         }
         if let Some(record) = harness.ledger.image(IMAGE) {
             for user_number in [BOB, CAROL, MALLORY] {
-                let spent = record.rights.get(&user(user_number)).map_or(0, |right: &Right| right.spent);
+                let spent = record.rights.get(&user(user_number)).map_or(0, |right: &ViewBalance| right.spent);
                 prop_assert_eq!(spent, opened.iter().filter(|(caller, _)| *caller == user_number).count() as u64);
             }
         }

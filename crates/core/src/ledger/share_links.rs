@@ -24,7 +24,7 @@ const MAX_EXPIRIES_PER_ENTRY: usize = 1_000;
 
 /// Share links and their derived indexes. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredLinks")]
+#[serde(from = "ShareLinkTableSnapshot")]
 pub struct ShareLinkTable {
     links: OrdMap<UserId, ShareLinkRecord>,
     /// Index of links by owner and number.
@@ -41,13 +41,14 @@ pub struct ShareLinkTable {
 
 /// The snapshot representation of the table, without the derived indexes.
 #[derive(Deserialize)]
-struct StoredLinks {
+#[serde(rename = "StoredLinks")]
+struct ShareLinkTableSnapshot {
     #[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")]
     links: OrdMap<UserId, ShareLinkRecord>,
 }
 
-impl From<StoredLinks> for ShareLinkTable {
-    fn from(StoredLinks { links }: StoredLinks) -> ShareLinkTable {
+impl From<ShareLinkTableSnapshot> for ShareLinkTable {
+    fn from(ShareLinkTableSnapshot { links }: ShareLinkTableSnapshot) -> ShareLinkTable {
         let mut table = ShareLinkTable::default();
         links.into_iter().for_each(|(id, link)| table.insert(id, link));
         table

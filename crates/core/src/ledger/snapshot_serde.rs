@@ -29,20 +29,22 @@ pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes,
 
 /// A key in the key-value table.
 #[derive(Deserialize)]
-pub(super) struct Key(#[serde(deserialize_with = "bytes")] Bytes);
+#[serde(rename = "Key")]
+pub(super) struct SnapshotKvKey(#[serde(deserialize_with = "bytes")] Bytes);
 
 /// An entry in the expiry index: expiry time and key.
 #[derive(Deserialize)]
-pub(super) struct DueKey(LedgerTime, #[serde(deserialize_with = "bytes")] Bytes);
+#[serde(rename = "DueKey")]
+pub(super) struct KvExpiryIndexEntry(LedgerTime, #[serde(deserialize_with = "bytes")] Bytes);
 
-impl From<Key> for Bytes {
-    fn from(key: Key) -> Bytes {
+impl From<SnapshotKvKey> for Bytes {
+    fn from(key: SnapshotKvKey) -> Bytes {
         key.0
     }
 }
 
-impl From<DueKey> for (LedgerTime, Bytes) {
-    fn from(due: DueKey) -> (LedgerTime, Bytes) {
+impl From<KvExpiryIndexEntry> for (LedgerTime, Bytes) {
+    fn from(due: KvExpiryIndexEntry) -> (LedgerTime, Bytes) {
         (due.0, due.1)
     }
 }

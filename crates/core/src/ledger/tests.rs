@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{Expectation, KvOperation, KvResult};
+use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition};
 use proptest::prelude::*;
 
 use super::kv::MAX_KEY_EXPIRIES_PER_ENTRY;
@@ -27,7 +27,7 @@ fn delete(key: &str) -> KvOperation {
     KvOperation::Delete { key: bytes(key) }
 }
 
-fn require(key: &str, expect: Expectation) -> KvOperation {
+fn require(key: &str, expect: KvPrecondition) -> KvOperation {
     KvOperation::Require { key: bytes(key), expect }
 }
 
@@ -37,12 +37,12 @@ fn add(key: &str, delta: i64, floor: Option<i64>) -> KvOperation {
 
 /// A ledger that assigns each write a fresh request ID and log index.
 #[derive(Default)]
-struct Harness {
+struct LedgerTestHarness {
     ledger: Ledger,
     commit: u64,
 }
 
-impl Harness {
+impl LedgerTestHarness {
     fn write(&mut self, operations: Vec<KvOperation>) -> CommandResult {
         let id = RequestId(u128::from(self.commit + 1).to_be_bytes());
         self.write_with_id(id, operations)
@@ -50,7 +50,7 @@ impl Harness {
 
     fn write_with_id(&mut self, id: RequestId, operations: Vec<KvOperation>) -> CommandResult {
         self.commit += 1;
-        self.ledger.apply(self.commit, &WriteCommand::kv(id, operations))
+        self.ledger.apply(self.commit, &LedgerWriteCommand::kv(id, operations))
     }
 
     fn expect_rejection(&mut self, operations: Vec<KvOperation>) -> (u32, LedgerError) {
@@ -65,7 +65,7 @@ impl Harness {
 
 #[test]
 fn revisions_follow_etcd_semantics() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     assert_eq!(harness.write(vec![put("color", "blue")]).revision, 1);
     assert_eq!(
         harness.write(vec![put("shape", "round"), put("color", "red")]).revision,
@@ -76,9 +76,9 @@ fn revisions_follow_etcd_semantics() {
     assert_eq!((color.create_revision, color.mod_revision, color.version), (1, 2, 2));
 
     let deleted = harness.write(vec![delete("color")]);
-    assert_eq!((deleted.revision, deleted.kv()), (3, Ok(&[KvResult::Deleted(true)][..])));
+    assert_eq!((deleted.revision, deleted.kv()), (3, Ok(&[KvOperationResult::Deleted(true)][..])));
     let no_op = harness.write(vec![delete("color")]);
-    assert_eq!((no_op.revision, no_op.kv()), (3, Ok(&[KvResult::Deleted(false)][..])), "nothing changed");
+    assert_eq!((no_op.revision, no_op.kv()), (3, Ok(&[KvOperationResult::Deleted(false)][..])), "nothing changed");
     harness.write(vec![put("color", "green")]);
     let color = harness.ledger.get(b"color").unwrap();
     assert_eq!((color.create_revision, color.mod_revision, color.version), (4, 4, 1), "the key is recreated");
@@ -86,14 +86,14 @@ fn revisions_follow_etcd_semantics() {
 
 #[test]
 fn commands_are_atomic() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     harness.write(vec![put("a", "1")]);
     let before = harness.ledger.clone();
     let rejection = harness.expect_rejection(vec![
         put("a", "2"),
         delete("a"),
         put_with_ttl("b", 5),
-        require("c", Expectation::Present),
+        require("c", KvPrecondition::Present),
     ]);
     assert_eq!(rejection, (3, LedgerError::NotAsExpected { mod_revision: None }));
     assert_eq!((harness.value("a").as_deref(), harness.value("b")), (Some("1"), None));
@@ -103,26 +103,26 @@ fn commands_are_atomic() {
 
 #[test]
 fn compare_and_swap_requires_the_expected_value() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     let swap = |expect, value: &str| vec![require("k", expect), put("k", value)];
-    assert!(harness.write(swap(Expectation::Absent, "1")).outcome.is_ok());
+    assert!(harness.write(swap(KvPrecondition::Absent, "1")).outcome.is_ok());
     assert_eq!(
-        harness.expect_rejection(swap(Expectation::Absent, "2")).1,
+        harness.expect_rejection(swap(KvPrecondition::Absent, "2")).1,
         LedgerError::NotAsExpected { mod_revision: Some(1) }
     );
-    assert!(harness.write(swap(Expectation::Value(bytes("1")), "2")).outcome.is_ok());
-    assert!(harness.write(swap(Expectation::ModRevision(1), "3")).outcome.is_err());
-    assert!(harness.write(swap(Expectation::ModRevision(2), "3")).outcome.is_ok());
-    assert!(harness.write(swap(Expectation::Present, "4")).outcome.is_ok());
+    assert!(harness.write(swap(KvPrecondition::Value(bytes("1")), "2")).outcome.is_ok());
+    assert!(harness.write(swap(KvPrecondition::ModRevision(1), "3")).outcome.is_err());
+    assert!(harness.write(swap(KvPrecondition::ModRevision(2), "3")).outcome.is_ok());
+    assert!(harness.write(swap(KvPrecondition::Present, "4")).outcome.is_ok());
     assert_eq!(harness.value("k").as_deref(), Some("4"));
 }
 
 #[test]
 fn counter_never_drops_below_floor() {
-    let mut harness = Harness::default();
-    assert_eq!(harness.write(vec![add("views", 2, None)]).kv(), Ok(&[KvResult::Sum(2)][..]));
+    let mut harness = LedgerTestHarness::default();
+    assert_eq!(harness.write(vec![add("views", 2, None)]).kv(), Ok(&[KvOperationResult::Sum(2)][..]));
     for remaining in [1, 0] {
-        assert_eq!(harness.write(vec![add("views", -1, Some(0))]).kv(), Ok(&[KvResult::Sum(remaining)][..]));
+        assert_eq!(harness.write(vec![add("views", -1, Some(0))]).kv(), Ok(&[KvOperationResult::Sum(remaining)][..]));
     }
     assert_eq!(
         harness.expect_rejection(vec![add("views", -1, Some(0))]).1,
@@ -137,7 +137,7 @@ fn counter_never_drops_below_floor() {
 
 #[test]
 fn retry_gets_cached_result_and_id_reuse_is_rejected() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     let id = RequestId([9; 16]);
     harness.write(vec![put("n", "5")]);
     let first = harness.write_with_id(id, vec![add("n", -1, Some(0))]);
@@ -161,16 +161,16 @@ fn retry_gets_cached_result_and_id_reuse_is_rejected() {
 /// The precondition may hold by the time of the retry, but the client must still get the original result.
 #[test]
 fn rejections_are_cached() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     let id = RequestId([3; 16]);
-    let rejection = harness.write_with_id(id, vec![require("k", Expectation::Present)]);
+    let rejection = harness.write_with_id(id, vec![require("k", KvPrecondition::Present)]);
     harness.write(vec![put("k", "there now")]);
-    assert_eq!(harness.write_with_id(id, vec![require("k", Expectation::Present)]), rejection);
+    assert_eq!(harness.write_with_id(id, vec![require("k", KvPrecondition::Present)]), rejection);
 }
 
 #[test]
 fn cached_results_expire_only_after_ttl() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     let id = RequestId([7; 16]);
     harness.ledger.advance(LedgerTime(1_000), UnixMillis(0));
     let first = harness.write_with_id(id, vec![put("k", "1")]);
@@ -187,7 +187,7 @@ fn cached_results_expire_only_after_ttl() {
 /// snapshot restore.
 #[test]
 fn cached_results_of_all_ages_survive_snapshot() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     let mut results = Vec::new();
     for second in 0..50u64 {
         harness.ledger.advance(LedgerTime(1_000 + second * 1_000), UnixMillis(0));
@@ -205,7 +205,7 @@ fn cached_results_of_all_ages_survive_snapshot() {
     assert_eq!(codec::encode(&restored).unwrap(), bytes);
     for ledger in [harness.ledger, restored] {
         assert_eq!(ledger.dedup_len(), results.len());
-        let mut harness = Harness { ledger, commit: 0 };
+        let mut harness = LedgerTestHarness { ledger, commit: 0 };
         for (id, value, first) in &results {
             assert_eq!(harness.write_with_id(*id, vec![put("k", value)]), *first);
         }
@@ -214,7 +214,7 @@ fn cached_results_of_all_ages_survive_snapshot() {
 
 #[test]
 fn keys_expire_and_ledger_time_is_monotonic() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     harness.ledger.advance(LedgerTime(1_000), UnixMillis(0));
     harness.write(vec![put_with_ttl("k", 500), put_with_ttl("counter", 500), put("stays", "1")]);
     harness.ledger.advance(LedgerTime(900), UnixMillis(0));
@@ -228,12 +228,12 @@ fn keys_expire_and_ledger_time_is_monotonic() {
     assert_eq!(harness.value("k"), None);
     assert_eq!(harness.ledger.revision(), before + 1, "an expiry increments the revision");
     assert_eq!(harness.ledger.list(b"", None, 10).items.len(), 1);
-    assert_eq!(harness.write(vec![require("k", Expectation::Absent), put("k", "anew")]).kv().unwrap().len(), 2);
+    assert_eq!(harness.write(vec![require("k", KvPrecondition::Absent), put("k", "anew")]).kv().unwrap().len(), 2);
 }
 
 #[test]
 fn mass_expiry_hides_keys_immediately_and_removes_them_in_batches() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     harness.write((0..2_500).map(|number| put_with_ttl(&format!("k{number}"), 5)).collect());
     harness.ledger.advance(LedgerTime(5), UnixMillis(0));
     assert!(harness.ledger.list(b"", None, 1_000).items.is_empty());
@@ -249,12 +249,12 @@ fn mass_expiry_hides_keys_immediately_and_removes_them_in_batches() {
 /// Watchers are notified of an expiry even if the key is deleted before it is removed.
 #[test]
 fn deleting_an_expired_key_does_not_hide_its_expiry_from_watchers() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     harness
         .write((0..MAX_KEY_EXPIRIES_PER_ENTRY + 1).map(|number| put_with_ttl(&format!("k{number:05}"), 5)).collect());
     harness.ledger.advance(LedgerTime(5), UnixMillis(0));
     let last = format!("k{MAX_KEY_EXPIRIES_PER_ENTRY:05}");
-    assert_eq!(harness.write(vec![delete(&last)]).kv(), Ok(&[KvResult::Deleted(false)][..]));
+    assert_eq!(harness.write(vec![delete(&last)]).kv(), Ok(&[KvOperationResult::Deleted(false)][..]));
     let expired: Vec<Bytes> =
         harness.ledger.advance(LedgerTime(5), UnixMillis(0)).iter().map(|change| change.key().clone()).collect();
     assert_eq!(expired, [bytes(&last)]);
@@ -262,7 +262,7 @@ fn deleting_an_expired_key_does_not_hide_its_expiry_from_watchers() {
 
 #[test]
 fn key_with_ttl_counts_twice_in_footprint() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     harness.write(vec![put("key", "value")]);
     let base_size = harness.ledger.footprint_bytes();
     harness.write(vec![KvOperation::Put { key: bytes("key"), value: bytes("value"), expires_in_ms: Some(5) }]);
@@ -277,11 +277,11 @@ fn key_with_ttl_counts_twice_in_footprint() {
 
 #[test]
 fn cached_results_count_toward_size_until_expired() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     harness.write(vec![put("a", "1")]);
     let single_result_bytes = harness.ledger.dedup_bytes();
     harness.write((0..100).map(|_| put("a", "1")).collect());
-    harness.expect_rejection(vec![require("a", Expectation::Absent)]);
+    harness.expect_rejection(vec![require("a", KvPrecondition::Absent)]);
     assert!(harness.ledger.dedup_bytes() > 3 * single_result_bytes + 100);
     let restored: Ledger = codec::decode(&codec::encode(&harness.ledger).unwrap()).unwrap();
     assert_eq!(restored.dedup_bytes(), harness.ledger.dedup_bytes());
@@ -293,7 +293,7 @@ fn cached_results_count_toward_size_until_expired() {
 /// The maps' own `Deserialize` impls would preallocate based on the length prefix.
 #[test]
 fn corrupt_snapshot_length_does_not_allocate() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     harness.write(vec![put_with_ttl("key", 5)]);
     let snapshot = codec::encode_snapshot(&harness.ledger).unwrap();
     for offset in 0..snapshot.len() {
@@ -309,7 +309,7 @@ fn corrupt_snapshot_length_does_not_allocate() {
 
 #[test]
 fn lists_are_sorted_and_paginated() {
-    let mut harness = Harness::default();
+    let mut harness = LedgerTestHarness::default();
     for key in ["b/2", "a", "b/1", "b", "c", "b/3"] {
         harness.write(vec![put(key, "x")]);
     }
@@ -334,8 +334,8 @@ fn operation() -> impl Strategy<Value = KvOperation> {
         (key.clone(), number.clone()).prop_map(|(key, value)| put(key, &value.to_string())),
         key.clone().prop_map(delete),
         (key.clone(), number.clone())
-            .prop_map(|(key, value)| require(key, Expectation::Value(bytes(&value.to_string())))),
-        key.clone().prop_map(|key| require(key, Expectation::Absent)),
+            .prop_map(|(key, value)| require(key, KvPrecondition::Value(bytes(&value.to_string())))),
+        key.clone().prop_map(|key| require(key, KvPrecondition::Absent)),
         (key, number, prop::option::of(-1i64..2)).prop_map(|(key, delta, floor)| add(key, delta, floor)),
     ]
 }
@@ -348,7 +348,7 @@ fn model(store: &BTreeMap<Bytes, i64>, operations: &[KvOperation]) -> Option<BTr
         match operation {
             KvOperation::Put { key, value, .. } => drop(store.insert(key.clone(), parse(value))),
             KvOperation::Delete { key } => drop(store.remove(key)),
-            KvOperation::Require { key, expect: Expectation::Value(value) } => {
+            KvOperation::Require { key, expect: KvPrecondition::Value(value) } => {
                 (store.get(key) == Some(&parse(value))).then_some(())?;
             }
             KvOperation::Require { key, .. } => (!store.contains_key(key)).then_some(())?,
@@ -365,7 +365,7 @@ fn model(store: &BTreeMap<Bytes, i64>, operations: &[KvOperation]) -> Option<BTr
 proptest! {
     #[test]
     fn table_matches_reference_model(commands in prop::collection::vec(prop::collection::vec(operation(), 1..5), 1..60)) {
-        let mut harness = Harness::default();
+        let mut harness = LedgerTestHarness::default();
         let mut store = BTreeMap::new();
         for operations in commands {
             let expected = model(&store, &operations);
@@ -384,12 +384,12 @@ proptest! {
 /// A full ledger accepts only pure deletions and retries whose results are cached.
 #[test]
 fn full_ledger_accepts_deletes_and_retries() {
-    let mut harness = Harness::default();
-    let write = |id, operations| WriteCommand::kv(RequestId([id; 16]), operations);
+    let mut harness = LedgerTestHarness::default();
+    let write = |id, operations| LedgerWriteCommand::kv(RequestId([id; 16]), operations);
     let applied = write(7, vec![put("key", "value")]);
     harness.write_with_id(applied.id, applied.operations().to_vec());
     let full = harness.ledger.footprint_bytes();
-    let fits = |write: &WriteCommand, limit| harness.ledger.has_capacity_for(write, limit);
+    let fits = |write: &LedgerWriteCommand, limit| harness.ledger.has_capacity_for(write, limit);
     let five_bytes = write(8, vec![put("ab", "cde")]);
     assert_eq!(five_bytes.size_bytes(), 5);
     assert!(fits(&five_bytes, full + 5) && !fits(&five_bytes, full + 4));

@@ -4,9 +4,10 @@
 //! snapshots.
 
 use image_cloud_base::id::{UserId, UserKeyId};
-use image_cloud_base::protocol::ledger::{Caller, LedgerError};
+use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError};
 use image_cloud_base::protocol::user::{
-    Admission, InvitationId, MAX_SIGNATURE_SKEW_MS, SignatureInfo, UnixMillis, User, UserCommand, UserKeys,
+    InvitationId, MAX_SIGNATURE_SKEW_MS, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis, User,
+    UserAccountCommand, UserPublicKeys,
 };
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,7 @@ const MAX_INVITATIONS: usize = 10_000;
 
 /// Users and invitations. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredUsers")]
+#[serde(from = "UserTableSnapshot")]
 pub(super) struct UserTable {
     users: OrdMap<UserId, UserRecord>,
     /// Outstanding invitations and their expiry times.
@@ -33,23 +34,24 @@ pub(super) struct UserTable {
     name_bytes: u64,
     /// Serialized separately in a snapshot.
     #[serde(skip_serializing)]
-    pub resets: KeyResets,
+    pub resets: UserKeyResetTable,
 }
 
 /// The snapshot representation of the table, without the derived indexes.
 #[derive(Deserialize)]
-struct StoredUsers {
+#[serde(rename = "StoredUsers")]
+struct UserTableSnapshot {
     #[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")]
     users: OrdMap<UserId, UserRecord>,
     #[serde(deserialize_with = "snapshot_serde::map::<InvitationId, _, _, _>")]
     invitations: OrdMap<InvitationId, UnixMillis>,
 }
 
-impl From<StoredUsers> for UserTable {
-    fn from(StoredUsers { users, invitations }: StoredUsers) -> UserTable {
+impl From<UserTableSnapshot> for UserTable {
+    fn from(UserTableSnapshot { users, invitations }: UserTableSnapshot) -> UserTable {
         let names = users.iter().map(|(id, record)| (fold_case(&record.name), *id)).collect();
         let name_bytes = users.values().map(|record| record.name.len() as u64).sum();
-        UserTable { users, invitations, names, name_bytes, resets: KeyResets::default() }
+        UserTable { users, invitations, names, name_bytes, resets: UserKeyResetTable::default() }
     }
 }
 
@@ -57,13 +59,13 @@ impl From<StoredUsers> for UserTable {
 #[serde(rename = "Entry")]
 struct UserRecord {
     name: String,
-    keys: UserKeys,
+    keys: UserPublicKeys,
     key: UserKeyId,
     is_expelled: bool,
 }
 
 impl UserRecord {
-    fn to_user(&self, id: UserId, resets: &KeyResets) -> User {
+    fn to_user(&self, id: UserId, resets: &UserKeyResetTable) -> User {
         let reset = resets.0.get(&id).and_then(|reset| reset.done);
         User { id, name: self.name.clone(), keys: self.keys, is_expelled: self.is_expelled, reset }
     }
@@ -72,11 +74,13 @@ impl UserRecord {
 /// Pending and completed key resets, authorized by an administrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Resets")]
-pub struct KeyResets(#[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")] OrdMap<UserId, KeyReset>);
+pub struct UserKeyResetTable(
+    #[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")] OrdMap<UserId, UserKeyResetRecord>,
+);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Reset")]
-struct KeyReset {
+struct UserKeyResetRecord {
     /// Deadline for registering the name with new keys.
     until: UnixMillis,
     /// When the keys were last reset.
@@ -88,7 +92,7 @@ fn fold_case(name: &str) -> String {
 }
 
 /// Rejects a signature whose timestamp is too far from the entry's.
-fn check_signature_time(signed: SignatureInfo, entry_timestamp: UnixMillis) -> Result<(), LedgerError> {
+fn check_signature_time(signed: SignatureKeyAndTime, entry_timestamp: UnixMillis) -> Result<(), LedgerError> {
     let is_within_window = signed.at.0.abs_diff(entry_timestamp.0) <= MAX_SIGNATURE_SKEW_MS;
     if is_within_window { Ok(()) } else { Err(LedgerError::NotOfThisTime { now_unix_ms: entry_timestamp.0 }) }
 }
@@ -98,11 +102,11 @@ impl UserTable {
     /// user. The node that received the request has already verified the signature itself.
     pub fn authenticate(
         &self,
-        caller: Caller,
-        signed: SignatureInfo,
+        caller: CommandCaller,
+        signed: SignatureKeyAndTime,
         entry_timestamp: UnixMillis,
     ) -> Result<UserId, LedgerError> {
-        let Caller::User(user) = caller else { return Err(LedgerError::UnknownCaller) };
+        let CommandCaller::User(user) = caller else { return Err(LedgerError::UnknownCaller) };
         let record = self.users.get(&user).ok_or(LedgerError::UnknownCaller)?;
         if record.is_expelled {
             return Err(LedgerError::UserExpelled);
@@ -117,18 +121,19 @@ impl UserTable {
     /// Applies a command. A command that was already applied succeeds without effect.
     pub fn apply(
         &mut self,
-        caller: Caller,
-        signed: Option<SignatureInfo>,
-        command: &UserCommand,
+        caller: CommandCaller,
+        signed: Option<SignatureKeyAndTime>,
+        command: &UserAccountCommand,
         entry_timestamp: UnixMillis,
     ) -> Result<(), LedgerError> {
         match command {
-            UserCommand::Register { name, keys, admission } => {
-                let signed = signed.filter(|signed| signed.key == keys.id() && caller == Caller::User(keys.user()));
+            UserAccountCommand::Register { name, keys, admission } => {
+                let signed =
+                    signed.filter(|signed| signed.key == keys.id() && caller == CommandCaller::User(keys.user()));
                 check_signature_time(signed.ok_or(LedgerError::KeyReplaced)?, entry_timestamp)?;
                 self.register(name, *keys, *admission, entry_timestamp)
             }
-            UserCommand::Rotate { to: new_keys } => {
+            UserAccountCommand::Rotate { to: new_keys } => {
                 let user = self.authenticate(caller, signed.ok_or(LedgerError::KeyReplaced)?, entry_timestamp)?;
                 if let Some(record) = self.users.get_mut(&user) {
                     (record.keys, record.key) = (*new_keys, new_keys.id());
@@ -137,8 +142,8 @@ impl UserTable {
             }
             // The remaining commands require an administrator. The node that received the request has checked the admin
             // token.
-            _ if caller != Caller::Administrator => Err(LedgerError::NotAnAdministrator),
-            UserCommand::Invite { invitation, until } => {
+            _ if caller != CommandCaller::Administrator => Err(LedgerError::NotAnAdministrator),
+            UserAccountCommand::Invite { invitation, until } => {
                 self.invitations = self
                     .invitations
                     .iter()
@@ -151,17 +156,17 @@ impl UserTable {
                 self.invitations.insert(*invitation, *until);
                 Ok(())
             }
-            UserCommand::Expel { user } => {
+            UserAccountCommand::Expel { user } => {
                 self.users.get_mut(user).ok_or(LedgerError::NoSuchUser)?.is_expelled = true;
                 Ok(())
             }
-            UserCommand::Reset { user, until } => {
+            UserAccountCommand::Reset { user, until } => {
                 let record = self.users.get(user).ok_or(LedgerError::NoSuchUser)?;
                 if record.is_expelled {
                     return Err(LedgerError::UserExpelled);
                 }
                 let last_reset = self.resets.0.get(user).and_then(|reset| reset.done);
-                self.resets.0.insert(*user, KeyReset { until: *until, done: last_reset });
+                self.resets.0.insert(*user, UserKeyResetRecord { until: *until, done: last_reset });
                 Ok(())
             }
         }
@@ -170,8 +175,8 @@ impl UserTable {
     fn register(
         &mut self,
         name: &str,
-        keys: UserKeys,
-        admission: Admission,
+        keys: UserPublicKeys,
+        admission: RegistrationAuthorization,
         entry_timestamp: UnixMillis,
     ) -> Result<(), LedgerError> {
         let (user, folded) = (keys.user(), fold_case(name));
@@ -185,7 +190,7 @@ impl UserTable {
             return Ok(());
         }
         // Check the invitation first, so that uninvited callers cannot probe for names.
-        if let Admission::Invited(invitation) = admission
+        if let RegistrationAuthorization::Invited(invitation) = admission
             && !self.is_invited(invitation, entry_timestamp)
         {
             return Err(LedgerError::NotInvited);
@@ -197,7 +202,7 @@ impl UserTable {
             }
             _ => {}
         }
-        if let Admission::Invited(invitation) = admission {
+        if let RegistrationAuthorization::Invited(invitation) = admission {
             self.invitations.remove(&invitation);
         }
         if let Some(owner) = owner {
@@ -205,7 +210,7 @@ impl UserTable {
             if let Some(record) = self.users.get_mut(&owner) {
                 (record.keys, record.key) = (keys, keys.id());
             }
-            self.resets.0.insert(owner, KeyReset { until: UnixMillis(0), done: Some(entry_timestamp) });
+            self.resets.0.insert(owner, UserKeyResetRecord { until: UnixMillis(0), done: Some(entry_timestamp) });
             return Ok(());
         }
         self.name_bytes += name.len() as u64;

@@ -19,27 +19,27 @@ const MAX_ENTRIES: usize = 20_000;
 
 /// When each withdrawn blob lost its last reference.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredWithdrawals")]
-pub struct Withdrawals {
+#[serde(from = "WithdrawnBlobsSnapshot")]
+pub struct WithdrawnBlobTable {
     dates: OrdMap<FileHash, UnixMillis>,
     #[serde(skip_serializing)]
     by_date: OrdSet<(UnixMillis, FileHash)>,
 }
 
 #[derive(Deserialize)]
-struct StoredWithdrawals {
+struct WithdrawnBlobsSnapshot {
     #[serde(deserialize_with = "snapshot_serde::map::<FileHash, _, _, _>")]
     dates: OrdMap<FileHash, UnixMillis>,
 }
 
-impl From<StoredWithdrawals> for Withdrawals {
-    fn from(StoredWithdrawals { dates }: StoredWithdrawals) -> Withdrawals {
+impl From<WithdrawnBlobsSnapshot> for WithdrawnBlobTable {
+    fn from(WithdrawnBlobsSnapshot { dates }: WithdrawnBlobsSnapshot) -> WithdrawnBlobTable {
         let by_date = dates.iter().map(|(hash, timestamp)| (*timestamp, *hash)).collect();
-        Withdrawals { dates, by_date }
+        WithdrawnBlobTable { dates, by_date }
     }
 }
 
-impl Withdrawals {
+impl WithdrawnBlobTable {
     /// When the blob was withdrawn.
     pub fn withdrawn_at(&self, hash: FileHash) -> Option<UnixMillis> {
         self.dates.get(&hash).copied()

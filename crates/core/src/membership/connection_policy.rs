@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::{LogPosition, MemberId, NodeId, Term};
-use image_cloud_base::protocol::frame::{ConnectionKind, HandshakeRejection, Hello};
+use image_cloud_base::protocol::frame::{HandshakeRejection, PeerHandshakeRequest, PeerTrafficClass};
 use image_cloud_base::protocol::status::StaleData;
 use thiserror::Error;
 
@@ -19,14 +19,14 @@ use super::Membership;
 /// The log positions that members have acknowledged to this leader. Acknowledged entries were durable on the member's
 /// disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AckedPositions {
+pub struct AckedLogPositions {
     /// The term in which this node is leader.
     pub term: Term,
     /// The last entry acknowledged by each member. Empty if this node is not the leader.
     pub logs: BTreeMap<MemberId, LogPosition>,
 }
 
-impl AckedPositions {
+impl AckedLogPositions {
     /// Rejects a member whose log ends before an entry that it acknowledged. Its data is a stale copy that lacks
     /// entries and votes on which quorums relied.
     ///
@@ -54,14 +54,14 @@ pub struct AdmissionContext<'a> {
     /// The locally known membership.
     pub membership: &'a Membership,
     /// The positions acknowledged to this node before the caller's TLS handshake.
-    pub confirmed: &'a AckedPositions,
+    pub confirmed: &'a AckedLogPositions,
     /// Set if this node's own data is stale, in which case it rejects all callers.
     pub old_copy: Option<StaleData>,
 }
 
 impl AdmissionContext<'_> {
     /// Returns the reason to reject a caller whose certificate belongs to node `certified_node`, or `None` to admit it.
-    pub fn check_handshake(&self, hello: &Hello, certified_node: NodeId) -> Option<HandshakeRejection> {
+    pub fn check_handshake(&self, hello: &PeerHandshakeRequest, certified_node: NodeId) -> Option<HandshakeRejection> {
         let AdmissionContext { me, nodes, membership, confirmed: acked, old_copy: stale_data } = *self;
         let caller = hello.member;
         let is_configured = nodes.is_empty() || nodes.contains(&caller.node);
@@ -100,7 +100,7 @@ impl AdmissionContext<'_> {
 }
 
 /// Whether an admitted connection must be closed after a membership change.
-pub fn should_disconnect(membership: &Membership, hello: &Hello) -> bool {
+pub fn should_disconnect(membership: &Membership, hello: &PeerHandshakeRequest) -> bool {
     let caller = hello.member;
     let is_unknown = !membership.is_empty() && !membership.places.contains_key(&caller);
     membership.removed.contains(&caller) || (is_unknown && !allows_non_members(hello.purpose))
@@ -109,13 +109,13 @@ pub fn should_disconnect(membership: &Membership, hello: &Hello) -> bool {
 /// Whether callers not known as members may connect for this purpose. A lagging or newly joined node learns the
 /// membership through Raft, so it may not know the sender yet. The leader also requests a new node's introduction
 /// before that node is a member.
-const fn allows_non_members(purpose: ConnectionKind) -> bool {
-    matches!(purpose, ConnectionKind::Raft(_) | ConnectionKind::Admission)
+const fn allows_non_members(purpose: PeerTrafficClass) -> bool {
+    matches!(purpose, PeerTrafficClass::Raft(_) | PeerTrafficClass::Admission)
 }
 
 /// A caller's membership status as known locally. A lagging node may not know the caller's current incarnation yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CallerStatus {
+pub enum PeerMembership {
     /// An incarnation of the caller's node is a member, or there is no membership yet.
     Member,
     /// This incarnation was removed. Also used if an earlier one was removed and this node is in contact with a leader,
@@ -163,7 +163,7 @@ pub fn admit(
     caller: MemberId,
     from: MemberId,
     kind: RaftRequestKind,
-    status: CallerStatus,
+    status: PeerMembership,
 ) -> Result<(), AdmissionError> {
     if from != caller {
         return Err(AdmissionError::NotTheCaller { from, caller });
@@ -172,11 +172,11 @@ pub fn admit(
         (RaftRequestKind::By(author) | RaftRequestKind::Transfer(author), _) if author != from => {
             Err(AdmissionError::NotItsVote { from, of: author })
         }
-        (RaftRequestKind::By(_) | RaftRequestKind::Transfer(_) | RaftRequestKind::Write, CallerStatus::Removed) => {
+        (RaftRequestKind::By(_) | RaftRequestKind::Transfer(_) | RaftRequestKind::Write, PeerMembership::Removed) => {
             Err(AdmissionError::Removed(from.node))
         }
         // A transfer target has almost the entire log, so its membership already includes the leader.
-        (RaftRequestKind::Transfer(_) | RaftRequestKind::Write, CallerStatus::Unknown) => {
+        (RaftRequestKind::Transfer(_) | RaftRequestKind::Write, PeerMembership::Unknown) => {
             Err(AdmissionError::Unknown(from.node))
         }
         (
@@ -189,7 +189,7 @@ pub fn admit(
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::Incarnation;
-    use image_cloud_base::protocol::frame::RaftLane;
+    use image_cloud_base::protocol::frame::RaftConnectionKind;
 
     use super::*;
 
@@ -202,8 +202,8 @@ mod tests {
     }
 
     /// Node 1 is leader in term 5. Member 2 has acknowledged ten entries, the last one from that term.
-    fn acked_positions() -> AckedPositions {
-        AckedPositions { term: Term(5), logs: [(member(2, 1), log(5, 10))].into() }
+    fn acked_positions() -> AckedLogPositions {
+        AckedLogPositions { term: Term(5), logs: [(member(2, 1), log(5, 10))].into() }
     }
 
     #[test]
@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(check(member(2, 2), 0, log(0, 0)), None, "a new incarnation with an empty disk");
         assert_eq!(check(member(3, 1), 5, log(5, 2)), None, "the member has not acknowledged anything yet");
         assert_eq!(
-            AckedPositions::default().check_stale_data(member(2, 1), Term(0), log(0, 0)),
+            AckedLogPositions::default().check_stale_data(member(2, 1), Term(0), log(0, 0)),
             None,
             "a non-leader has no acknowledgments"
         );
@@ -240,8 +240,8 @@ mod tests {
     #[test]
     fn stale_node_is_rejected_and_rejects_all_callers() {
         let (me, caller) = (member(1, 1), member(2, 1));
-        let (membership, no_acks) = (Membership::default(), AckedPositions::default());
-        let hello = |purpose| Hello {
+        let (membership, no_acks) = (Membership::default(), AckedLogPositions::default());
+        let hello = |purpose| PeerHandshakeRequest {
             member: caller,
             to: me.node,
             incarnation: None,
@@ -250,10 +250,10 @@ mod tests {
             last_log: log(5, 9),
         };
         for purpose in [
-            ConnectionKind::Heartbeat,
-            ConnectionKind::Control,
-            ConnectionKind::Raft(RaftLane::Vote),
-            ConnectionKind::Admission,
+            PeerTrafficClass::Heartbeat,
+            PeerTrafficClass::Control,
+            PeerTrafficClass::Raft(RaftConnectionKind::Vote),
+            PeerTrafficClass::Admission,
         ] {
             let context = AdmissionContext {
                 me,
@@ -276,11 +276,11 @@ mod tests {
     #[test]
     fn only_members_may_forward_writes() {
         let caller = member(2, 1);
-        assert_eq!(admit(caller, caller, RaftRequestKind::Write, CallerStatus::Member), Ok(()));
-        let expected = admit(caller, caller, RaftRequestKind::Write, CallerStatus::Unknown);
+        assert_eq!(admit(caller, caller, RaftRequestKind::Write, PeerMembership::Member), Ok(()));
+        let expected = admit(caller, caller, RaftRequestKind::Write, PeerMembership::Unknown);
         assert_eq!(expected, Err(AdmissionError::Unknown(NodeId(2))));
         assert_eq!(
-            admit(caller, caller, RaftRequestKind::Write, CallerStatus::Removed),
+            admit(caller, caller, RaftRequestKind::Write, PeerMembership::Removed),
             Err(AdmissionError::Removed(NodeId(2)))
         );
     }
@@ -288,7 +288,7 @@ mod tests {
     #[test]
     fn member_cannot_impersonate_another() {
         let (caller, other, later_incarnation) = (member(2, 1), member(3, 1), member(2, 2));
-        for status in [CallerStatus::Member, CallerStatus::Removed, CallerStatus::Unknown] {
+        for status in [PeerMembership::Member, PeerMembership::Removed, PeerMembership::Unknown] {
             for from in [other, later_incarnation] {
                 for kind in [
                     RaftRequestKind::By(from),
@@ -314,15 +314,15 @@ mod tests {
         let from = member(2, 1);
         let removed = Err(AdmissionError::Removed(from.node));
         let cases = [
-            (RaftRequestKind::By(from), CallerStatus::Member, Ok(())),
-            (RaftRequestKind::By(from), CallerStatus::Unknown, Ok(())),
-            (RaftRequestKind::By(from), CallerStatus::Removed, removed),
-            (RaftRequestKind::Transfer(from), CallerStatus::Member, Ok(())),
-            (RaftRequestKind::Transfer(from), CallerStatus::Unknown, Err(AdmissionError::Unknown(from.node))),
-            (RaftRequestKind::Transfer(from), CallerStatus::Removed, removed),
-            (RaftRequestKind::Question, CallerStatus::Member, Ok(())),
-            (RaftRequestKind::Question, CallerStatus::Unknown, Ok(())),
-            (RaftRequestKind::Question, CallerStatus::Removed, Ok(())),
+            (RaftRequestKind::By(from), PeerMembership::Member, Ok(())),
+            (RaftRequestKind::By(from), PeerMembership::Unknown, Ok(())),
+            (RaftRequestKind::By(from), PeerMembership::Removed, removed),
+            (RaftRequestKind::Transfer(from), PeerMembership::Member, Ok(())),
+            (RaftRequestKind::Transfer(from), PeerMembership::Unknown, Err(AdmissionError::Unknown(from.node))),
+            (RaftRequestKind::Transfer(from), PeerMembership::Removed, removed),
+            (RaftRequestKind::Question, PeerMembership::Member, Ok(())),
+            (RaftRequestKind::Question, PeerMembership::Unknown, Ok(())),
+            (RaftRequestKind::Question, PeerMembership::Removed, Ok(())),
         ];
         for (kind, status, expected) in cases {
             assert_eq!(admit(from, from, kind, status), expected, "{kind:?} {status:?}");

@@ -8,45 +8,45 @@ const PEER: NodeId = NodeId(3);
 /// The sync response timeout: twice the delay after which the node tries another peer.
 const SYNC_TIMEOUT: Duration = Duration::from_millis(400);
 
-fn settings() -> Settings {
-    Settings { answer_limit: SYNC_TIMEOUT / 2, ..Settings::new(LOCAL) }
+fn settings() -> NodeRecoverySettings {
+    NodeRecoverySettings { answer_limit: SYNC_TIMEOUT / 2, ..NodeRecoverySettings::new(LOCAL) }
 }
 
 fn at(milliseconds: u64) -> MonotonicTime {
     MonotonicTime::from_millis(milliseconds)
 }
 
-fn leadership(node: NodeId) -> Option<Leadership> {
-    Some(Leadership { term: Term(3), node })
+fn leadership(node: NodeId) -> Option<ElectedCoordinator> {
+    Some(ElectedCoordinator { term: Term(3), node })
 }
 
 fn sync_response(node: NodeId, commit: u64) -> StateSyncResponse {
     StateSyncResponse { node, active: true, coordinator: leadership(LEADER), placements: Vec::new(), commit }
 }
 
-fn recovering_node() -> Recovery {
-    let mut recovery = Recovery::new(settings(), at(0));
-    let effects = recovery.step(at(0), Input::Coordinator(leadership(LEADER)));
-    assert_eq!(effects, [Effect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]);
+fn recovering_node() -> NodeRecovery {
+    let mut recovery = NodeRecovery::new(settings(), at(0));
+    let effects = recovery.step(at(0), NodeRecoveryInput::Coordinator(leadership(LEADER)));
+    assert_eq!(effects, [NodeRecoveryEffect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]);
     recovery
 }
 
-fn state_change(from: NodeState, to: NodeState, reason: &str) -> Effect {
-    Effect::StateChanged { from, to, why: reason.into() }
+fn state_change(from: NodeState, to: NodeState, reason: &str) -> NodeRecoveryEffect {
+    NodeRecoveryEffect::StateChanged { from, to, why: reason.into() }
 }
 
 #[test]
 fn node_is_active_after_sync_catch_up_and_warm_up() {
     let mut recovery = recovering_node();
-    let effects = recovery.step(at(10), Input::Synced(sync_response(LEADER, 7)));
-    assert_eq!(effects, [Effect::Adopt(sync_response(LEADER, 7))]);
-    assert_eq!(recovery.step(at(60), Input::Applied { applied: 6, own_term: false }), []);
+    let effects = recovery.step(at(10), NodeRecoveryInput::Synced(sync_response(LEADER, 7)));
+    assert_eq!(effects, [NodeRecoveryEffect::Adopt(sync_response(LEADER, 7))]);
+    assert_eq!(recovery.step(at(60), NodeRecoveryInput::Applied { applied: 6, own_term: false }), []);
     assert_eq!(recovery.state(), NodeState::Recovering);
     assert_eq!(
-        recovery.step(at(61), Input::Applied { applied: 7, own_term: false }),
+        recovery.step(at(61), NodeRecoveryInput::Applied { applied: 7, own_term: false }),
         [
             state_change(NodeState::Recovering, NodeState::Active, "in sync with node 1"),
-            Effect::Recovered { from: Some(LEADER), entries: 7, took: Duration::from_millis(61) },
+            NodeRecoveryEffect::Recovered { from: Some(LEADER), entries: 7, took: Duration::from_millis(61) },
         ]
     );
 }
@@ -56,10 +56,10 @@ fn node_is_active_after_sync_catch_up_and_warm_up() {
 #[test]
 fn node_stays_recovering_without_sync_response() {
     let mut recovery = recovering_node();
-    recovery.step(at(1), Input::Applied { applied: 1000, own_term: false });
+    recovery.step(at(1), NodeRecoveryInput::Applied { applied: 1000, own_term: false });
     for milliseconds in (5..60_000).step_by(5) {
-        for effect in recovery.step(at(milliseconds), Input::Tick) {
-            assert_eq!(effect, Effect::AskStateSync { peer: LEADER, applied: 1000, limit: SYNC_TIMEOUT });
+        for effect in recovery.step(at(milliseconds), NodeRecoveryInput::Tick) {
+            assert_eq!(effect, NodeRecoveryEffect::AskStateSync { peer: LEADER, applied: 1000, limit: SYNC_TIMEOUT });
         }
         assert_eq!(recovery.state(), NodeState::Recovering);
     }
@@ -68,115 +68,128 @@ fn node_stays_recovering_without_sync_response() {
 #[test]
 fn sync_falls_back_to_active_peer() {
     let mut recovery = recovering_node();
-    recovery.step(at(1), Input::ActivePeers(BTreeSet::from([PEER])));
-    assert_eq!(recovery.step(at(199), Input::Tick), []);
+    recovery.step(at(1), NodeRecoveryInput::ActivePeers(BTreeSet::from([PEER])));
+    assert_eq!(recovery.step(at(199), NodeRecoveryInput::Tick), []);
     assert_eq!(
-        recovery.step(at(200), Input::Tick),
-        [Effect::AskStateSync { peer: PEER, applied: 0, limit: SYNC_TIMEOUT }]
+        recovery.step(at(200), NodeRecoveryInput::Tick),
+        [NodeRecoveryEffect::AskStateSync { peer: PEER, applied: 0, limit: SYNC_TIMEOUT }]
     );
     // The coordinator's response is too late, because the node has since queried the other peer.
-    assert_eq!(recovery.step(at(201), Input::Synced(sync_response(LEADER, 0))), []);
+    assert_eq!(recovery.step(at(201), NodeRecoveryInput::Synced(sync_response(LEADER, 0))), []);
     assert_eq!(
-        recovery.step(at(400), Input::Tick),
-        [Effect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]
+        recovery.step(at(400), NodeRecoveryInput::Tick),
+        [NodeRecoveryEffect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]
     );
 }
 
 #[test]
 fn response_from_inactive_node_is_ignored() {
     let mut recovery = recovering_node();
-    recovery.step(at(1), Input::ActivePeers(BTreeSet::from([PEER])));
+    recovery.step(at(1), NodeRecoveryInput::ActivePeers(BTreeSet::from([PEER])));
     let inactive_response = StateSyncResponse { active: false, ..sync_response(LEADER, 0) };
-    assert_eq!(recovery.step(at(2), Input::Synced(inactive_response)), []);
-    assert_eq!(recovery.step(at(21), Input::Tick), [], "the retry is delayed");
+    assert_eq!(recovery.step(at(2), NodeRecoveryInput::Synced(inactive_response)), []);
+    assert_eq!(recovery.step(at(21), NodeRecoveryInput::Tick), [], "the retry is delayed");
     assert_eq!(
-        recovery.step(at(22), Input::Tick),
-        [Effect::AskStateSync { peer: PEER, applied: 0, limit: SYNC_TIMEOUT }]
+        recovery.step(at(22), NodeRecoveryInput::Tick),
+        [NodeRecoveryEffect::AskStateSync { peer: PEER, applied: 0, limit: SYNC_TIMEOUT }]
     );
 }
 
 #[test]
 fn new_coordinator_is_active_after_first_entry_of_term() {
-    let mut recovery = Recovery::new(settings(), at(0));
-    assert_eq!(recovery.step(at(1), Input::Coordinator(leadership(LOCAL))), []);
-    assert_eq!(recovery.step(at(2), Input::Applied { applied: 4, own_term: false }), []);
+    let mut recovery = NodeRecovery::new(settings(), at(0));
+    assert_eq!(recovery.step(at(1), NodeRecoveryInput::Coordinator(leadership(LOCAL))), []);
+    assert_eq!(recovery.step(at(2), NodeRecoveryInput::Applied { applied: 4, own_term: false }), []);
     assert_eq!(
-        recovery.step(at(3), Input::Applied { applied: 5, own_term: true }),
+        recovery.step(at(3), NodeRecoveryInput::Applied { applied: 5, own_term: true }),
         [
             state_change(NodeState::Recovering, NodeState::Active, "confirmed as coordinator"),
-            Effect::Recovered { from: Some(LOCAL), entries: 5, took: Duration::from_millis(3) },
+            NodeRecoveryEffect::Recovered { from: Some(LOCAL), entries: 5, took: Duration::from_millis(3) },
         ]
     );
 }
 
 #[test]
 fn leaderless_node_accepts_jobs_after_timeout_and_syncs_later() {
-    let mut recovery = Recovery::new(settings(), at(0));
-    assert_eq!(recovery.step(at(1995), Input::Tick), []);
+    let mut recovery = NodeRecovery::new(settings(), at(0));
+    assert_eq!(recovery.step(at(1995), NodeRecoveryInput::Tick), []);
     let reason = "no coordinator for 2 s: takes jobs, will sync when one is confirmed";
-    assert_eq!(recovery.step(at(2000), Input::Tick), [state_change(NodeState::Recovering, NodeState::Active, reason)]);
+    assert_eq!(
+        recovery.step(at(2000), NodeRecoveryInput::Tick),
+        [state_change(NodeState::Recovering, NodeState::Active, reason)]
+    );
     assert_eq!(recovery.state_for_elections(), NodeState::Recovering, "the node is not in sync for election purposes");
 
-    let effects = recovery.step(at(5000), Input::Coordinator(leadership(LEADER)));
-    assert_eq!(effects, [Effect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]);
-    let effects = recovery.step(at(5001), Input::Synced(sync_response(LEADER, 0)));
-    assert_eq!(effects[1], Effect::Recovered { from: Some(LEADER), entries: 0, took: Duration::from_millis(5001) });
+    let effects = recovery.step(at(5000), NodeRecoveryInput::Coordinator(leadership(LEADER)));
+    assert_eq!(effects, [NodeRecoveryEffect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]);
+    let effects = recovery.step(at(5001), NodeRecoveryInput::Synced(sync_response(LEADER, 0)));
+    assert_eq!(
+        effects[1],
+        NodeRecoveryEffect::Recovered { from: Some(LEADER), entries: 0, took: Duration::from_millis(5001) }
+    );
     assert_eq!(recovery.state_for_elections(), NodeState::Active);
 }
 
 #[test]
 fn excluded_node_accepts_no_jobs() {
-    let mut node = Recovery::new(Settings::new(LOCAL), at(0));
-    node.step(at(2_000), Input::Tick);
+    let mut node = NodeRecovery::new(NodeRecoverySettings::new(LOCAL), at(0));
+    node.step(at(2_000), NodeRecoveryInput::Tick);
     assert_eq!(node.state(), NodeState::Active, "a leaderless node accepts jobs");
     let excluded = state_change(NodeState::Active, NodeState::Recovering, "it keeps out of the cluster");
-    assert_eq!(node.step(at(2_100), Input::Outsider(true)), [excluded]);
-    assert_eq!(node.step(at(9_000), Input::Tick), []);
+    assert_eq!(node.step(at(2_100), NodeRecoveryInput::Outsider(true)), [excluded]);
+    assert_eq!(node.step(at(9_000), NodeRecoveryInput::Tick), []);
 }
 
 #[test]
 fn recovery_counts_missed_entries() {
     let mut recovery = recovering_node();
-    recovery.step(at(1), Input::Applied { applied: 3, own_term: false });
-    recovery.step(at(60), Input::Synced(sync_response(LEADER, 3)));
+    recovery.step(at(1), NodeRecoveryInput::Applied { applied: 3, own_term: false });
+    recovery.step(at(60), NodeRecoveryInput::Synced(sync_response(LEADER, 3)));
     assert_eq!(recovery.state(), NodeState::Active);
-    let effects = recovery.step(at(100), Input::Failed { why: "told to".into() });
+    let effects = recovery.step(at(100), NodeRecoveryInput::Failed { why: "told to".into() });
     assert_eq!(effects, [state_change(NodeState::Active, NodeState::Failed, "told to")]);
-    assert_eq!(recovery.step(at(150), Input::Synced(sync_response(LEADER, 3))), [], "a Failed node ignores messages");
     assert_eq!(
-        recovery.step(at(1100), Input::FailureOver),
+        recovery.step(at(150), NodeRecoveryInput::Synced(sync_response(LEADER, 3))),
+        [],
+        "a Failed node ignores messages"
+    );
+    assert_eq!(
+        recovery.step(at(1100), NodeRecoveryInput::FailureOver),
         [
             state_change(NodeState::Failed, NodeState::Recovering, "the failure is over"),
-            Effect::AskStateSync { peer: LEADER, applied: 3, limit: SYNC_TIMEOUT },
+            NodeRecoveryEffect::AskStateSync { peer: LEADER, applied: 3, limit: SYNC_TIMEOUT },
         ]
     );
-    recovery.step(at(1110), Input::Synced(sync_response(LEADER, 9)));
-    let effects = recovery.step(at(1200), Input::Applied { applied: 9, own_term: false });
-    assert_eq!(effects[1], Effect::Recovered { from: Some(LEADER), entries: 6, took: Duration::from_millis(100) });
+    recovery.step(at(1110), NodeRecoveryInput::Synced(sync_response(LEADER, 9)));
+    let effects = recovery.step(at(1200), NodeRecoveryInput::Applied { applied: 9, own_term: false });
+    assert_eq!(
+        effects[1],
+        NodeRecoveryEffect::Recovered { from: Some(LEADER), entries: 6, took: Duration::from_millis(100) }
+    );
 }
 
 /// A single node has no peer to query, and in a larger cluster another node may have been elected during the failure.
 /// Either way, the node must confirm its leadership.
 #[test]
 fn leader_must_reconfirm_leadership_after_failure() {
-    let mut recovery = Recovery::new(settings(), at(0));
-    recovery.step(at(1), Input::Coordinator(leadership(LOCAL)));
-    recovery.step(at(2), Input::Applied { applied: 2, own_term: true });
-    recovery.step(at(100), Input::Failed { why: "told to".into() });
-    let effects = recovery.step(at(1100), Input::FailureOver);
+    let mut recovery = NodeRecovery::new(settings(), at(0));
+    recovery.step(at(1), NodeRecoveryInput::Coordinator(leadership(LOCAL)));
+    recovery.step(at(2), NodeRecoveryInput::Applied { applied: 2, own_term: true });
+    recovery.step(at(100), NodeRecoveryInput::Failed { why: "told to".into() });
+    let effects = recovery.step(at(1100), NodeRecoveryInput::FailureOver);
     assert_eq!(effects, [state_change(NodeState::Failed, NodeState::Recovering, "the failure is over")]);
-    assert_eq!(recovery.step(at(1299), Input::Tick), []);
-    assert_eq!(recovery.step(at(1300), Input::Tick), [Effect::ProveLeadership]);
+    assert_eq!(recovery.step(at(1299), NodeRecoveryInput::Tick), []);
+    assert_eq!(recovery.step(at(1300), NodeRecoveryInput::Tick), [NodeRecoveryEffect::ProveLeadership]);
     assert_eq!(recovery.state(), NodeState::Recovering);
 
     let mut deposed = recovery.clone();
-    let effects = recovery.step(at(1301), Input::Applied { applied: 3, own_term: true });
+    let effects = recovery.step(at(1301), NodeRecoveryInput::Applied { applied: 3, own_term: true });
     assert_eq!(effects[0], state_change(NodeState::Recovering, NodeState::Active, "confirmed as coordinator"));
 
-    let effects = deposed.step(at(1301), Input::Coordinator(leadership(LEADER)));
+    let effects = deposed.step(at(1301), NodeRecoveryInput::Coordinator(leadership(LEADER)));
     assert_eq!(
         effects,
-        [Effect::AskStateSync { peer: LEADER, applied: 2, limit: SYNC_TIMEOUT }],
+        [NodeRecoveryEffect::AskStateSync { peer: LEADER, applied: 2, limit: SYNC_TIMEOUT }],
         "the node immediately syncs with its successor"
     );
 }
@@ -185,19 +198,19 @@ fn leader_must_reconfirm_leadership_after_failure() {
 #[test]
 fn stopping_state_is_final() {
     let mut recovery = recovering_node();
-    recovery.step(at(10), Input::Synced(sync_response(LEADER, 0)));
-    recovery.step(at(60), Input::Tick);
+    recovery.step(at(10), NodeRecoveryInput::Synced(sync_response(LEADER, 0)));
+    recovery.step(at(60), NodeRecoveryInput::Tick);
     assert_eq!(recovery.state(), NodeState::Active);
-    let stop = || Input::Stop { why: "told to stop".into() };
+    let stop = || NodeRecoveryInput::Stop { why: "told to stop".into() };
     assert_eq!(recovery.step(at(70), stop()), [state_change(NodeState::Active, NodeState::Stopping, "told to stop")]);
     assert_eq!(recovery.step(at(71), stop()), []);
-    assert_eq!(recovery.step(at(72), Input::Failed { why: "dice".into() }), []);
-    recovery.step(at(73), Input::Coordinator(None));
-    recovery.step(at(60_000), Input::Tick);
+    assert_eq!(recovery.step(at(72), NodeRecoveryInput::Failed { why: "dice".into() }), []);
+    recovery.step(at(73), NodeRecoveryInput::Coordinator(None));
+    recovery.step(at(60_000), NodeRecoveryInput::Tick);
     assert_eq!((recovery.state(), recovery.state_for_elections()), (NodeState::Stopping, NodeState::Stopping));
 
     let mut failed = recovering_node();
-    failed.step(at(10), Input::Failed { why: "dice".into() });
+    failed.step(at(10), NodeRecoveryInput::Failed { why: "dice".into() });
     assert_eq!(failed.step(at(20), stop()), []);
     assert_eq!(failed.state(), NodeState::Failed);
 }

@@ -3,22 +3,22 @@ use std::sync::Mutex;
 use actix::Actor;
 use bytes::Bytes;
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_client::{JobSpec, PlacedBy};
+use image_cloud_client::{JobPlacementSource, JobSpec};
 
 use super::*;
-use crate::request_plan::WorkMix;
+use crate::request_plan::OperationMix;
 use crate::verifier::{self, ResponseChecker};
 
 /// Echoes each request's image after `latency`. With `corrupts_third`, flips one bit in the third response.
 #[derive(Default)]
-struct FakeService {
+struct FakeLoadTestTarget {
     latency: Duration,
     seen: Mutex<Vec<RequestId>>,
     corrupts_third: bool,
 }
 
-impl Service for FakeService {
-    async fn run(&self, job: Job) -> Result<JobOutput, RequestError> {
+impl LoadTestTarget for FakeLoadTestTarget {
+    async fn run(&self, job: Job) -> Result<JobOutput, FailedRequestError> {
         tokio::time::sleep(self.latency).await;
         let number = {
             let mut seen = self.seen.lock().unwrap();
@@ -29,9 +29,9 @@ impl Service for FakeService {
         if self.corrupts_third && number == 3 {
             image[5] ^= 1;
         }
-        let attempt = Attempt {
+        let attempt = JobAttempt {
             node: Some(NodeId(1)),
-            placed_by: PlacedBy::Coordinator,
+            placed_by: JobPlacementSource::Coordinator,
             took: self.latency,
             announce: Duration::ZERO,
             failure: None,
@@ -54,18 +54,18 @@ impl ResponseChecker for SameBytesChecker {
     }
 }
 
-struct RunResult {
-    records: Vec<RequestRecord>,
+struct LoadClientTestResult {
+    records: Vec<LoadRequestRecord>,
     findings: verifier::VerificationResults,
 }
 
 async fn run(
-    fake: Arc<FakeService>,
+    fake: Arc<FakeLoadTestTarget>,
     clients: u32,
     requests_each: u32,
-    model: LoadModel,
+    model: RequestArrivalModel,
     stop: watch::Receiver<bool>,
-) -> RunResult {
+) -> LoadClientTestResult {
     let (queue, workers) = verifier::spawn_workers(Arc::new(SameBytesChecker), 1).unwrap();
     let (records, mut receiver) = mpsc::channel(16);
     let image = InputImage {
@@ -75,14 +75,14 @@ async fn run(
         takes_label: false,
         bytes: Bytes::from_static(b"the bytes of a picture"),
     };
-    let (mix, labelled) = (WorkMix::Seal, Vec::new());
-    let plan = LoadPlan { seed: 3, run_id: "test".into(), clients, requests_each, mix, pictures: 1, labelled };
-    let load = Arc::new(LoadContext {
+    let (mix, labelled) = (OperationMix::Seal, Vec::new());
+    let plan = LoadTestPlan { seed: 3, run_id: "test".into(), clients, requests_each, mix, pictures: 1, labelled };
+    let load = Arc::new(LoadTestContext {
         service: fake,
         plan,
         pictures: vec![image],
         model,
-        verify: VerifyMode::All,
+        verify: ResponseVerifyMode::All,
         queue,
         counters: Arc::default(),
         stop,
@@ -97,12 +97,12 @@ async fn run(
         }
         records
     });
-    let actors: Vec<_> = (0..clients).map(|number| LoadClient::new(number, load.clone()).start()).collect();
-    futures::future::join_all(actors.iter().map(|actor| actor.send(SendAll))).await;
+    let actors: Vec<_> = (0..clients).map(|number| LoadTestClient::new(number, load.clone()).start()).collect();
+    futures::future::join_all(actors.iter().map(|actor| actor.send(SendAllRequests))).await;
     drop((actors, load));
     let records = collector.await.unwrap();
     let findings = tokio::task::spawn_blocking(|| workers.finish()).await.unwrap();
-    RunResult { records, findings }
+    LoadClientTestResult { records, findings }
 }
 
 fn stop_channel() -> (watch::Sender<bool>, watch::Receiver<bool>) {
@@ -111,9 +111,9 @@ fn stop_channel() -> (watch::Sender<bool>, watch::Receiver<bool>) {
 
 #[actix::test]
 async fn each_request_is_sent_once_and_corruption_is_detected() {
-    let fake = Arc::new(FakeService { corrupts_third: true, ..FakeService::default() });
+    let fake = Arc::new(FakeLoadTestTarget { corrupts_third: true, ..FakeLoadTestTarget::default() });
     let (_sender, stop) = stop_channel();
-    let result = run(fake.clone(), 4, 5, LoadModel::Closed, stop).await;
+    let result = run(fake.clone(), 4, 5, RequestArrivalModel::Closed, stop).await;
     let mut indices: Vec<u64> = result.records.iter().map(|record| record.index).collect();
     indices.sort_unstable();
     assert_eq!(indices, (0..20).collect::<Vec<_>>());
@@ -129,8 +129,8 @@ async fn each_request_is_sent_once_and_corruption_is_detected() {
 #[actix::test]
 async fn closed_loop_client_has_one_request_in_flight() {
     let (_sender, stop) = stop_channel();
-    let fake = Arc::new(FakeService { latency: Duration::from_millis(5), ..FakeService::default() });
-    let mut result = run(fake, 1, 6, LoadModel::Closed, stop).await;
+    let fake = Arc::new(FakeLoadTestTarget { latency: Duration::from_millis(5), ..FakeLoadTestTarget::default() });
+    let mut result = run(fake, 1, 6, RequestArrivalModel::Closed, stop).await;
     result.records.sort_by_key(|record| record.index);
     for pair in result.records.windows(2) {
         assert!(pair[1].sent >= pair[0].finished, "{pair:?}");
@@ -143,8 +143,8 @@ async fn open_loop_latency_includes_queueing_delay() {
     // With 8 requests in flight at 50 ms each, one client sends at most 160 req/s, against a target of 1,000 req/s. The
     // 40th request is due at 39 ms but cannot be sent until four rounds of 50 ms have completed.
     let (_sender, stop) = stop_channel();
-    let fake = Arc::new(FakeService { latency: Duration::from_millis(50), ..FakeService::default() });
-    let mut result = run(fake, 1, 40, LoadModel::Open { rate: 1000.0 }, stop).await;
+    let fake = Arc::new(FakeLoadTestTarget { latency: Duration::from_millis(50), ..FakeLoadTestTarget::default() });
+    let mut result = run(fake, 1, 40, RequestArrivalModel::Open { rate: 1000.0 }, stop).await;
     result.records.sort_by_key(|record| record.index);
     let last = &result.records[39];
     assert_eq!(last.intended.as_millis(), 39);
@@ -159,7 +159,7 @@ async fn open_loop_latency_includes_queueing_delay() {
 #[actix::test]
 async fn stop_ends_run_and_keeps_records() {
     let (sender, stop) = stop_channel();
-    let fake = Arc::new(FakeService { latency: Duration::from_millis(2), ..FakeService::default() });
+    let fake = Arc::new(FakeLoadTestTarget { latency: Duration::from_millis(2), ..FakeLoadTestTarget::default() });
     let service = fake.clone();
     let stopper = tokio::spawn(async move {
         while service.seen.lock().unwrap().len() < 10 {
@@ -167,7 +167,7 @@ async fn stop_ends_run_and_keeps_records() {
         }
         sender.send(true).unwrap();
     });
-    let result = run(fake, 2, 100_000, LoadModel::Closed, stop).await;
+    let result = run(fake, 2, 100_000, RequestArrivalModel::Closed, stop).await;
     stopper.await.unwrap();
     assert!((8..1000).contains(&result.records.len()), "{} records", result.records.len());
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Lesson {
+pub enum DemoLesson {
     /// The cluster elects a coordinator and replaces it when it fails.
     Election,
     /// All nodes replicate the same log.
@@ -19,29 +19,30 @@ pub enum Lesson {
     Integration,
 }
 
-impl Lesson {
+impl DemoLesson {
     /// All lessons, in the recommended order.
-    pub const ALL: [Lesson; 5] = [Lesson::Election, Lesson::Log, Lesson::Crash, Lesson::Partition, Lesson::Integration];
+    pub const ALL: [DemoLesson; 5] =
+        [DemoLesson::Election, DemoLesson::Log, DemoLesson::Crash, DemoLesson::Partition, DemoLesson::Integration];
 
     /// Returns the name used on the command line.
     pub const fn name(self) -> &'static str {
         match self {
-            Lesson::Election => "election",
-            Lesson::Log => "log",
-            Lesson::Crash => "crash",
-            Lesson::Partition => "partition",
-            Lesson::Integration => "integration",
+            DemoLesson::Election => "election",
+            DemoLesson::Log => "log",
+            DemoLesson::Crash => "crash",
+            DemoLesson::Partition => "partition",
+            DemoLesson::Integration => "integration",
         }
     }
 
     /// Returns the guarantee that the lesson tests.
     pub const fn guarantee(self) -> &'static str {
         match self {
-            Lesson::Election => "failover elects at most one coordinator per term",
-            Lesson::Log => "all nodes apply writes in the same order",
-            Lesson::Crash => "acknowledged writes survive two node crashes",
-            Lesson::Partition => "a network partition never causes split brain",
-            Lesson::Integration => "service continues when the coordinator changes",
+            DemoLesson::Election => "failover elects at most one coordinator per term",
+            DemoLesson::Log => "all nodes apply writes in the same order",
+            DemoLesson::Crash => "acknowledged writes survive two node crashes",
+            DemoLesson::Partition => "a network partition never causes split brain",
+            DemoLesson::Integration => "service continues when the coordinator changes",
         }
     }
 }
@@ -51,7 +52,7 @@ const INSIDE_KEYWORD: &str = "inside";
 
 /// The lessons selected by one argument: one lesson by name or number, all of them for `all`, or none for `inside`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LessonSelection(Vec<Lesson>);
+pub struct LessonSelection(Vec<DemoLesson>);
 
 impl FromStr for LessonSelection {
     type Err = String;
@@ -59,15 +60,15 @@ impl FromStr for LessonSelection {
     fn from_str(word: &str) -> Result<Self, String> {
         let word = word.to_lowercase();
         if word == "all" {
-            return Ok(LessonSelection(Lesson::ALL.into()));
+            return Ok(LessonSelection(DemoLesson::ALL.into()));
         }
         if word == INSIDE_KEYWORD {
             return Ok(LessonSelection(Vec::new()));
         }
-        let by_number = word.parse().ok().and_then(|number: usize| Lesson::ALL.get(number.checked_sub(1)?));
-        let matched = by_number.or_else(|| Lesson::ALL.iter().find(|lesson| lesson.name() == word));
+        let by_number = word.parse().ok().and_then(|number: usize| DemoLesson::ALL.get(number.checked_sub(1)?));
+        let matched = by_number.or_else(|| DemoLesson::ALL.iter().find(|lesson| lesson.name() == word));
         matched.map(|lesson| LessonSelection(vec![*lesson])).ok_or_else(|| {
-            let names = Lesson::ALL.map(Lesson::name).join(", ");
+            let names = DemoLesson::ALL.map(DemoLesson::name).join(", ");
             format!("unknown lesson; expected {names}, all or {INSIDE_KEYWORD}")
         })
     }
@@ -79,7 +80,7 @@ pub fn wants_inside(selection: &[LessonSelection]) -> bool {
 }
 
 /// Returns the selected lessons in argument order.
-pub fn selected_lessons(selection: &[LessonSelection]) -> Vec<Lesson> {
+pub fn selected_lessons(selection: &[LessonSelection]) -> Vec<DemoLesson> {
     selection.iter().flat_map(|selection| selection.0.clone()).collect()
 }
 
@@ -95,8 +96,8 @@ mod tests {
                 .collect::<Result<Vec<_>, _>>()
                 .map(|selections| selected_lessons(&selections))
         };
-        assert_eq!(parse("crash 1"), Ok(vec![Lesson::Crash, Lesson::Election]));
-        assert_eq!(parse("ALL"), Ok(Lesson::ALL.into()));
+        assert_eq!(parse("crash 1"), Ok(vec![DemoLesson::Crash, DemoLesson::Election]));
+        assert_eq!(parse("ALL"), Ok(DemoLesson::ALL.into()));
         for invalid in ["0", "6", "-1", "crsh", ""] {
             assert!(parse(invalid).unwrap_err().contains("election, log"), "{invalid}");
         }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use image_cloud_base::config::FailureConfig;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::event::{Event, EventKind};
-use image_cloud_base::protocol::kv::StateHash;
-use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::kv::StateHashResponse;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::now;
-use image_cloud_client::observe::{LogRow, LogTable, Observer};
+use image_cloud_client::observe::{ClusterObserver, LogComparisonRow, LogComparisonTable};
 use image_cloud_client::{ClientSettings, Cluster};
 
-use crate::cluster::{ClusterError, ClusterPlan, Echo, LocalCluster};
+use crate::cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
 use crate::replica_check::wait_for_convergence;
 
 /// Five nodes keep a quorum when two are killed or partitioned.
@@ -36,20 +36,20 @@ pub struct LessonCluster {
     /// Client with a short status timeout, so that an unresponsive node does not stall polling.
     status_client: Cluster,
     /// The coordinator at the start of the lesson.
-    pub initial_leader: Leadership,
+    pub initial_leader: ElectedCoordinator,
 }
 
 impl LessonCluster {
     /// Starts the nodes and waits until they are ready.
     pub async fn start(run_id: &str, logs: &Path) -> Result<LessonCluster> {
-        let plan = ClusterPlan {
+        let plan = LocalClusterSettings {
             nodes: NODE_COUNT,
             workers: 1,
             failures: FailureConfig { random: false, ..FailureConfig::default() },
             seed: SEED,
             run_id: run_id.to_owned(),
             logs: logs.to_owned(),
-            echo: Echo::Off,
+            echo: NodeLogEcho::Off,
         };
         let mut local = LocalCluster::start(&plan)?;
         let settings = local.client_settings(SEED);
@@ -62,7 +62,7 @@ impl LessonCluster {
             local,
             cluster,
             status_client,
-            initial_leader: initial_leader.map_err(|error| ClusterError::NotReady(error.to_string()))?,
+            initial_leader: initial_leader.map_err(|error| LocalClusterError::NotReady(error.to_string()))?,
         })
     }
 
@@ -70,7 +70,11 @@ impl LessonCluster {
     ///
     /// # Errors
     /// Fails on timeout, reporting each node's status.
-    pub async fn wait_for_coordinator(&self, nodes: &[NodeId], previous: Option<Leadership>) -> Result<Leadership> {
+    pub async fn wait_for_coordinator(
+        &self,
+        nodes: &[NodeId],
+        previous: Option<ElectedCoordinator>,
+    ) -> Result<ElectedCoordinator> {
         wait_for_coordinator(&self.status_client, nodes, previous).await
     }
 
@@ -87,17 +91,17 @@ impl LessonCluster {
     /// # Errors
     /// Fails if the hashes differ or the nodes do not converge in time.
     pub async fn verify_replicas(&self) -> Result<String> {
-        let StateHash { commit, hash } = wait_for_convergence(&self.cluster).await?;
+        let StateHashResponse { commit, hash } = wait_for_convergence(&self.cluster).await?;
         Ok(format!("All {NODE_COUNT} nodes have {commit} entries and the state hash {}…", &hash[..16]))
     }
 
     /// Returns all events retained by the nodes, in time order.
-    pub async fn events(&self) -> Vec<Event> {
-        Observer::new(self.status_client.clone()).poll().await.events
+    pub async fn events(&self) -> Vec<NodeEvent> {
+        ClusterObserver::new(self.status_client.clone()).poll().await.events
     }
 
     /// Returns the last log entries and the nodes that have each one.
-    pub async fn log_rows(&self) -> Vec<LogRow> {
+    pub async fn log_rows(&self) -> Vec<LogComparisonRow> {
         let tails: Vec<_> = self
             .status_client
             .log_tails(MAX_LOG_ENTRIES, false)
@@ -105,7 +109,7 @@ impl LessonCluster {
             .into_iter()
             .filter_map(|(_, tail)| tail.ok())
             .collect();
-        LogTable::from_tails(&tails, MAX_LOG_ENTRIES).entries
+        LogComparisonTable::from_tails(&tails, MAX_LOG_ENTRIES).entries
     }
 
     /// Waits until restarted nodes have caught up. Returns one line per recovery.
@@ -115,7 +119,7 @@ impl LessonCluster {
     pub async fn wait_for_catch_up(&self, nodes: &[NodeId]) -> Result<Vec<String>> {
         self.wait_for_coordinator(&all_nodes(), None).await?;
         let events = self.events().await;
-        let recovered = events.iter().filter(|event| matches!(event.what, EventKind::Recovered { .. }));
+        let recovered = events.iter().filter(|event| matches!(event.what, NodeEventKind::Recovered { .. }));
         let relevant = recovered.filter(|event| nodes.contains(&event.node));
         Ok(relevant.map(|event| format!("node {} {}", event.node, event.what)).collect())
     }
@@ -129,7 +133,11 @@ impl LessonCluster {
     }
 }
 
-async fn wait_for_coordinator(cluster: &Cluster, nodes: &[NodeId], previous: Option<Leadership>) -> Result<Leadership> {
+async fn wait_for_coordinator(
+    cluster: &Cluster,
+    nodes: &[NodeId],
+    previous: Option<ElectedCoordinator>,
+) -> Result<ElectedCoordinator> {
     let agreed_coordinator = |statuses: &[NodeStatus]| {
         let coordinator = statuses.first()?.coordinator?;
         let agrees = |status: &NodeStatus| status.state == NodeState::Active && status.coordinator == Some(coordinator);
@@ -159,7 +167,7 @@ async fn wait_until<T>(cluster: &Cluster, nodes: &[NodeId], find: impl Fn(&[Node
 fn describe_status(node: NodeId, statuses: &[NodeStatus]) -> String {
     match statuses.iter().find(|status| status.node == node) {
         None => format!("node {node} is unreachable"),
-        Some(NodeStatus { coordinator: Some(Leadership { node: coordinator, term }), .. }) => {
+        Some(NodeStatus { coordinator: Some(ElectedCoordinator { node: coordinator, term }), .. }) => {
             format!("node {node} reports node {coordinator} as coordinator in term {term}")
         }
         Some(_) => format!("node {node} reports no coordinator"),

@@ -9,16 +9,16 @@ use image_cloud_base::time::now;
 use image_cloud_base::units::format::format_list;
 
 use super::cluster::{LessonCluster, format_node_list, nodes_except};
-use super::kv::{Revisions, find_missing, put, write};
-use super::transcript::{LessonNotes, LessonStep};
+use super::kv::{RevisionsByKey, find_missing, put, write};
+use super::transcript::{LessonStep, LessonTranscript};
 
 const PREFIX: &str = "crash/";
 /// Number of values written before each kill, and again after it.
 const WRITES_PER_PHASE: usize = 50;
 const MAX_IN_FLIGHT_WRITES: usize = 8;
 
-pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()> {
-    let mut acknowledged = Revisions::new();
+pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+    let mut acknowledged = RevisionsByKey::new();
     let victim = nodes_except(&[lab.initial_leader.node])[0];
     kill_follower(lab, notes, victim, &mut acknowledged).await?;
     kill_coordinator(lab, notes, victim, &mut acknowledged).await?;
@@ -30,9 +30,9 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()>
 
 async fn kill_follower(
     lab: &mut LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     victim: NodeId,
-    acknowledged: &mut Revisions,
+    acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
     notes
         .start_step(LessonStep {
@@ -55,9 +55,9 @@ async fn kill_follower(
 
 async fn kill_coordinator(
     lab: &mut LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     victim: NodeId,
-    acknowledged: &mut Revisions,
+    acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
     let first = lab.initial_leader;
     notes.start_step(LessonStep {
@@ -86,9 +86,9 @@ async fn kill_coordinator(
 
 async fn verify_survivors(
     lab: &LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     killed: &[NodeId],
-    acknowledged: &Revisions,
+    acknowledged: &RevisionsByKey,
 ) -> Result<()> {
     let survivors = nodes_except(killed);
     notes
@@ -112,9 +112,9 @@ async fn verify_survivors(
 
 async fn restart_killed_nodes(
     lab: &mut LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     killed: &[NodeId],
-    acknowledged: &Revisions,
+    acknowledged: &RevisionsByKey,
 ) -> Result<()> {
     notes
         .start_step(LessonStep {
@@ -153,9 +153,9 @@ fn manual_commands(victim: NodeId, first_key: usize) -> Vec<String> {
 /// Writes values and kills `victim` once half of them are acknowledged.
 async fn write_and_kill(
     lab: &mut LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     victim: NodeId,
-    acknowledged: &mut Revisions,
+    acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
     let (cluster, initial_count) = (lab.cluster.clone(), acknowledged.len());
     let mut writes = stream::iter(initial_count + 1..=initial_count + 2 * WRITES_PER_PHASE)
@@ -187,9 +187,9 @@ async fn write_and_kill(
 /// Checks that each of `nodes` has every acknowledged value.
 async fn verify_no_data_loss(
     lab: &LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     nodes: &[NodeId],
-    acknowledged: &Revisions,
+    acknowledged: &RevisionsByKey,
 ) -> Result<()> {
     for node in nodes {
         let lost = find_missing(&lab.cluster.for_node(*node).await?, PREFIX, acknowledged).await?;

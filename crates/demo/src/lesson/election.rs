@@ -6,31 +6,31 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::state_sync::FailCommand;
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::format_list;
-use image_cloud_client::FailTarget;
+use image_cloud_client::SimulatedFailureTarget;
 
 use super::cluster::{LessonCluster, all_nodes, nodes_except};
-use super::transcript::{LessonNotes, LessonStep};
+use super::transcript::{LessonStep, LessonTranscript};
 
 /// Use the maximum duration because learners may read slowly. The next step ends the failure early.
-const FAILURE_DURATION: Duration = FailCommand::MAX_DURATION;
+const FAILURE_DURATION: Duration = SimulateFailureRequest::MAX_DURATION;
 /// Attempts to fetch an election record, which is replicated through the log shortly after the new coordinator is
 /// known.
 const MAX_ATTEMPTS: u32 = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
     let first = show_initial_coordinator(lab, notes).await?;
     let second = fail_coordinator(lab, notes, first).await?;
     recover_failed_node(lab, notes, first.node, second).await?;
     verify_one_coordinator_per_term(lab, notes).await
 }
 
-async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<Leadership> {
+async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<ElectedCoordinator> {
     notes
         .start_step(LessonStep {
             title: "The first election",
@@ -56,7 +56,11 @@ async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonNotes) 
 }
 
 /// Adds the `client explain-election` output for `leadership` to the notes.
-async fn explain_election(lab: &LessonCluster, notes: &mut LessonNotes, leadership: Leadership) -> Result<()> {
+async fn explain_election(
+    lab: &LessonCluster,
+    notes: &mut LessonTranscript,
+    leadership: ElectedCoordinator,
+) -> Result<()> {
     for _ in 0..MAX_ATTEMPTS {
         let elections = lab.cluster.elections().await?;
         if let Some(election) = elections.into_iter().find(|result| result.coordinator == leadership) {
@@ -68,7 +72,11 @@ async fn explain_election(lab: &LessonCluster, notes: &mut LessonNotes, leadersh
     bail!("no node has a record of the election in term {}", leadership.term)
 }
 
-async fn fail_coordinator(lab: &LessonCluster, notes: &mut LessonNotes, first: Leadership) -> Result<Leadership> {
+async fn fail_coordinator(
+    lab: &LessonCluster,
+    notes: &mut LessonTranscript,
+    first: ElectedCoordinator,
+) -> Result<ElectedCoordinator> {
     notes
         .start_step(LessonStep {
             title: "Fail the coordinator",
@@ -85,14 +93,15 @@ async fn fail_coordinator(lab: &LessonCluster, notes: &mut LessonNotes, first: L
         })
         .await;
     let failed_at = unix_millis();
-    lab.cluster.fail(FailTarget::Node(first.node), FAILURE_DURATION).await?;
+    lab.cluster.fail(SimulatedFailureTarget::Node(first.node), FAILURE_DURATION).await?;
     let survivors = nodes_except(&[first.node]);
     let second = lab.wait_for_coordinator(&survivors, Some(first)).await?;
     explain_election(lab, notes, second).await?;
     // Use the winner's own event timestamp, since an external observer sees the election later.
     let events = lab.events().await;
-    let elected =
-        events.iter().find(|event| matches!(&event.what, EventKind::Elected(elected) if elected.coordinator == second));
+    let elected = events
+        .iter()
+        .find(|event| matches!(&event.what, NodeEventKind::Elected(elected) if elected.coordinator == second));
     if let Some(elected) = elected {
         notes.observe(format!(
             "elected {} ms after node {} failed",
@@ -113,9 +122,9 @@ async fn fail_coordinator(lab: &LessonCluster, notes: &mut LessonNotes, first: L
 
 async fn recover_failed_node(
     lab: &LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     failed: NodeId,
-    second: Leadership,
+    second: ElectedCoordinator,
 ) -> Result<()> {
     notes
         .start_step(LessonStep {
@@ -137,7 +146,7 @@ async fn recover_failed_node(
     Ok(())
 }
 
-async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
     notes
         .start_step(LessonStep {
             title: "At most one coordinator per term",
@@ -152,8 +161,8 @@ async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut Lesson
         .await;
     let mut terms: BTreeMap<Term, BTreeSet<NodeId>> = BTreeMap::new();
     for event in lab.events().await {
-        if let EventKind::Elected(ElectionResult { coordinator, .. }) | EventKind::CoordinatorKnown { coordinator } =
-            event.what
+        if let NodeEventKind::Elected(ElectionResult { coordinator, .. })
+        | NodeEventKind::CoordinatorKnown { coordinator } = event.what
         {
             terms.entry(coordinator.term).or_default().insert(coordinator.node);
         }

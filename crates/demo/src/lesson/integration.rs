@@ -7,31 +7,31 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use image::{ImageFormat, Rgb, RgbImage};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::sharing::Registration;
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::sharing::RegisterUserRequest;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::format_list;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::{self, ShareOptions, ViewOutcome};
-use image_cloud_client::{SealedFile, Signer};
-use image_cloud_image::Limits;
+use image_cloud_client::sharing::{self, ImageViewOutcome, ShareOptions};
+use image_cloud_client::{SealedImageFile, UserRequestSigner};
+use image_cloud_image::ImageSizeLimits;
 
 use super::cluster::{LessonCluster, nodes_except};
-use super::kv::{Revisions, find_missing, get, put, write};
-use super::transcript::{LessonNotes, LessonStep};
+use super::kv::{RevisionsByKey, find_missing, get, put, write};
+use super::transcript::{LessonStep, LessonTranscript};
 
 const PREFIX: &str = "letter/";
 const VIEWS: u64 = 2;
 
 /// The data written by the lesson so far.
-struct LessonData {
-    revisions: Revisions,
-    sealed: SealedFile,
+struct IntegrationLessonState {
+    revisions: RevisionsByKey,
+    sealed: SealedImageFile,
     original: Bytes,
-    bob: Arc<Signer>,
+    bob: Arc<UserRequestSigner>,
 }
 
-pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
     let first = lab.initial_leader;
     let mut data = store_initial_data(lab, notes).await?;
     let second = shut_down_coordinator(lab, notes, &[], first, &mut data).await?;
@@ -40,7 +40,7 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()>
     restart_old_coordinators(lab, notes, &[first.node, second.node], &data).await
 }
 
-async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<LessonData> {
+async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<IntegrationLessonState> {
     notes
         .start_step(LessonStep {
             title: "Store a key and encrypt an image",
@@ -58,16 +58,16 @@ async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonNotes) -> Res
             ..LessonStep::default()
         })
         .await;
-    let mut revisions = Revisions::new();
+    let mut revisions = RevisionsByKey::new();
     write_and_read_key(lab, notes, &mut revisions).await?;
     let (alice, bob) = (register(lab, "alice").await?, register(lab, "bob").await?);
     let original = generate_photo()?;
     let options = ShareOptions { to: vec![("bob".to_owned(), VIEWS)], ..ShareOptions::default() };
     let photo = ("photo.png", original.clone());
     let response = sharing::seal_on_node(&lab.cluster, &alice, photo, &options, new_request_id()).await?;
-    let sealed = SealedFile::parse(response.image, Limits::default())?;
+    let sealed = SealedImageFile::parse(response.image, ImageSizeLimits::default())?;
     notes.pass(format!("Node {} encrypted the image, and the key is stored.", response.node));
-    Ok(LessonData { revisions, sealed, original, bob })
+    Ok(IntegrationLessonState { revisions, sealed, original, bob })
 }
 
 /// Generates a small image that seals quickly.
@@ -78,15 +78,19 @@ fn generate_photo() -> Result<Bytes> {
 }
 
 /// Registers a user with new keys.
-async fn register(lab: &LessonCluster, name: &str) -> Result<Arc<Signer>> {
-    let signer = Signer::generate(lab.cluster.identity().await?.cluster_id)?;
-    let registration = Registration { name: name.to_owned(), keys: signer.keys(), invitation: None };
+async fn register(lab: &LessonCluster, name: &str) -> Result<Arc<UserRequestSigner>> {
+    let signer = UserRequestSigner::generate(lab.cluster.identity().await?.cluster_id)?;
+    let registration = RegisterUserRequest { name: name.to_owned(), keys: signer.keys(), invitation: None };
     lab.cluster.register(&signer, new_request_id(), &registration).await?;
     Ok(Arc::new(signer))
 }
 
 /// Writes the next key and reads it back.
-async fn write_and_read_key(lab: &LessonCluster, notes: &mut LessonNotes, revisions: &mut Revisions) -> Result<()> {
+async fn write_and_read_key(
+    lab: &LessonCluster,
+    notes: &mut LessonTranscript,
+    revisions: &mut RevisionsByKey,
+) -> Result<()> {
     let key = format!("{PREFIX}{}", revisions.len() + 1);
     let start = now();
     let written = write(&lab.cluster, vec![put(&key, "hello")]).await?;
@@ -98,12 +102,12 @@ async fn write_and_read_key(lab: &LessonCluster, notes: &mut LessonNotes, revisi
 }
 
 /// Requests a view as bob. Returns his remaining views, or the reason for the denial.
-async fn view_as_bob(lab: &LessonCluster, data: &LessonData) -> Result<Result<u64, String>> {
-    let LessonData { sealed, bob, .. } = data;
+async fn view_as_bob(lab: &LessonCluster, data: &IntegrationLessonState) -> Result<Result<u64, String>> {
+    let IntegrationLessonState { sealed, bob, .. } = data;
     let secrets = std::iter::once(bob.secret());
     match sharing::request_view(&lab.cluster, bob, secrets, sealed, new_request_id()).await.1? {
-        ViewOutcome::Denied(denial) => Ok(Err(denial.reason())),
-        ViewOutcome::Released(response, view_key) => {
+        ImageViewOutcome::Denied(denial) => Ok(Err(denial.reason())),
+        ImageViewOutcome::Released(response, view_key) => {
             ensure!(sealed.open(&view_key)? == data.original, "the image bob decrypted differs from alice's original");
             Ok(Ok(response.right.context("the response does not include the remaining views")?.left))
         }
@@ -112,11 +116,11 @@ async fn view_as_bob(lab: &LessonCluster, data: &LessonData) -> Result<Result<u6
 
 async fn shut_down_coordinator(
     lab: &mut LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     stopped: &[NodeId],
-    leader: Leadership,
-    data: &mut LessonData,
-) -> Result<Leadership> {
+    leader: ElectedCoordinator,
+    data: &mut IntegrationLessonState,
+) -> Result<ElectedCoordinator> {
     let number = data.revisions.len() + 1;
     let remaining = nodes_except(&[stopped, &[leader.node]].concat());
     notes
@@ -148,7 +152,11 @@ async fn shut_down_coordinator(
     Ok(next)
 }
 
-async fn verify_quota_exhausted(lab: &LessonCluster, notes: &mut LessonNotes, data: &LessonData) -> Result<()> {
+async fn verify_quota_exhausted(
+    lab: &LessonCluster,
+    notes: &mut LessonTranscript,
+    data: &IntegrationLessonState,
+) -> Result<()> {
     notes.start_step(LessonStep {
         title: "The view quota is enforced",
         done: format!(
@@ -169,9 +177,9 @@ async fn verify_quota_exhausted(lab: &LessonCluster, notes: &mut LessonNotes, da
 
 async fn restart_old_coordinators(
     lab: &mut LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     stopped: &[NodeId],
-    data: &LessonData,
+    data: &IntegrationLessonState,
 ) -> Result<()> {
     notes
         .start_step(LessonStep {

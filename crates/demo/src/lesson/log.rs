@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::try_join_all;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::kv::BatchOperation;
-use image_cloud_base::protocol::ledger::KvResult;
+use image_cloud_base::protocol::kv::KvBatchOperation;
+use image_cloud_base::protocol::ledger::KvOperationResult;
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::format_list;
@@ -14,14 +14,14 @@ use image_cloud_client::Cluster;
 
 use super::cluster::{LessonCluster, all_nodes, nodes_except};
 use super::kv::{get, put, write};
-use super::transcript::{LessonNotes, LessonStep};
+use super::transcript::{LessonStep, LessonTranscript};
 
 const COLOR_KEY: &str = "color";
 /// Number of log entries to display.
 const SHOWN_ENTRIES: usize = 3;
 const INCREMENTS_PER_NODE: usize = 10;
 
-pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
     let follower = nodes_except(&[lab.initial_leader.node])[0];
     write_through_follower(lab, notes, follower).await?;
     compare_logs(lab, notes).await?;
@@ -29,7 +29,7 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()>
     race_compare_and_swap(lab, notes, follower).await
 }
 
-async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonNotes, follower: NodeId) -> Result<()> {
+async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonTranscript, follower: NodeId) -> Result<()> {
     let other_nodes = nodes_except(&[follower]);
     notes.start_step(LessonStep {
         title: "Write to one node, read from the others",
@@ -55,7 +55,12 @@ async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonNotes, fo
 }
 
 /// Checks that each of `nodes` returns the expected color.
-async fn verify_color(lab: &LessonCluster, notes: &mut LessonNotes, nodes: &[NodeId], expected: &str) -> Result<()> {
+async fn verify_color(
+    lab: &LessonCluster,
+    notes: &mut LessonTranscript,
+    nodes: &[NodeId],
+    expected: &str,
+) -> Result<()> {
     for node in nodes {
         let actual = get(&lab.cluster.for_node(*node).await?, COLOR_KEY).await?;
         notes.observe(format!("node {node}: {actual}"));
@@ -64,7 +69,7 @@ async fn verify_color(lab: &LessonCluster, notes: &mut LessonNotes, nodes: &[Nod
     Ok(())
 }
 
-async fn compare_logs(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+async fn compare_logs(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
     notes
         .start_step(LessonStep {
             title: "Compare the logs",
@@ -85,7 +90,7 @@ async fn compare_logs(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()
     Ok(())
 }
 
-async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
     notes.start_step(LessonStep {
         title: "Write to all nodes concurrently",
         done: format!(
@@ -124,16 +129,16 @@ async fn increment_counter(cluster: &Cluster) -> Result<Vec<i64>> {
     let mut sums = Vec::new();
     for _ in 0..INCREMENTS_PER_NODE {
         let written =
-            write(cluster, vec![BatchOperation::Add { key: "visits".to_owned(), by: 1, floor: None }]).await?;
+            write(cluster, vec![KvBatchOperation::Add { key: "visits".to_owned(), by: 1, floor: None }]).await?;
         match written.results[..] {
-            [KvResult::Sum(sum)] => sums.push(sum),
+            [KvOperationResult::Sum(sum)] => sums.push(sum),
             _ => bail!("unexpected response to an increment: {:?}", written.results),
         }
     }
     Ok(sums)
 }
 
-async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonNotes, first_node: NodeId) -> Result<()> {
+async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript, first_node: NodeId) -> Result<()> {
     let writers = [(first_node, "red"), (nodes_except(&[first_node])[0], "green")];
     notes.start_step(LessonStep {
         title: "Race two compare-and-swap writes",
@@ -150,7 +155,7 @@ async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonNotes, fir
     })
     .await;
     let swaps = writers.map(async |(node, color)| {
-        let is_blue = BatchOperation::Require {
+        let is_blue = KvBatchOperation::Require {
             key: COLOR_KEY.to_owned(),
             present: None,
             mod_revision: None,

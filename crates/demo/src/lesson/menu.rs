@@ -4,14 +4,14 @@ use anyhow::Result;
 use tokio::sync::mpsc::{Receiver, channel};
 
 use super::catalog::{self, LessonSelection};
-use super::{Arguments, print, run_sequence, save_walkthrough};
+use super::{LessonArguments, print, run_sequence, save_walkthrough};
 use crate::terminal::print;
 
 /// Runs the lessons that the user selects until they quit. Returns whether all lessons passed.
 ///
 /// # Errors
 /// Fails if a lesson's nodes cannot be started.
-pub(super) async fn run(arguments: &Arguments) -> Result<bool> {
+pub(super) async fn run(arguments: &LessonArguments) -> Result<bool> {
     let mut lines = read_lines();
     let mut all_passed = true;
     print("\n");

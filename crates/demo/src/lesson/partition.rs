@@ -5,23 +5,23 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::try_join_all;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::status::NodeStatus;
 use image_cloud_base::units::format::format_list;
 use image_cloud_client::observe::describe::format_nodes;
-use image_cloud_client::observe::{EntryStatus, LogRow};
+use image_cloud_client::observe::{LogComparisonRow, LogEntryStatus};
 use tokio::time::timeout;
 
 use super::cluster::{LessonCluster, all_nodes, format_node_list, nodes_except};
 use super::kv::{get, list, put, write};
-use super::transcript::{LessonNotes, LessonStep};
+use super::transcript::{LessonStep, LessonTranscript};
 
 const PREFIX: &str = "side/";
 const MINORITY_KEY: &str = "side/smaller";
 const MAJORITY_KEY: &str = "side/larger";
 
-pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
     let mut minority = [lab.initial_leader.node, nodes_except(&[lab.initial_leader.node])[0]];
     minority.sort_unstable();
     let majority = nodes_except(&minority);
@@ -33,7 +33,7 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonNotes) -> Result<()>
 
 async fn partition_coordinator(
     lab: &LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     minority: &[NodeId],
     majority: &[NodeId],
 ) -> Result<()> {
@@ -59,7 +59,7 @@ async fn partition_coordinator(
     .await;
     // Cut each link at both ends.
     let cut_links = async |node: NodeId, peers: &[NodeId]| {
-        let fault = |peer: &NodeId| LinkFault { cut_in: true, cut_out: true, ..LinkFault::none(*peer) };
+        let fault = |peer: &NodeId| NetworkLinkFault { cut_in: true, cut_out: true, ..NetworkLinkFault::none(*peer) };
         lab.cluster.set_faults(node, &peers.iter().map(fault).collect::<Vec<_>>()).await
     };
     try_join_all(
@@ -83,7 +83,7 @@ async fn partition_coordinator(
 
 async fn verify_minority_rejects_writes(
     lab: &LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     minority: &[NodeId],
 ) -> Result<()> {
     let target = lab.initial_leader.node;
@@ -125,7 +125,7 @@ async fn verify_minority_rejects_writes(
 
 async fn verify_majority_accepts_writes(
     lab: &LessonCluster,
-    notes: &mut LessonNotes,
+    notes: &mut LessonTranscript,
     majority: &[NodeId],
 ) -> Result<()> {
     let target = majority[0];
@@ -156,7 +156,7 @@ async fn verify_majority_accepts_writes(
     Ok(())
 }
 
-async fn heal_partition(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<()> {
+async fn heal_partition(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
     notes
         .start_step(LessonStep {
             title: "Heal the partition",
@@ -174,14 +174,14 @@ async fn heal_partition(lab: &LessonCluster, notes: &mut LessonNotes) -> Result<
             ..LessonStep::default()
         })
         .await;
-    let is_stale_write = |row: &LogRow| row.does.contains("early");
+    let is_stale_write = |row: &LogComparisonRow| row.does.contains("early");
     let log = lab.log_rows().await;
     let stale_entry = log
         .into_iter()
         .find(is_stale_write)
         .context("no log contains the entry that the old coordinator appended during the partition")?;
     let holders =
-        stale_entry.nodes.iter().filter(|(_, status)| **status != EntryStatus::Missing).map(|(node, _)| *node);
+        stale_entry.nodes.iter().filter(|(_, status)| **status != LogEntryStatus::Missing).map(|(node, _)| *node);
     notes.observe(format!(
         "before: entry {} of term {} is “{}”, only on {}",
         stale_entry.entry,

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use super::catalog::Lesson;
-use super::transcript::{LessonNotes, LessonStep, StepUpdate, Verdict};
+use super::catalog::DemoLesson;
+use super::transcript::{LessonStep, LessonStepUpdate, LessonStepVerdict, LessonTranscript};
 use crate::report::text::wrap_text;
-use crate::terminal::{Style, columns, detect_color_mode, paint, print};
+use crate::terminal::{TerminalTextStyle, columns, detect_color_mode, paint, print};
 
 /// Maximum line width, for readability on wide terminals.
 const MAX_COLUMNS: usize = 80;
@@ -18,7 +18,7 @@ fn print_paragraph(prefix: &str, text: &str) {
 /// Prints the lessons with their commands.
 pub fn print_lesson_list() {
     print("Five guided experiments on a five-node cluster:\n\n");
-    for (index, lesson) in Lesson::ALL.iter().enumerate() {
+    for (index, lesson) in DemoLesson::ALL.iter().enumerate() {
         let command = format!("demo lesson {}", lesson.name());
         print_paragraph(&format!("  {}  {command:<23}  ", index + 1), lesson.guarantee());
     }
@@ -55,21 +55,21 @@ pub fn print_walkthrough_path(file: &Path) {
 }
 
 /// Prints an update to the current step.
-pub fn print_update(notes: &LessonNotes, update: StepUpdate) {
+pub fn print_update(notes: &LessonTranscript, update: LessonStepUpdate) {
     let Some(step) = notes.steps.last() else { return };
     match update {
-        StepUpdate::Started => {
+        LessonStepUpdate::Started => {
             if notes.steps.len() == 1 {
                 let heading = format!("LESSON {}: {}", notes.lesson.name(), notes.lesson.guarantee());
-                print(&format!("\n{}\n", paint(&heading, Style::Bold, detect_color_mode())));
+                print(&format!("\n{}\n", paint(&heading, TerminalTextStyle::Bold, detect_color_mode())));
             }
             print_step_intro(notes.steps.len(), step);
         }
-        StepUpdate::Observed => {
+        LessonStepUpdate::Observed => {
             let label = if step.seen.len() == 1 { "observed" } else { "" };
             step.seen.last().into_iter().for_each(|text| print_labeled(label, text));
         }
-        StepUpdate::Finished => print_verdict(step),
+        LessonStepUpdate::Finished => print_verdict(step),
     }
 }
 
@@ -89,8 +89,8 @@ fn print_labeled(label: &str, text: &str) {
 
 fn print_verdict(step: &LessonStep) {
     let (label, style, text) = match &step.verdict {
-        Some(Verdict::Kept(text)) => ("PASS", Style::Good, text),
-        Some(Verdict::Broken(text)) => ("FAIL", Style::Bad, text),
+        Some(LessonStepVerdict::Kept(text)) => ("PASS", TerminalTextStyle::Good, text),
+        Some(LessonStepVerdict::Broken(text)) => ("FAIL", TerminalTextStyle::Bad, text),
         None => return,
     };
     // Wrap before adding color, because escape sequences have no display width.
@@ -99,10 +99,11 @@ fn print_verdict(step: &LessonStep) {
 }
 
 /// Prints each lesson's verdict and the totals.
-pub fn print_summary(completed: &[LessonNotes]) {
+pub fn print_summary(completed: &[LessonTranscript]) {
     print("\n");
     for notes in completed {
-        let (label, style) = if notes.has_passed() { ("PASS", Style::Good) } else { ("FAIL", Style::Bad) };
+        let (label, style) =
+            if notes.has_passed() { ("PASS", TerminalTextStyle::Good) } else { ("FAIL", TerminalTextStyle::Bad) };
         print(&format!(
             "{}  {:<13}{}\n",
             paint(label, style, detect_color_mode()),

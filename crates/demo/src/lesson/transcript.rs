@@ -1,9 +1,9 @@
 //! Lesson state: steps, observations and verdicts. Each update is published to the terminal and the page as it happens.
 
-use image_cloud_client::web::dashboard::lesson_panel::LessonBoard;
+use image_cloud_client::web::dashboard::lesson_panel::LessonPanel;
 use serde::Serialize;
 
-use super::catalog::Lesson;
+use super::catalog::DemoLesson;
 
 /// One step of a lesson.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -19,13 +19,13 @@ pub struct LessonStep {
     /// Observed responses from the nodes.
     pub seen: Vec<String>,
     /// `None` while the step is running.
-    pub verdict: Option<Verdict>,
+    pub verdict: Option<LessonStepVerdict>,
 }
 
 /// The result of a step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Verdict {
+pub enum LessonStepVerdict {
     /// Passed. The text describes the observed result.
     Kept(String),
     /// Failed. The text describes the observed result.
@@ -34,7 +34,7 @@ pub enum Verdict {
 
 /// A change to the current step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StepUpdate {
+pub enum LessonStepUpdate {
     /// The step started.
     Started,
     /// An observation was added.
@@ -45,27 +45,31 @@ pub enum StepUpdate {
 
 /// A lesson's progress so far.
 #[derive(Serialize)]
-pub struct LessonNotes {
-    pub lesson: Lesson,
+pub struct LessonTranscript {
+    pub lesson: DemoLesson,
     /// The guarantee that the lesson tests.
     promise: &'static str,
     /// The steps so far; the last one is current.
     pub steps: Vec<LessonStep>,
     #[serde(skip)]
-    tell: fn(&LessonNotes, StepUpdate),
+    tell: fn(&LessonTranscript, LessonStepUpdate),
     #[serde(skip)]
-    board: Option<LessonBoard>,
+    board: Option<LessonPanel>,
 }
 
-impl LessonNotes {
+impl LessonTranscript {
     /// Creates empty notes that call `on_update` on each update. With a `board`, the page also shows the lesson and the user
     /// starts each step there.
-    pub fn new(lesson: Lesson, on_update: fn(&LessonNotes, StepUpdate), board: Option<LessonBoard>) -> LessonNotes {
-        LessonNotes { lesson, promise: lesson.guarantee(), steps: Vec::new(), tell: on_update, board }
+    pub fn new(
+        lesson: DemoLesson,
+        on_update: fn(&LessonTranscript, LessonStepUpdate),
+        board: Option<LessonPanel>,
+    ) -> LessonTranscript {
+        LessonTranscript { lesson, promise: lesson.guarantee(), steps: Vec::new(), tell: on_update, board }
     }
 
     /// Publishes an update to the terminal and the page.
-    fn publish(&self, update: StepUpdate) {
+    fn publish(&self, update: LessonStepUpdate) {
         (self.tell)(self, update);
         if let Some(board) = &self.board {
             board.show(self);
@@ -75,7 +79,7 @@ impl LessonNotes {
     /// Announces the next step and, if there is a page, waits for the user to start it.
     pub async fn start_step(&mut self, step: LessonStep) {
         self.steps.push(step);
-        self.publish(StepUpdate::Started);
+        self.publish(LessonStepUpdate::Started);
         self.wait_for_button("Run step").await;
     }
 
@@ -90,29 +94,29 @@ impl LessonNotes {
     pub fn observe(&mut self, text: impl Into<String>) {
         if let Some(step) = self.steps.last_mut() {
             step.seen.push(text.into());
-            self.publish(StepUpdate::Observed);
+            self.publish(LessonStepUpdate::Observed);
         }
     }
 
     /// Marks the current step as passed.
     pub fn pass(&mut self, text: impl Into<String>) {
-        self.set_verdict(Verdict::Kept(text.into()));
+        self.set_verdict(LessonStepVerdict::Kept(text.into()));
     }
 
     /// Marks the current step as failed.
     pub fn fail(&mut self, text: impl Into<String>) {
-        self.set_verdict(Verdict::Broken(text.into()));
+        self.set_verdict(LessonStepVerdict::Broken(text.into()));
     }
 
-    fn set_verdict(&mut self, verdict: Verdict) {
+    fn set_verdict(&mut self, verdict: LessonStepVerdict) {
         if let Some(step) = self.steps.last_mut() {
             step.verdict = Some(verdict);
-            self.publish(StepUpdate::Finished);
+            self.publish(LessonStepUpdate::Finished);
         }
     }
 
     /// Returns whether there is at least one step and all steps passed.
     pub fn has_passed(&self) -> bool {
-        !self.steps.is_empty() && self.steps.iter().all(|step| matches!(step.verdict, Some(Verdict::Kept(_))))
+        !self.steps.is_empty() && self.steps.iter().all(|step| matches!(step.verdict, Some(LessonStepVerdict::Kept(_))))
     }
 }

@@ -8,7 +8,7 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
-use crate::record::RequestRecord;
+use crate::record::LoadRequestRecord;
 use crate::statistics::LatencyDistribution;
 
 /// Formats the percentile distribution in milliseconds, for the HdrHistogram plotter.
@@ -36,7 +36,7 @@ pub fn format_hgrm(latencies: &LatencyDistribution) -> String {
 ///
 /// # Errors
 /// Fails if serialization fails, which should not happen for latency histograms.
-pub fn encode_hlog(records: &[RequestRecord], start_unix_ms: u64) -> Result<Vec<u8>, String> {
+pub fn encode_hlog(records: &[LoadRequestRecord], start_unix_ms: u64) -> Result<Vec<u8>, String> {
     let mut intervals: BTreeMap<(u64, String), Histogram<u64>> = BTreeMap::new();
     for record in records {
         let Some(node) = record.successful_node() else { continue };
@@ -76,7 +76,7 @@ mod tests {
 
     use super::*;
     use crate::fixture;
-    use crate::statistics::Statistics;
+    use crate::statistics::RequestStatistics;
 
     #[test]
     fn interval_log_round_trips_with_one_line_per_second_and_tag() {
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn percentile_distribution_includes_all_samples() {
         let records: Vec<_> = (1..=100).map(|index| fixture::success_record(index, 1, 0, index)).collect();
-        let text = format_hgrm(&Statistics::from_records(&records).all);
+        let text = format_hgrm(&RequestStatistics::from_records(&records).all);
         let last = text.lines().rfind(|line| !line.starts_with('#')).unwrap();
         let fields: Vec<&str> = last.split_whitespace().collect();
         assert_eq!((fields[1], fields[2]), ("1.000000000000", "100"));

@@ -1,7 +1,7 @@
 //! `report.html`: the report as a self-contained page that needs no scripts or network access. It starts with the run
 //! summary.
 
-use crate::report::Report;
+use crate::report::LoadTestReport;
 use crate::report::format::{format_count, format_thousands};
 pub use crate::report::svg::escape;
 use crate::report::svg::{self, render_chart};
@@ -12,7 +12,7 @@ use crate::statistics::LatencySummary;
 const STYLE: &str = include_str!("report.css");
 
 /// Renders the full page.
-pub fn render_html(report: &Report) -> String {
+pub fn render_html(report: &LoadTestReport) -> String {
     let title = format!("Image Cloud run {}", report.run.id);
     let text = escape(&text::render_text(report));
     // Escape "</", which would close the script element that holds the data.
@@ -42,7 +42,7 @@ pub fn render_html(report: &Report) -> String {
 }
 
 /// Describes the run for readers without context.
-fn subtitle(report: &Report) -> String {
+fn subtitle(report: &LoadTestReport) -> String {
     let run = &report.run;
     let (clients, nodes) = (format_count(run.clients.into(), "client"), format_count(run.nodes as u64, "node"));
     let activity = match run.operation.as_str() {
@@ -65,7 +65,7 @@ fn table_row(name: &str, cells: impl IntoIterator<Item = String>, tag: &str) -> 
 }
 
 /// Renders the table comparing normal operation with each failure.
-fn periods_table(report: &Report) -> String {
+fn periods_table(report: &LoadTestReport) -> String {
     let columns: Vec<_> = report.periods.iter().map(narrative::period_metrics).collect();
     let head = table_row("", report.periods.iter().map(narrative::period_name), "th");
     let line =
@@ -74,11 +74,11 @@ fn periods_table(report: &Report) -> String {
     format!("<table>\n{head}{lines}</table>\n")
 }
 
-fn thresholds_section(report: &Report) -> String {
+fn thresholds_section(report: &LoadTestReport) -> String {
     if report.thresholds.is_empty() {
         return String::new();
     }
-    let line = |threshold: &super::ThresholdRow| {
+    let line = |threshold: &super::ThresholdResult| {
         let (class, verdict) = if threshold.ok { ("kept", "kept") } else { ("missed", "MISSED") };
         let (expression, value) = (escape(&threshold.expression), escape(&format_threshold_value(threshold)));
         format!("<li class=\"{class}\">{expression}: {verdict}, {value}</li>\n")
@@ -88,7 +88,7 @@ fn thresholds_section(report: &Report) -> String {
 }
 
 /// Renders the latency table, with one row per operation and a total if there are several.
-fn operations_table(report: &Report) -> String {
+fn operations_table(report: &LoadTestReport) -> String {
     let cells = |latencies: &LatencySummary| {
         let latency = latencies.latency_ms.as_ref();
         let times = latency.map_or_else(Vec::new, |ms| vec![ms.p50, ms.p95, ms.p99, ms.max]);
@@ -108,7 +108,7 @@ fn operations_table(report: &Report) -> String {
 }
 
 /// Renders links to the run's other files.
-fn related_files(report: &Report) -> String {
+fn related_files(report: &LoadTestReport) -> String {
     let logs = if report.run.attached.is_empty() {
         " Node logs are in <a href=\"node-1.log\">node-1.log</a> and similarly named files."
     } else {

@@ -1,9 +1,9 @@
 //! `report.json`: the machine-readable report.
 
-use crate::report::Report;
+use crate::report::LoadTestReport;
 
 /// Serializes the report as indented JSON.
-pub fn render_json(report: &Report) -> String {
+pub fn render_json(report: &LoadTestReport) -> String {
     // Cannot fail: all map keys are string-like and every field is serializable. A failure would show up as an empty
     // file.
     serde_json::to_string_pretty(report).unwrap_or_default() + "\n"

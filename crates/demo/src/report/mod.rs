@@ -1,4 +1,4 @@
-//! The run report. Building it is pure, and every output format is rendered from the one [`Report`] struct.
+//! The run report. Building it is pure, and every output format is rendered from the one [`LoadTestReport`] struct.
 //!
 //! `report.json` is this struct serialized. `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
 //! checks that the two agree. The field names and meanings in the `metrics` block are stable across versions.
@@ -14,32 +14,32 @@ pub mod text;
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{Load, NodeId};
+use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::status::NodeState;
 use serde::Serialize;
 
-use crate::failure_impact::Period;
-use crate::outages::{Election, Failure};
-use crate::share::reconcile::RightsProof;
-use crate::statistics::{LatencySummary, Metrics, PlacementCounts, Statistics, TimelineBucket};
-use crate::threshold::Threshold;
+use crate::failure_impact::FailurePeriodMetrics;
+use crate::outages::{Election, NodeFailureReport};
+use crate::share::reconcile::ViewReconciliationTotals;
+use crate::statistics::{LatencySummary, LoadTestMetrics, PlacementCounts, RequestStatistics, TimelineBucket};
+use crate::threshold::MetricThreshold;
 
 /// Schema version of `report.json`. Increment it when a field is removed or changes meaning.
 pub const SCHEMA_VERSION: u32 = 1;
 
 /// The full report of a run.
 #[derive(Clone, Debug, Serialize)]
-pub struct Report {
+pub struct LoadTestReport {
     pub schema_version: u32,
-    pub tool: ToolInfo,
-    pub host: HostInfo,
-    pub run: RunSettings,
+    pub tool: ToolVersion,
+    pub host: HostMachineSpecs,
+    pub run: LoadTestSettings,
     pub story: Vec<String>,
     /// Headline metrics. Their names and meanings are stable.
-    pub metrics: Metrics,
-    pub totals: Totals,
+    pub metrics: LoadTestMetrics,
+    pub totals: LoadTestTotals,
     /// How jobs were distributed across the nodes.
-    pub load_balancing: LoadBalancing,
+    pub load_balancing: LoadBalancingStats,
     /// Latency of successful requests, by operation.
     pub by_operation: BTreeMap<String, LatencySummary>,
     /// Latency of successful requests, by node.
@@ -54,19 +54,19 @@ pub struct Report {
     /// Descriptions of the first few failures.
     pub error_examples: Vec<String>,
     pub attempts: AttemptStats,
-    pub pictures: Vec<ImageRow>,
+    pub pictures: Vec<InputImageStats>,
     /// Verification results and cost.
     pub verification: VerificationStats,
     /// The proof that view counts are consistent. `None` without `--op share`.
-    pub rights: Option<RightsProof>,
+    pub rights: Option<ViewReconciliationTotals>,
     /// User-defined thresholds and their results.
-    pub thresholds: Vec<ThresholdRow>,
+    pub thresholds: Vec<ThresholdResult>,
     /// All elections, oldest first.
     pub elections: Vec<Election>,
-    pub failures: Vec<Failure>,
+    pub failures: Vec<NodeFailureReport>,
     /// Metrics for normal operation, followed by those for each failure.
-    pub periods: Vec<Period>,
-    pub nodes: Vec<NodeRow>,
+    pub periods: Vec<FailurePeriodMetrics>,
+    pub nodes: Vec<NodeReportRow>,
     /// Resource usage of the demo process, which shares the machine with its nodes.
     pub demo_process: ResourceUsage,
     /// Per-second metrics.
@@ -79,24 +79,24 @@ pub struct Report {
 
 /// The tool that produced the report.
 #[derive(Clone, Debug, Serialize)]
-pub struct ToolInfo {
+pub struct ToolVersion {
     pub name: &'static str,
     pub version: &'static str,
     /// `release build` or `debug build`.
     pub profile: &'static str,
 }
 
-impl ToolInfo {
+impl ToolVersion {
     /// Describes the running binary.
-    pub const fn current() -> ToolInfo {
+    pub const fn current() -> ToolVersion {
         let profile = if cfg!(debug_assertions) { "debug build" } else { "release build" };
-        ToolInfo { name: "image-cloud demo", version: env!("CARGO_PKG_VERSION"), profile }
+        ToolVersion { name: "image-cloud demo", version: env!("CARGO_PKG_VERSION"), profile }
     }
 }
 
 /// The machine on which the demo ran.
 #[derive(Clone, Debug, Serialize)]
-pub struct HostInfo {
+pub struct HostMachineSpecs {
     /// Number of cores available to the process.
     pub cores: usize,
     /// Total memory in bytes.
@@ -106,7 +106,7 @@ pub struct HostInfo {
 
 /// The settings of the run.
 #[derive(Clone, Debug, Serialize)]
-pub struct RunSettings {
+pub struct LoadTestSettings {
     /// Run ID, from which the request IDs are derived.
     pub id: String,
     /// When the load started, in Unix milliseconds.
@@ -137,7 +137,7 @@ pub struct RunSettings {
 
 /// Totals for the whole run.
 #[derive(Clone, Debug, Serialize)]
-pub struct Totals {
+pub struct LoadTestTotals {
     /// Time from the first send to the last result.
     pub duration_s: f64,
     /// Completed requests, including those that were due but never sent.
@@ -160,7 +160,7 @@ pub struct Totals {
 
 /// Placement decisions by the coordinator and the clients, and how evenly the load was spread.
 #[derive(Clone, Debug, Serialize)]
-pub struct LoadBalancing {
+pub struct LoadBalancingStats {
     #[serde(flatten)]
     pub decisions: PlacementCounts,
     /// Jain's fairness index of responses per node: 1 if all n nodes served equally many, 1/n if one node served all.
@@ -180,7 +180,7 @@ pub struct AttemptStats {
 
 /// Statistics for one input image.
 #[derive(Clone, Debug, Serialize)]
-pub struct ImageRow {
+pub struct InputImageStats {
     pub name: String,
     pub format: &'static str,
     /// Width in pixels, or 0 if unknown.
@@ -212,7 +212,7 @@ pub struct VerificationStats {
 
 /// A user-defined threshold and its result.
 #[derive(Clone, Debug, Serialize)]
-pub struct ThresholdRow {
+pub struct ThresholdResult {
     /// The threshold expression as entered.
     pub expression: String,
     /// The measured value. `None` if there were no samples.
@@ -221,10 +221,10 @@ pub struct ThresholdRow {
     pub ok: bool,
 }
 
-impl ThresholdRow {
+impl ThresholdResult {
     /// Evaluates all thresholds against the run's metrics.
-    pub fn evaluate_all(thresholds: &[Threshold], metrics: &Metrics) -> Vec<ThresholdRow> {
-        let row = |threshold: &Threshold| ThresholdRow {
+    pub fn evaluate_all(thresholds: &[MetricThreshold], metrics: &LoadTestMetrics) -> Vec<ThresholdResult> {
+        let row = |threshold: &MetricThreshold| ThresholdResult {
             expression: threshold.expression.clone(),
             value: threshold.value(metrics),
             ok: threshold.is_met(metrics),
@@ -246,7 +246,7 @@ pub struct ResourceUsage {
 
 /// Metrics for one node.
 #[derive(Clone, Debug, Serialize)]
-pub struct NodeRow {
+pub struct NodeReportRow {
     pub node: NodeId,
     pub address: String,
     /// State at the end of the run. `None` if the node was unreachable.
@@ -266,37 +266,37 @@ pub struct NodeRow {
     /// Mean sampled load.
     pub load_mean: f64,
     /// Maximum sampled load.
-    pub load_max: Load,
+    pub load_max: NodeLoad,
     pub usage: ResourceUsage,
 }
 
 /// The report inputs that do not come from the statistics.
 #[derive(Clone, Debug)]
 pub struct ReportInputs {
-    pub host: HostInfo,
-    pub run: RunSettings,
+    pub host: HostMachineSpecs,
+    pub run: LoadTestSettings,
     /// Number of planned requests.
     pub planned: u64,
-    /// The input images. [`Report::new`] fills in their response counts.
-    pub pictures: Vec<ImageRow>,
+    /// The input images. [`LoadTestReport::new`] fills in their response counts.
+    pub pictures: Vec<InputImageStats>,
     pub verification: VerificationStats,
-    pub thresholds: Vec<Threshold>,
+    pub thresholds: Vec<MetricThreshold>,
     pub elections: Vec<Election>,
-    pub failures: Vec<Failure>,
-    pub periods: Vec<Period>,
-    /// The nodes. [`Report::new`] fills in their response counts.
-    pub nodes: Vec<NodeRow>,
+    pub failures: Vec<NodeFailureReport>,
+    pub periods: Vec<FailurePeriodMetrics>,
+    /// The nodes. [`LoadTestReport::new`] fills in their response counts.
+    pub nodes: Vec<NodeReportRow>,
     /// Resource usage of the demo process.
     pub demo_process: ResourceUsage,
     /// The proof that view counts are consistent.
-    pub rights: Option<RightsProof>,
+    pub rights: Option<ViewReconciliationTotals>,
     pub notes: Vec<String>,
     pub files: Vec<String>,
 }
 
-impl Report {
+impl LoadTestReport {
     /// Builds the report from the statistics and the remaining inputs.
-    pub fn new(statistics: &Statistics, mut inputs: ReportInputs) -> Report {
+    pub fn new(statistics: &RequestStatistics, mut inputs: ReportInputs) -> LoadTestReport {
         for (index, row) in inputs.pictures.iter_mut().enumerate() {
             let (responses, bytes) = statistics.by_picture.get(&index).copied().unwrap_or_default();
             row.answers = responses;
@@ -308,11 +308,11 @@ impl Report {
         let metrics = statistics.metrics();
         let by_operation = statistics.by_operation.iter();
         let sent = statistics.requests - statistics.not_sent;
-        let mut report = Report {
+        let mut report = LoadTestReport {
             schema_version: SCHEMA_VERSION,
-            tool: ToolInfo::current(),
+            tool: ToolVersion::current(),
             host: inputs.host,
-            totals: Totals {
+            totals: LoadTestTotals {
                 duration_s: statistics.duration.as_secs_f64(),
                 requests: statistics.requests,
                 planned: inputs.planned,
@@ -323,7 +323,7 @@ impl Report {
                 bytes_in: statistics.bytes_in,
                 bytes_out: statistics.bytes_out,
             },
-            load_balancing: LoadBalancing {
+            load_balancing: LoadBalancingStats {
                 decisions: statistics.decisions.clone(),
                 jain_index: statistics.balance(inputs.nodes.len()),
             },
@@ -341,7 +341,7 @@ impl Report {
             pictures: inputs.pictures,
             verification: inputs.verification,
             rights: inputs.rights,
-            thresholds: ThresholdRow::evaluate_all(&inputs.thresholds, &metrics),
+            thresholds: ThresholdResult::evaluate_all(&inputs.thresholds, &metrics),
             elections: inputs.elections,
             failures: inputs.failures,
             periods: inputs.periods,
@@ -371,15 +371,15 @@ impl Report {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use image_cloud_base::protocol::event::Event;
+    use image_cloud_base::protocol::event::NodeEvent;
 
     use super::*;
     use crate::outages::{self, UnresponsivePeriod};
-    use crate::record::RequestRecord;
+    use crate::record::LoadRequestRecord;
     use crate::{failure_impact, fixture};
 
     /// Returns a fixed report with two elections, one failure, three nodes and two images.
-    pub fn sample_report() -> Report {
+    pub fn sample_report() -> LoadTestReport {
         let mut records: Vec<_> = (0..60)
             .map(|index| {
                 fixture::success_record(index, 1 + (index % 3) as u16, index * 100, index * 100 + 40 + index % 7)
@@ -387,22 +387,22 @@ pub(crate) mod tests {
             .collect();
         records[25]
             .attempts
-            .insert(0, fixture::attempt(Some(1), image_cloud_client::PlacedBy::Coordinator, Some("timeout")));
+            .insert(0, fixture::attempt(Some(1), image_cloud_client::JobPlacementSource::Coordinator, Some("timeout")));
         records.push(fixture::failed_record(60, "timeout", 2000, 4500));
         let mut report = build_report(&fixture::events(), &[], &records, None);
-        report.tool = ToolInfo { name: "image-cloud demo", version: "0.1.0", profile: "debug build" };
+        report.tool = ToolVersion { name: "image-cloud demo", version: "0.1.0", profile: "debug build" };
         report
     }
 
     /// Builds a report from the given events, unresponsive periods and records.
     pub fn build_report(
-        events: &[Event],
+        events: &[NodeEvent],
         unresponsive: &[UnresponsivePeriod],
-        records: &[RequestRecord],
+        records: &[LoadRequestRecord],
         rate: Option<f64>,
-    ) -> Report {
-        let statistics = Statistics::from_records(records);
-        let node = |id: u16| NodeRow {
+    ) -> LoadTestReport {
+        let statistics = RequestStatistics::from_records(records);
+        let node = |id: u16| NodeReportRow {
             node: NodeId(id),
             address: format!("127.0.0.1:800{id}"),
             state: Some(NodeState::Active),
@@ -413,10 +413,10 @@ pub(crate) mod tests {
             repeats_answered: 0,
             placements: if id == 2 { 30 } else { 0 },
             load_mean: 0.5,
-            load_max: Load::from_hundredths(125),
+            load_max: NodeLoad::from_hundredths(125),
             usage: ResourceUsage { cpu_ms: 3000, cpu_cores: 0.5, memory_max_bytes: 88 << 20 },
         };
-        let image_row = |name: &str, format: &'static str| ImageRow {
+        let image_row = |name: &str, format: &'static str| InputImageStats {
             name: name.to_owned(),
             format,
             width: 640,
@@ -427,8 +427,8 @@ pub(crate) mod tests {
         };
         let failures = outages::extract_failures(events, unresponsive, records, fixture::START_UNIX_MS);
         let inputs = ReportInputs {
-            host: HostInfo { cores: 2, memory_bytes: 8 << 30, os: "linux" },
-            run: RunSettings {
+            host: HostMachineSpecs { cores: 2, memory_bytes: 8 << 30, os: "linux" },
+            run: LoadTestSettings {
                 id: "20261121-031446-7f3a".to_owned(),
                 started_unix_ms: fixture::START_UNIX_MS,
                 seed: 42,
@@ -457,6 +457,6 @@ pub(crate) mod tests {
             notes: vec!["the demo and its nodes share the machine".to_owned()],
             files: vec!["runs/x/report.json".to_owned()],
         };
-        Report::new(&statistics, inputs)
+        LoadTestReport::new(&statistics, inputs)
     }
 }

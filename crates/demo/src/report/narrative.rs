@@ -3,16 +3,16 @@
 use image_cloud_base::id::NodeId;
 use image_cloud_client::observe::describe::{describe_election_reason, describe_win};
 
-use crate::failure_impact::{Period, WriteStats};
-use crate::outages::{Election, Failure};
-use crate::report::Report;
+use crate::failure_impact::{FailurePeriodMetrics, ProbeWriteStats};
+use crate::outages::{Election, NodeFailureReport};
+use crate::report::LoadTestReport;
 use crate::report::format::{format_count, format_thousands};
 
 /// Maximum number of failures, and of other elections, described individually. The rest are only counted.
 const MAX_SENTENCES: usize = 3;
 
 /// Summarizes the run: overall result, throughput, failures and elections, user impact, and load distribution.
-pub fn summarize(report: &Report) -> Vec<String> {
+pub fn summarize(report: &LoadTestReport) -> Vec<String> {
     let mut story = vec![outcome_sentence(report)];
     story.push(throughput_sentence(report));
     if report.failures.is_empty() {
@@ -35,7 +35,7 @@ pub fn summarize(report: &Report) -> Vec<String> {
     story
 }
 
-fn outcome_sentence(report: &Report) -> String {
+fn outcome_sentence(report: &LoadTestReport) -> String {
     let totals = &report.totals;
     let (succeeded, planned) = (format_thousands(totals.successful), format_count(totals.planned, "request"));
     if totals.successful == totals.planned {
@@ -50,7 +50,7 @@ fn outcome_sentence(report: &Report) -> String {
 const DURATION_TOLERANCE: f64 = 1.1;
 
 /// Describes the throughput and whether the target rate was sustained.
-fn throughput_sentence(report: &Report) -> String {
+fn throughput_sentence(report: &LoadTestReport) -> String {
     let achieved_rate = report.metrics.requests_per_sec;
     let Some(target_rate) = report.run.rate else {
         let clients = format_count(report.run.clients.into(), "client");
@@ -65,7 +65,7 @@ fn throughput_sentence(report: &Report) -> String {
     format!("Throughput: {achieved_rate:.0} req/s, below the target rate of {target_rate} req/s{latency_note}.")
 }
 
-fn max_latency(report: &Report) -> Option<f64> {
+fn max_latency(report: &LoadTestReport) -> Option<f64> {
     report.periods.iter().filter_map(|period| period.max_ms).reduce(f64::max)
 }
 
@@ -76,13 +76,13 @@ fn leader_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
 
 /// Returns the election that replaced a failed coordinator while it was down, or `None` if the failed node was not the
 /// coordinator or was not replaced.
-fn find_failover<'a>(failure: &Failure, elections: &'a [Election]) -> Option<&'a Election> {
+fn find_failover<'a>(failure: &NodeFailureReport, elections: &'a [Election]) -> Option<&'a Election> {
     let recovered_at = failure.active_again_s.unwrap_or(f64::INFINITY);
     let next = elections.iter().find(|election| (failure.from_s..=recovered_at).contains(&election.at_s))?;
     (failure.was_coordinator && next.coordinator() != failure.node).then_some(next)
 }
 
-fn failure_sentence(failure: &Failure, report: &Report) -> String {
+fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> String {
     let elections = &report.elections;
     let (node, at) = (failure.node, failure.from_s.max(0.0));
     let role = if failure.was_coordinator { ", the coordinator," } else { "" };
@@ -97,7 +97,7 @@ fn failure_sentence(failure: &Failure, report: &Report) -> String {
         return format!("{opening} Node {next} took over after {delay}{reason}.");
     }
     let was_up = |node: &NodeId| {
-        let is_down = |other: &Failure| {
+        let is_down = |other: &NodeFailureReport| {
             let recovered_at = other.active_again_s.unwrap_or(f64::INFINITY);
             other.node == *node && (other.from_s..=recovered_at).contains(&at)
         };
@@ -112,7 +112,7 @@ fn failure_sentence(failure: &Failure, report: &Report) -> String {
 
 /// Describes the elections that did not replace a failed node, such as leadership transfers or false suspicions on a
 /// busy machine.
-fn other_election_sentences(report: &Report) -> Vec<String> {
+fn other_election_sentences(report: &LoadTestReport) -> Vec<String> {
     let replacements: Vec<_> =
         report.failures.iter().filter_map(|failure| find_failover(failure, &report.elections)).collect();
     let during_load = report.elections.iter().filter(|election| election.at_s >= 0.0);
@@ -138,7 +138,7 @@ const NOTICEABLE_GAP_MS: f64 = 250.0;
 /// A latency above this is reported as noticeable.
 const NOTICEABLE_LATENCY_MS: f64 = 1000.0;
 
-fn impact_sentence(report: &Report) -> String {
+fn impact_sentence(report: &LoadTestReport) -> String {
     let failures = match report.totals.failed {
         0 => "no failed requests".to_owned(),
         failed => format!("{} failed", format_count(failed, "request")),
@@ -159,10 +159,10 @@ fn impact_sentence(report: &Report) -> String {
     format!("{verdict}: {failures}{latency_note}, longest gap between responses {}.", format_ms(longest_gap))
 }
 
-fn writes_sentence(report: &Report) -> Option<String> {
+fn writes_sentence(report: &LoadTestReport) -> Option<String> {
     let writes = || report.periods.iter().filter_map(|period| period.writes.as_ref());
     let longest = writes().map(|writes| writes.max_ms).reduce(f64::max)?;
-    let [done, failed] = [|writes: &WriteStats| writes.done, |writes: &WriteStats| writes.failed]
+    let [done, failed] = [|writes: &ProbeWriteStats| writes.done, |writes: &ProbeWriteStats| writes.failed]
         .map(|count| writes().map(count).sum::<u64>());
     Some(match failed {
         0 => format!("Key-value writes: all succeeded, max latency {}.", format_ms(longest)),
@@ -172,7 +172,7 @@ fn writes_sentence(report: &Report) -> Option<String> {
     })
 }
 
-fn busiest_node_sentence(report: &Report) -> Option<String> {
+fn busiest_node_sentence(report: &LoadTestReport) -> Option<String> {
     let counts = || report.nodes.iter().map(|row| row.answers);
     let max_count = counts().max().filter(|max_count| *max_count > 0 && report.nodes.len() > 1)?;
     let busiest = report.nodes.iter().find(|row| row.answers == max_count)?;
@@ -188,12 +188,12 @@ pub const PERIOD_METRIC_NAMES: [&str; 5] =
     ["throughput (req/s)", "p50 latency", "max latency", "longest response gap", "key-value writes"];
 
 /// Returns a period's label in the comparison table.
-pub fn period_name(period: &Period) -> String {
+pub fn period_name(period: &FailurePeriodMetrics) -> String {
     period.failed.map_or_else(|| "normal operation".to_owned(), |node| format!("node {node} down"))
 }
 
 /// Formats a period's metrics in the order of [`PERIOD_METRIC_NAMES`].
-pub fn period_metrics(period: &Period) -> [String; 5] {
+pub fn period_metrics(period: &FailurePeriodMetrics) -> [String; 5] {
     let format_optional = |ms: Option<f64>| ms.map_or_else(|| "–".to_owned(), format_ms);
     let writes = period.writes.as_ref().map_or_else(
         || "–".to_owned(),
@@ -223,12 +223,12 @@ pub fn format_ms(ms: f64) -> String {
 #[cfg(test)]
 mod tests {
     use image_cloud_base::protocol::election::ElectionCause;
-    use image_cloud_base::protocol::event::Event;
+    use image_cloud_base::protocol::event::NodeEvent;
 
     use super::*;
     use crate::fixture::{self, START_UNIX_MS};
     use crate::outages::UnresponsivePeriod;
-    use crate::record::RequestRecord;
+    use crate::record::LoadRequestRecord;
     use crate::report::tests::{build_report, sample_report};
 
     #[test]
@@ -250,16 +250,16 @@ mod tests {
     }
 
     fn summary_text(
-        events: &[Event],
+        events: &[NodeEvent],
         gaps: &[UnresponsivePeriod],
-        records: &[RequestRecord],
+        records: &[LoadRequestRecord],
         rate: Option<f64>,
     ) -> String {
         build_report(events, gaps, records, rate).story.join("\n")
     }
 
     /// Returns one successful response every 100 ms, except during `pause`.
-    fn steady_responses(until: u64, pause: std::ops::Range<u64>) -> Vec<RequestRecord> {
+    fn steady_responses(until: u64, pause: std::ops::Range<u64>) -> Vec<LoadRequestRecord> {
         let timestamps = (1..=until / 100).map(|index| index * 100).filter(|at| !pause.contains(at));
         timestamps.map(|at| fixture::success_record(at / 100, 2, at - 40, at)).collect()
     }
@@ -309,8 +309,8 @@ mod tests {
     #[test]
     fn summary_reports_unsustained_rate() {
         // The target rate is 100 req/s, but only 10 req/s complete.
-        let late = |record: RequestRecord| RequestRecord { intended: record.finished / 10, ..record };
-        let records: Vec<RequestRecord> = steady_responses(20_000, 0..0).into_iter().map(late).collect();
+        let late = |record: LoadRequestRecord| LoadRequestRecord { intended: record.finished / 10, ..record };
+        let records: Vec<LoadRequestRecord> = steady_responses(20_000, 0..0).into_iter().map(late).collect();
         let events = [fixture::election_event(1, 1, -400, 1, ElectionCause::FirstStart)];
         let story = summary_text(&events, &[], &records, Some(100.0));
         let expected = "The cluster could not keep up: 100 requests a second were asked for, only 10 a second were answered, and waits grew to 18.0 s.";

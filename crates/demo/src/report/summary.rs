@@ -2,30 +2,31 @@
 
 use std::fmt::Write;
 
-use crate::report::Report;
+use crate::report::LoadTestReport;
 use crate::report::text::{
     format_percent, format_rights_summary, format_significant, format_thousands, format_threshold_value, wrap_text,
 };
-use crate::statistics::LatencyMs;
-use crate::terminal::{ColorMode, Style, paint};
+use crate::statistics::LatencyPercentilesMs;
+use crate::terminal::{ColorMode, TerminalTextStyle, paint};
 
 /// Renders the run summary, key metrics and report paths. Fits an 80 × 24 terminal unless there were many failures.
-pub fn render_summary(report: &Report, all_recovered: bool, color: ColorMode) -> String {
+pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: ColorMode) -> String {
     let mut lines = vec![String::new()];
     lines.extend(report.story.iter().map(|sentence| wrap_text("", sentence, 80)));
     if !all_recovered {
-        lines.push(paint("Not all nodes had recovered by the end of the run.", Style::Bad, color));
+        lines.push(paint("Not all nodes had recovered by the end of the run.", TerminalTextStyle::Bad, color));
     }
     lines
         .extend(report.error_examples.first().map(|example| wrap_text("", &format!("Example failure: {example}"), 80)));
     lines.push(String::new());
     lines.push(format_metrics(report));
     if let Some(rights) = &report.rights {
-        let style = if rights.is_valid() { Style::Good } else { Style::Bad };
+        let style = if rights.is_valid() { TerminalTextStyle::Good } else { TerminalTextStyle::Bad };
         lines.push(paint(&wrap_text("", &format!("Permissions: {}", format_rights_summary(rights)), 80), style, color));
     }
     for threshold in &report.thresholds {
-        let (verdict, style) = if threshold.ok { ("PASS", Style::Good) } else { ("FAIL", Style::Bad) };
+        let (verdict, style) =
+            if threshold.ok { ("PASS", TerminalTextStyle::Good) } else { ("FAIL", TerminalTextStyle::Bad) };
         lines.push(format!(
             "{} {}: {}",
             paint(verdict, style, color),
@@ -35,15 +36,15 @@ pub fn render_summary(report: &Report, all_recovered: bool, color: ColorMode) ->
     }
     lines.push(String::new());
     let file = |name: &str| report.files.iter().find(|file| file.ends_with(name)).cloned().unwrap_or_default();
-    lines.push(format!("Report       {}", paint(&file("report.html"), Style::Bold, color)));
+    lines.push(format!("Report       {}", paint(&file("report.html"), TerminalTextStyle::Bold, color)));
     lines.push(format!("Text report  {}", file("report.txt")));
     lines.join("\n") + "\n"
 }
 
 /// Formats the standard load test metrics in two columns.
-fn format_metrics(report: &Report) -> String {
+fn format_metrics(report: &LoadTestReport) -> String {
     let (totals, metrics, decisions) = (&report.totals, &report.metrics, &report.load_balancing.decisions);
-    let latency = |pick: fn(&LatencyMs) -> f64| {
+    let latency = |pick: fn(&LatencyPercentilesMs) -> f64| {
         metrics
             .latency_ms
             .as_ref()

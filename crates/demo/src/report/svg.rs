@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 use image_cloud_base::id::NodeId;
 
-use crate::report::Report;
+use crate::report::LoadTestReport;
 use crate::report::format::format_count;
 
 const WIDTH: f64 = 960.0;
@@ -26,20 +26,20 @@ const NODE_COLORS: [&str; 6] = ["#0072B2", "#56B4E9", "#009E73", "#CC79A7", "#7D
 /// The chart's stylesheet.
 pub const STYLE: &str = include_str!("chart.css");
 
-struct Panel {
+struct ChartPanelBounds {
     top: f64,
     bottom: f64,
 }
 
-impl Panel {
+impl ChartPanelBounds {
     /// Maps a value from 0 (bottom of the panel) to 1 (top) to a y coordinate.
     fn y(&self, fraction: f64) -> f64 {
         self.bottom - fraction.clamp(0.0, 1.0) * (self.bottom - self.top)
     }
 }
 
-struct Chart<'a> {
-    report: &'a Report,
+struct SvgTimelineChart<'a> {
+    report: &'a LoadTestReport,
     end_s: f64,
     svg: String,
 }
@@ -50,16 +50,16 @@ pub fn node_color(position: usize) -> &'static str {
 }
 
 /// Renders the `<svg>` element.
-pub fn render_chart(report: &Report) -> String {
+pub fn render_chart(report: &LoadTestReport) -> String {
     let last_recovery = report.failures.iter().filter_map(|failure| failure.active_again_s).fold(0.0, f64::max);
     let end_s = (report.timeline.len() as f64).max(last_recovery).max(1.0);
-    let mut chart = Chart { report, end_s, svg: String::new() };
+    let mut chart = SvgTimelineChart { report, end_s, svg: String::new() };
     chart.draw();
     chart.svg
 }
 
 /// Renders the chart as a standalone file with an embedded stylesheet.
-pub fn render_svg_file(report: &Report) -> String {
+pub fn render_svg_file(report: &LoadTestReport) -> String {
     let chart = render_chart(report);
     match chart.split_once('\n') {
         Some((opening, rest)) => {
@@ -70,7 +70,7 @@ pub fn render_svg_file(report: &Report) -> String {
     }
 }
 
-impl Chart<'_> {
+impl SvgTimelineChart<'_> {
     fn x(&self, seconds: f64) -> f64 {
         LEFT + (seconds.clamp(0.0, self.end_s) / self.end_s) * (RIGHT - LEFT)
     }
@@ -103,14 +103,14 @@ impl Chart<'_> {
         LANES_TOP + LANE_HEIGHT * self.report.nodes.len() as f64
     }
 
-    fn throughput_panel(&self) -> Panel {
+    fn throughput_panel(&self) -> ChartPanelBounds {
         let top = self.lanes_bottom() + PANEL_GAP;
-        Panel { top, bottom: top + THROUGHPUT_HEIGHT }
+        ChartPanelBounds { top, bottom: top + THROUGHPUT_HEIGHT }
     }
 
-    fn latency_panel(&self) -> Panel {
+    fn latency_panel(&self) -> ChartPanelBounds {
         let top = self.throughput_panel().bottom + PANEL_GAP;
-        Panel { top, bottom: top + LATENCY_HEIGHT }
+        ChartPanelBounds { top, bottom: top + LATENCY_HEIGHT }
     }
 
     fn draw(&mut self) {
@@ -195,8 +195,8 @@ impl Chart<'_> {
             self.line((LEFT, y), (RIGHT, y), "grid");
             self.text(LEFT - 6.0, y + 4.0, "tick end", &format_tick(10f64.powi(decade)));
         }
-        type Pick = fn(&crate::statistics::TimelineBucket) -> Option<f64>;
-        let curves: [(Pick, &str, &str); 3] = [
+        type TimelineValueGetter = fn(&crate::statistics::TimelineBucket) -> Option<f64>;
+        let curves: [(TimelineValueGetter, &str, &str); 3] = [
             (|second| second.max, "curve longest", "max"),
             (|second| second.p50, "curve median", "p50"),
             (|second| second.p99, "curve p99", "p99"),
@@ -313,11 +313,11 @@ impl Chart<'_> {
                 &format!("node {} failed", failure.node),
             );
         }
-        let lanes = Panel { top: LANES_TOP, bottom: self.lanes_bottom() };
+        let lanes = ChartPanelBounds { top: LANES_TOP, bottom: self.lanes_bottom() };
         let panels = [lanes, self.throughput_panel(), self.latency_panel()];
         for election in self.report.elections.iter().filter(|election| election.at_s >= 0.0) {
             let x = self.x(election.at_s);
-            for Panel { top, bottom } in &panels {
+            for ChartPanelBounds { top, bottom } in &panels {
                 self.line((x, *top), (x, *bottom), "election");
             }
         }
@@ -405,7 +405,7 @@ mod tests {
     fn unreplaced_coordinator_resumes_after_recovery() {
         let mut report = sample_report();
         report.elections.truncate(1);
-        let spans = Chart { report: &report, end_s: 6.0, svg: String::new() }.coordinator_spans(NodeId(1));
+        let spans = SvgTimelineChart { report: &report, end_s: 6.0, svg: String::new() }.coordinator_spans(NodeId(1));
         assert_eq!(spans, [(-0.4, 2.0), (4.14, 6.0)]);
     }
 

@@ -2,20 +2,20 @@
 
 use std::fmt::Write;
 
-use crate::outages::{Election, Failure};
+use crate::outages::{Election, NodeFailureReport};
 pub use crate::report::format::{format_count, format_thousands};
 use image_cloud_base::units::format::{format_size, pluralize};
 
-use crate::report::{HostInfo, Report, RunSettings, ThresholdRow, ToolInfo, narrative};
-use crate::share::reconcile::RightsProof;
-use crate::statistics::{LatencyMs, LatencySummary};
+use crate::report::{HostMachineSpecs, LoadTestReport, LoadTestSettings, ThresholdResult, ToolVersion, narrative};
+use crate::share::reconcile::ViewReconciliationTotals;
+use crate::statistics::{LatencyPercentilesMs, LatencySummary};
 
 #[derive(Default)]
-struct TextWriter {
+struct TextReportWriter {
     text: String,
 }
 
-impl TextWriter {
+impl TextReportWriter {
     fn line(&mut self, line: impl AsRef<str>) {
         self.text.push_str(line.as_ref().trim_end());
         self.text.push('\n');
@@ -52,8 +52,8 @@ pub fn wrap_text(prefix: &str, text: &str, columns: usize) -> String {
 }
 
 /// Renders the run settings and seed, which the demo also prints before the load starts.
-pub fn render_header(tool: &ToolInfo, host: &HostInfo, run: &RunSettings) -> String {
-    let mut out = TextWriter::default();
+pub fn render_header(tool: &ToolVersion, host: &HostMachineSpecs, run: &LoadTestSettings) -> String {
+    let mut out = TextReportWriter::default();
     out.line(format!("seed {}   {} {}   run {}", run.seed, tool.name, tool.version, run.id));
     let cluster = if run.attached.is_empty() {
         let workers =
@@ -77,13 +77,13 @@ pub fn render_header(tool: &ToolInfo, host: &HostInfo, run: &RunSettings) -> Str
 }
 
 /// Renders the contents of `report.txt`.
-pub fn render_text(report: &Report) -> String {
+pub fn render_text(report: &LoadTestReport) -> String {
     render_header(&report.tool, &report.host, &report.run) + &render_body(report)
 }
 
 /// Renders the report without its header.
-pub fn render_body(report: &Report) -> String {
-    let mut out = TextWriter::default();
+pub fn render_body(report: &LoadTestReport) -> String {
+    let mut out = TextReportWriter::default();
     if report.run.partial {
         let note = format!(
             "PARTIAL: interrupted after {} of {} requests",
@@ -107,7 +107,7 @@ pub fn render_body(report: &Report) -> String {
     out.text
 }
 
-fn write_summary(out: &mut TextWriter, report: &Report) {
+fn write_summary(out: &mut TextReportWriter, report: &LoadTestReport) {
     out.heading("SUMMARY");
     for sentence in &report.story {
         out.paragraph("  ", sentence);
@@ -126,11 +126,11 @@ fn write_summary(out: &mut TextWriter, report: &Report) {
     }
 }
 
-fn write_results(out: &mut TextWriter, report: &Report) {
+fn write_results(out: &mut TextReportWriter, report: &LoadTestReport) {
     let (totals, metrics) = (&report.totals, &report.metrics);
     out.heading("RESULTS");
     let mut row = |name: &str, value: String, detail: String| out.line(format!("{name:<25}{value:>11}   {detail}"));
-    let latency = |pick: fn(&LatencyMs) -> f64| {
+    let latency = |pick: fn(&LatencyPercentilesMs) -> f64| {
         metrics
             .latency_ms
             .as_ref()
@@ -159,8 +159,8 @@ fn write_results(out: &mut TextWriter, report: &Report) {
 }
 
 /// Summarizes the rights proof in one line.
-pub fn format_rights_summary(rights: &RightsProof) -> String {
-    let RightsProof { images, granted, spent, overspent, lost, refused, refused_wrongly, .. } = rights;
+pub fn format_rights_summary(rights: &ViewReconciliationTotals) -> String {
+    let ViewReconciliationTotals { images, granted, spent, overspent, lost, refused, refused_wrongly, .. } = rights;
     let (granted, spent) = (format_count(*granted, "view"), format_thousands(*spent));
     let verdict = if *refused_wrongly == 0 {
         format!("{} correctly denied", format_thousands(*refused))
@@ -175,11 +175,11 @@ pub fn format_rights_summary(rights: &RightsProof) -> String {
     )
 }
 
-fn write_rights(out: &mut TextWriter, report: &Report) {
+fn write_rights(out: &mut TextReportWriter, report: &LoadTestReport) {
     let Some(rights) = &report.rights else { return };
     out.heading("PERMISSIONS (as reported to the owners after the last recovery)");
     out.line(format!("  Permissions: {}", format_rights_summary(rights)));
-    let RightsProof { granted, left, spent, revoked, burnt, leased, keys_released, .. } = rights;
+    let ViewReconciliationTotals { granted, left, spent, revoked, burnt, leased, keys_released, .. } = rights;
     let [granted, left, spent, revoked, burnt, leased] =
         [granted, left, spent, revoked, burnt, leased].map(|count| format_thousands(*count));
     out.line(format!(
@@ -202,7 +202,7 @@ fn write_rights(out: &mut TextWriter, report: &Report) {
     }
 }
 
-fn write_thresholds(out: &mut TextWriter, report: &Report) {
+fn write_thresholds(out: &mut TextReportWriter, report: &LoadTestReport) {
     if report.thresholds.is_empty() {
         return;
     }
@@ -215,7 +215,7 @@ fn write_thresholds(out: &mut TextWriter, report: &Report) {
 }
 
 /// Formats the measured value in the threshold's unit.
-pub fn format_threshold_value(threshold: &ThresholdRow) -> String {
+pub fn format_threshold_value(threshold: &ThresholdResult) -> String {
     let measured = |value: f64| match threshold.expression.split(['<', '>', '=']).next().map(str::trim) {
         Some("success_rate") => format!("{value:.4}"),
         Some("requests_per_sec") => format!("{value:.1}/s"),
@@ -228,7 +228,7 @@ pub fn format_threshold_value(threshold: &ThresholdRow) -> String {
 /// few samples above it is unreliable.
 const QUANTILES: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.1), ("p95", 0.05), ("p99", 0.01), ("p99.9", 0.001)];
 
-fn write_latencies(out: &mut TextWriter, report: &Report) {
+fn write_latencies(out: &mut TextReportWriter, report: &LoadTestReport) {
     out.heading("LATENCY (successful requests, ms)");
     out.line(format!(
         "  {:<10}{:>8}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}",
@@ -274,7 +274,7 @@ fn write_latencies(out: &mut TextWriter, report: &Report) {
     }
 }
 
-fn write_latency_row(out: &mut TextWriter, name: &str, latencies: &LatencySummary) {
+fn write_latency_row(out: &mut TextReportWriter, name: &str, latencies: &LatencySummary) {
     let mut line = format!("  {name:<10}{:>8}", format_thousands(latencies.count));
     if let Some(ms) = &latencies.latency_ms {
         for value in [ms.min, ms.mean, ms.p50, ms.p90, ms.p95, ms.p99, ms.p999, ms.max] {
@@ -285,7 +285,7 @@ fn write_latency_row(out: &mut TextWriter, name: &str, latencies: &LatencySummar
     out.line(line);
 }
 
-fn write_attempts(out: &mut TextWriter, report: &Report) {
+fn write_attempts(out: &mut TextReportWriter, report: &LoadTestReport) {
     out.heading("ATTEMPTS");
     let reasons = |counts: &std::collections::BTreeMap<String, u64>| {
         let mut sorted: Vec<_> = counts.iter().collect();
@@ -331,7 +331,7 @@ fn write_attempts(out: &mut TextWriter, report: &Report) {
     );
 }
 
-fn write_images(out: &mut TextWriter, report: &Report) {
+fn write_images(out: &mut TextReportWriter, report: &LoadTestReport) {
     let totals = &report.totals;
     out.heading("IMAGES");
     let rate = |bytes: u64| if totals.duration_s > 0.0 { bytes as f64 / 1048576.0 / totals.duration_s } else { 0.0 };
@@ -359,7 +359,7 @@ fn write_images(out: &mut TextWriter, report: &Report) {
     }
 }
 
-fn write_elections(out: &mut TextWriter, report: &Report) {
+fn write_elections(out: &mut TextReportWriter, report: &LoadTestReport) {
     out.heading(&format!("ELECTIONS ({})", report.elections.len()));
     for entry in &report.elections {
         for line in election(entry).lines() {
@@ -379,7 +379,7 @@ pub fn election(election: &Election) -> String {
     format!("{}  {}", format_offset(election.at_s), election.result)
 }
 
-fn write_failures(out: &mut TextWriter, report: &Report) {
+fn write_failures(out: &mut TextReportWriter, report: &LoadTestReport) {
     out.heading(&format!("FAILURES AND RECOVERIES ({})", report.failures.len()));
     for entry in &report.failures {
         for line in failure(entry).lines() {
@@ -388,7 +388,7 @@ fn write_failures(out: &mut TextWriter, report: &Report) {
     }
 }
 
-fn failure(failure: &Failure) -> String {
+fn failure(failure: &NodeFailureReport) -> String {
     let role = if failure.was_coordinator { " (the coordinator)" } else { "" };
     let mut text = format!("{}  node {}{role} {}", format_offset(failure.from_s), failure.node, failure.loss.verb());
     let _ = match failure.until_s {
@@ -422,7 +422,7 @@ fn failure(failure: &Failure) -> String {
     text
 }
 
-fn write_nodes(out: &mut TextWriter, report: &Report) {
+fn write_nodes(out: &mut TextReportWriter, report: &LoadTestReport) {
     out.heading("NODES");
     out.line(format!(
         "  {:<9}{:<10}{:>8}{:>7}{:>8}{:>8}{:>13}{:>6}{:>9}",
@@ -456,7 +456,7 @@ fn write_nodes(out: &mut TextWriter, report: &Report) {
          mean usage   memory: peak{balance}"));
 }
 
-fn write_footer(out: &mut TextWriter, report: &Report) {
+fn write_footer(out: &mut TextReportWriter, report: &LoadTestReport) {
     if !report.notes.is_empty() {
         out.heading("NOTES");
         for note in &report.notes {

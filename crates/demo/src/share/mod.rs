@@ -17,22 +17,22 @@ use bytes::Bytes;
 use futures::StreamExt;
 use image_cloud_base::id::{NodeId, RequestId, UserId};
 use image_cloud_base::identity::ViewKey;
-use image_cloud_base::protocol::job::SealFormat;
-use image_cloud_base::protocol::sharing::Registration;
+use image_cloud_base::protocol::job::SealedImageEncoding;
+use image_cloud_base::protocol::sharing::RegisterUserRequest;
 use image_cloud_base::time::now;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::{self, ShareOptions, ViewOutcome};
-use image_cloud_client::{Attempt, Cluster, JobSpec, PlacedBy, SealedFile, Signer};
-use image_cloud_image::{DataKey, Limits};
+use image_cloud_client::sharing::{self, ImageViewOutcome, ShareOptions};
+use image_cloud_client::{Cluster, JobAttempt, JobPlacementSource, JobSpec, SealedImageFile, UserRequestSigner};
+use image_cloud_image::{DataKey, ImageSizeLimits};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::images::InputImage;
-use crate::record::{RequestError, RequestKind};
+use crate::record::{FailedRequestError, LoadRequestKind};
 use crate::request_plan::PlannedRequest;
 use crate::verifier::compare_bytes;
-use plan::{ImageSelector, SharePlan};
-use reconcile::{ImageAccounting, RightsProof, ViewOutcomes};
+use plan::{ShareWorkloadPlan, ViewTargetSelector};
+use reconcile::{ImageViewAccounting, ViewOutcomes, ViewReconciliationTotals};
 
 /// Number of concurrent requests per client.
 pub const REQUESTS_IN_FLIGHT_PER_CLIENT: u32 = 4;
@@ -48,18 +48,18 @@ const RESOLVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// State shared by all clients in an `--op share` run.
 pub struct ShareWorkload {
-    plan: SharePlan,
+    plan: ShareWorkloadPlan,
     cluster: Cluster,
     /// One user per client.
-    users: Vec<Arc<Signer>>,
+    users: Vec<Arc<UserRequestSigner>>,
     originals: Vec<InputImage>,
-    state: Mutex<WorkloadState>,
+    state: Mutex<ShareWorkloadState>,
     /// Number of images sealed so far. Recipients with no image to open wait for it to change.
     sealed_count: watch::Sender<usize>,
 }
 
-struct WorkloadState {
-    selector: ImageSelector,
+struct ShareWorkloadState {
+    selector: ViewTargetSelector,
     /// Sealed images by index.
     images: BTreeMap<u32, Arc<SharedImage>>,
     /// Outcomes of view requests, keyed by image and then by client.
@@ -67,14 +67,14 @@ struct WorkloadState {
 }
 
 struct SharedImage {
-    file: SealedFile,
+    file: SealedImageFile,
     original: InputImage,
 }
 
 /// The response to one workload request.
 pub struct WorkloadResponse {
     /// The request kind. For a view, also indicates whether it was denied.
-    pub kind: RequestKind,
+    pub kind: LoadRequestKind,
     pub node: NodeId,
     /// Processing time reported by the node, or zero if it reported none.
     pub job_time: Duration,
@@ -82,13 +82,13 @@ pub struct WorkloadResponse {
     pub bytes_in: u64,
     /// Bytes received.
     pub bytes_out: u64,
-    pub attempts: Vec<Attempt>,
+    pub attempts: Vec<JobAttempt>,
     /// The data to verify, or `None` if the view was denied.
-    pub check: Option<VerificationInput>,
+    pub check: Option<SealedImageCheck>,
 }
 
 /// A sealed image and the original that it must contain.
-pub struct VerificationInput {
+pub struct SealedImageCheck {
     pub sealed: Bytes,
     pub picture: InputImage,
     pub work: JobSpec,
@@ -99,14 +99,14 @@ pub struct VerificationInput {
 impl ShareWorkload {
     /// Registers one user per client.
     pub async fn setup(
-        plan: SharePlan,
+        plan: ShareWorkloadPlan,
         cluster: Cluster,
         originals: Vec<InputImage>,
         run_id: &str,
     ) -> Result<ShareWorkload> {
         let identity = cluster.identity().await.context("cannot fetch the cluster identity")?;
         let registrations = (0..plan.clients).map(async |client| {
-            let signer = Signer::generate(identity.cluster_id)?;
+            let signer = UserRequestSigner::generate(identity.cluster_id)?;
             let name = format!("demo-{run_id}-{}", client + 1);
             let result = register(&cluster, &signer, &name, identity.needs_invitation).await;
             result.with_context(|| format!("cannot register user {name}"))?;
@@ -114,8 +114,11 @@ impl ShareWorkload {
         });
         let users: Vec<_> = futures::stream::iter(registrations).buffered(MAX_CONCURRENT_CALLS).collect().await;
         let users = users.into_iter().collect::<Result<Vec<_>>>()?;
-        let state =
-            WorkloadState { selector: ImageSelector::new(plan), images: BTreeMap::new(), outcomes: BTreeMap::new() };
+        let state = ShareWorkloadState {
+            selector: ViewTargetSelector::new(plan),
+            images: BTreeMap::new(),
+            outcomes: BTreeMap::new(),
+        };
         Ok(ShareWorkload {
             plan,
             cluster,
@@ -126,7 +129,7 @@ impl ShareWorkload {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, WorkloadState> {
+    fn state(&self) -> MutexGuard<'_, ShareWorkloadState> {
         self.state.lock()
     }
 
@@ -134,7 +137,7 @@ impl ShareWorkload {
     ///
     /// # Errors
     /// Fails if no image is sealed before the timeout.
-    pub async fn next(&self, client: u32, request_index: u32) -> Result<ShareOperation, RequestError> {
+    pub async fn next(&self, client: u32, request_index: u32) -> Result<ShareOperation, FailedRequestError> {
         if let Some(image) = self.plan.sealed_by(client, request_index) {
             return Ok(ShareOperation::Seal(image));
         }
@@ -149,11 +152,12 @@ impl ShareWorkload {
                 let _ = sealed_count.changed().await;
             }
         };
-        let image = tokio::time::timeout(FIRST_IMAGE_TIMEOUT, wait_for_image).await.map_err(|_| RequestError {
-            reason: "no_picture".to_owned(),
-            detail: format!("no encrypted image became available within {} s", FIRST_IMAGE_TIMEOUT.as_secs()),
-            attempts: Vec::new(),
-        })?;
+        let image =
+            tokio::time::timeout(FIRST_IMAGE_TIMEOUT, wait_for_image).await.map_err(|_| FailedRequestError {
+                reason: "no_picture".to_owned(),
+                detail: format!("no encrypted image became available within {} s", FIRST_IMAGE_TIMEOUT.as_secs()),
+                attempts: Vec::new(),
+            })?;
         Ok(ShareOperation::View(image))
     }
 
@@ -165,14 +169,14 @@ impl ShareWorkload {
         &self,
         operation: ShareOperation,
         planned: &PlannedRequest,
-    ) -> Result<WorkloadResponse, RequestError> {
+    ) -> Result<WorkloadResponse, FailedRequestError> {
         match operation {
             ShareOperation::Seal(image) => self.seal(image, planned).await,
             ShareOperation::View(image) => self.view(image, planned).await,
         }
     }
 
-    async fn seal(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, RequestError> {
+    async fn seal(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, FailedRequestError> {
         let original = &self.originals[planned.picture];
         let owner = &self.users[self.plan.owner(image_index) as usize];
         let rights = self.plan.rights(image_index);
@@ -182,11 +186,13 @@ impl ShareWorkload {
             ((&*original.name, original.bytes.clone()), ShareOptions { to: recipients, ..ShareOptions::default() });
         let response = sharing::seal_on_node(&self.cluster, owner, input, &options, planned.id)
             .await
-            .map_err(RequestError::from)?;
-        let file = SealedFile::parse(response.image.clone(), Limits::default()).map_err(|error| RequestError {
-            reason: "bad_answer".to_owned(),
-            detail: format!("the encrypted image has no header: {error}"),
-            attempts: response.attempts.clone(),
+            .map_err(FailedRequestError::from)?;
+        let file = SealedImageFile::parse(response.image.clone(), ImageSizeLimits::default()).map_err(|error| {
+            FailedRequestError {
+                reason: "bad_answer".to_owned(),
+                detail: format!("the encrypted image has no header: {error}"),
+                attempts: response.attempts.clone(),
+            }
         })?;
         {
             let mut state = self.state();
@@ -195,22 +201,22 @@ impl ShareWorkload {
         }
         self.sealed_count.send_modify(|count| *count += 1);
         Ok(WorkloadResponse {
-            kind: RequestKind::Seal,
+            kind: LoadRequestKind::Seal,
             node: response.node,
             job_time: response.job_time,
             bytes_in: original.bytes.len() as u64,
             bytes_out: response.image.len() as u64,
             attempts: response.attempts,
-            check: Some(VerificationInput {
+            check: Some(SealedImageCheck {
                 sealed: response.image,
                 picture: original.clone(),
-                work: JobSpec::Seal(SealFormat::Compact),
+                work: JobSpec::Seal(SealedImageEncoding::Compact),
                 key: None,
             }),
         })
     }
 
-    async fn view(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, RequestError> {
+    async fn view(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, FailedRequestError> {
         let Some(image) = self.state().images.get(&image_index).cloned() else {
             unreachable!("the selector only returns stored images")
         };
@@ -224,10 +230,11 @@ impl ShareWorkload {
         let elapsed = now().since(start);
         let node = route.last().copied().flatten();
         let attempts = attempts_from_route(&route, elapsed);
-        let failure = |reason: String, detail: String| RequestError { reason, detail, attempts: attempts.clone() };
+        let failure =
+            |reason: String, detail: String| FailedRequestError { reason, detail, attempts: attempts.clone() };
         let header_bytes = image.file.header.as_bytes().len() as u64;
         let (kind, bytes_out, check) = match result {
-            Ok(ViewOutcome::Released(response, view_key)) => {
+            Ok(ImageViewOutcome::Released(response, view_key)) => {
                 self.record_release(image_index, planned.client, planned.id);
                 if view_key.name != image.original.name {
                     return Err(failure(
@@ -236,14 +243,14 @@ impl ShareWorkload {
                     ));
                 }
                 (
-                    RequestKind::View,
+                    LoadRequestKind::View,
                     response.key.map_or(0, |key| key.len() as u64),
                     Some(verification_input(&image, &view_key)),
                 )
             }
-            Ok(ViewOutcome::Denied(denial)) => {
+            Ok(ImageViewOutcome::Denied(denial)) => {
                 self.record_denial(image_index, planned.client, planned.id);
-                (RequestKind::Refusal, denial.reason().len() as u64, None)
+                (LoadRequestKind::Refusal, denial.reason().len() as u64, None)
             }
             // The outcome stays unknown, so the request is retried after the run.
             Err(error) => return Err(failure(error.code(), error.to_string())),
@@ -305,7 +312,7 @@ impl ShareWorkload {
             loop {
                 let secret = std::iter::once(recipient.secret());
                 match sharing::request_view(&self.cluster, recipient, secret, &image.file, id).await.1 {
-                    Ok(ViewOutcome::Released(_, view_key)) => {
+                    Ok(ImageViewOutcome::Released(_, view_key)) => {
                         // Count the key as released only if it unseals the image.
                         let verify_task = tokio::task::spawn_blocking(move || {
                             let plaintext = image.file.open(&view_key).map_err(|error| error.to_string())?;
@@ -316,7 +323,7 @@ impl ShareWorkload {
                         }
                         return;
                     }
-                    Ok(ViewOutcome::Denied(_)) => return self.record_denial(image_index, client, id),
+                    Ok(ImageViewOutcome::Denied(_)) => return self.record_denial(image_index, client, id),
                     Err(_) if now() < deadline => tokio::time::sleep(RESOLVE_RETRY_DELAY).await,
                     Err(_) => return,
                 }
@@ -326,7 +333,7 @@ impl ShareWorkload {
     }
 
     /// Fetches each image's audit report as its owner and reconciles it with the recipients' outcomes.
-    pub async fn prove(&self) -> RightsProof {
+    pub async fn prove(&self) -> ViewReconciliationTotals {
         self.resolve_unknown_outcomes().await;
         let (images, mut outcomes) = {
             let mut state = self.state();
@@ -341,14 +348,14 @@ impl ShareWorkload {
             (image_index, report)
         });
         let reports: Vec<_> = futures::stream::iter(fetches).buffered(MAX_CONCURRENT_CALLS).collect().await;
-        let accounts: Vec<ImageAccounting> = reports
+        let accounts: Vec<ImageViewAccounting> = reports
             .into_iter()
             .map(|(image_index, report)| {
                 let by_user = |(client, outcome)| (self.user(client), outcome);
                 let granted =
                     self.plan.rights(image_index).into_iter().map(|(client, views)| (self.user(client), views));
                 let outcome = outcomes.remove(&image_index).unwrap_or_default();
-                ImageAccounting {
+                ImageViewAccounting {
                     number: image_index,
                     given: granted.collect(),
                     asked: outcome.into_iter().map(by_user).collect(),
@@ -356,7 +363,7 @@ impl ShareWorkload {
                 }
             })
             .collect();
-        RightsProof::from_accounts(&accounts)
+        ViewReconciliationTotals::from_accounts(&accounts)
     }
 }
 
@@ -369,21 +376,21 @@ pub enum ShareOperation {
     View(u32),
 }
 
-fn verification_input(image: &SharedImage, view_key: &ViewKey) -> VerificationInput {
-    VerificationInput {
+fn verification_input(image: &SharedImage, view_key: &ViewKey) -> SealedImageCheck {
+    SealedImageCheck {
         sealed: image.file.bytes.clone(),
         picture: image.original.clone(),
-        work: JobSpec::Seal(SealFormat::Compact),
+        work: JobSpec::Seal(SealedImageEncoding::Compact),
         key: Some(DataKey(view_key.data_key)),
     }
 }
 
 /// Converts a request's route into attempts. Every node but the last either redirected the request or did not respond.
-fn attempts_from_route(route: &[Option<NodeId>], elapsed: Duration) -> Vec<Attempt> {
+fn attempts_from_route(route: &[Option<NodeId>], elapsed: Duration) -> Vec<JobAttempt> {
     let last = route.len().saturating_sub(1);
-    let attempt = |(index, node): (usize, &Option<NodeId>)| Attempt {
+    let attempt = |(index, node): (usize, &Option<NodeId>)| JobAttempt {
         node: *node,
-        placed_by: PlacedBy::Client,
+        placed_by: JobPlacementSource::Client,
         took: if index == last { elapsed } else { Duration::ZERO },
         announce: Duration::ZERO,
         failure: (index < last).then(|| "asked_again".to_owned()),
@@ -392,12 +399,12 @@ fn attempts_from_route(route: &[Option<NodeId>], elapsed: Duration) -> Vec<Attem
 }
 
 /// Registers the signer as a user, first creating an invitation with the admin token if the cluster requires one.
-async fn register(cluster: &Cluster, signer: &Signer, name: &str, needs_invitation: bool) -> Result<()> {
+async fn register(cluster: &Cluster, signer: &UserRequestSigner, name: &str, needs_invitation: bool) -> Result<()> {
     let invitation = match needs_invitation {
         true => Some(cluster.invite(new_request_id(), INVITATION_TTL_MS, None).await?.invitation),
         false => None,
     };
-    let registration = Registration { name: name.to_owned(), keys: signer.keys(), invitation };
+    let registration = RegisterUserRequest { name: name.to_owned(), keys: signer.keys(), invitation };
     cluster.register(signer, new_request_id(), &registration).await?;
     Ok(())
 }

@@ -15,7 +15,7 @@ const UNAUTHORIZED_ONE_IN: u64 = 10;
 
 /// The workload plan for a run. Every client is a user, and the first few also own images.
 #[derive(Clone, Copy, Debug)]
-pub struct SharePlan {
+pub struct ShareWorkloadPlan {
     pub seed: u64,
     /// Number of client actors.
     pub clients: u32,
@@ -23,7 +23,7 @@ pub struct SharePlan {
     pub requests_each: u32,
 }
 
-impl SharePlan {
+impl ShareWorkloadPlan {
     /// Number of clients that own images: a tenth of all clients, clamped to between 2 and 20. Two owners guarantee
     /// that every client can request another user's image.
     pub fn owners(&self) -> u32 {
@@ -79,16 +79,16 @@ impl SharePlan {
 
 /// Selects images to view, tracking the sealed images and each recipient's request count.
 #[derive(Debug)]
-pub struct ImageSelector {
-    plan: SharePlan,
+pub struct ViewTargetSelector {
+    plan: ShareWorkloadPlan,
     /// Sealed images in sealing order, each with its recipients' view quotas.
     sealed: Vec<(u32, BTreeMap<u32, u64>)>,
     attempts: BTreeMap<(u32, u32), u64>,
 }
 
-impl ImageSelector {
-    pub fn new(plan: SharePlan) -> ImageSelector {
-        ImageSelector { plan, sealed: Vec::new(), attempts: BTreeMap::new() }
+impl ViewTargetSelector {
+    pub fn new(plan: ShareWorkloadPlan) -> ViewTargetSelector {
+        ViewTargetSelector { plan, sealed: Vec::new(), attempts: BTreeMap::new() }
     }
 
     /// Makes an image available for view requests.
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn each_image_is_sealed_once_by_its_owner_for_other_users() {
         for (clients, requests_each) in PLANS {
-            let plan = SharePlan { seed: 7, clients, requests_each };
+            let plan = ShareWorkloadPlan { seed: 7, clients, requests_each };
             let requests =
                 (0..clients).flat_map(|client| (0..requests_each).map(move |request_index| (client, request_index)));
             let mut images: Vec<u32> = requests
@@ -158,8 +158,8 @@ mod tests {
 
     #[test]
     fn recipient_exceeds_quota_and_requests_unauthorized_but_not_owned_images() {
-        let plan = SharePlan { seed: 7, clients: 50, requests_each: 200 };
-        let mut selector = ImageSelector::new(plan);
+        let plan = ShareWorkloadPlan { seed: 7, clients: 50, requests_each: 200 };
+        let mut selector = ViewTargetSelector::new(plan);
         assert_eq!(selector.next(9, 0), None);
         (0..plan.images()).for_each(|image| selector.add(image));
         let requested: Vec<u32> = (0..200).filter_map(|request_index| selector.next(9, request_index)).collect();
@@ -176,8 +176,8 @@ mod tests {
     #[test]
     fn every_client_finds_an_image_once_each_owner_has_sealed_one() {
         for (clients, requests_each) in PLANS {
-            let plan = SharePlan { seed: 7, clients, requests_each };
-            let mut selector = ImageSelector::new(plan);
+            let plan = ShareWorkloadPlan { seed: 7, clients, requests_each };
+            let mut selector = ViewTargetSelector::new(plan);
             (0..plan.owners()).for_each(|image| selector.add(image));
             assert!((0..clients).all(|client| selector.next(client, 1).is_some()), "{clients} clients");
         }

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::rights::ImageAction;
-use image_cloud_client::sharing::audit::{self, ReportedImage};
+use image_cloud_base::protocol::rights::ImageRightsAction;
+use image_cloud_client::sharing::audit::{self, ImageAuditReport};
 use serde::Serialize;
 
 /// Maximum number of faults that get a descriptive message.
@@ -24,7 +24,7 @@ pub struct ViewOutcomes {
 
 /// The three records to reconcile for one image: the owner's grants, the recipients' outcomes and the cluster's report.
 #[derive(Clone, Debug)]
-pub struct ImageAccounting {
+pub struct ImageViewAccounting {
     /// Index of the image within the run.
     pub number: u32,
     /// Views granted by the owner, per recipient.
@@ -32,12 +32,12 @@ pub struct ImageAccounting {
     /// Request outcomes, per recipient.
     pub asked: BTreeMap<UserId, ViewOutcomes>,
     /// The cluster's audit report, or the error from fetching it.
-    pub told: Result<ReportedImage, String>,
+    pub told: Result<ImageAuditReport, String>,
 }
 
 /// Reconciliation totals across all images. Views were lost unless `granted = left + spent + revoked + burnt + leased`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct RightsProof {
+pub struct ViewReconciliationTotals {
     pub images: u64,
     /// Total views granted.
     pub granted: u64,
@@ -69,10 +69,10 @@ pub struct RightsProof {
     pub faults: Vec<String>,
 }
 
-impl RightsProof {
+impl ViewReconciliationTotals {
     /// Reconciles every image and sums the results.
-    pub fn from_accounts(accounts: &[ImageAccounting]) -> RightsProof {
-        let mut proof = RightsProof::default();
+    pub fn from_accounts(accounts: &[ImageViewAccounting]) -> ViewReconciliationTotals {
+        let mut proof = ViewReconciliationTotals::default();
         accounts.iter().for_each(|account| proof.add(account));
         proof
     }
@@ -92,7 +92,7 @@ impl RightsProof {
         }
     }
 
-    fn add(&mut self, account: &ImageAccounting) {
+    fn add(&mut self, account: &ImageViewAccounting) {
         let number = account.number;
         self.images += 1;
         for outcomes in account.asked.values() {
@@ -123,7 +123,7 @@ impl RightsProof {
         }
     }
 
-    fn add_recipient(&mut self, account: &ImageAccounting, report: &ReportedImage, recipient: UserId) {
+    fn add_recipient(&mut self, account: &ImageViewAccounting, report: &ImageAuditReport, recipient: UserId) {
         let right = report.rights.get(&recipient).copied().unwrap_or_default();
         let empty = ViewOutcomes::default();
         let outcomes = account.asked.get(&recipient).unwrap_or(&empty);
@@ -135,7 +135,8 @@ impl RightsProof {
         self.leased += right.leased;
 
         let accounted = right.left + right.spent + right.revoked + right.burnt + right.leased;
-        let views = report.audit.iter().filter(|entry| entry.by == recipient && entry.action == ImageAction::View);
+        let views =
+            report.audit.iter().filter(|entry| entry.by == recipient && entry.action == ImageRightsAction::View);
         let spent: BTreeSet<RequestId> = views.map(|entry| entry.id).collect();
         let keys = outcomes.released.len() as u64;
         let without_entry = outcomes.released.difference(&spent).count() as u64;
@@ -166,7 +167,7 @@ impl RightsProof {
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::{ImageId, NodeId};
-    use image_cloud_base::protocol::rights::{AuditEntry, Link, Right, WrapTerms, genesis_link};
+    use image_cloud_base::protocol::rights::{ImageAuditEntry, Link, UnwrappedAccessTerms, ViewBalance, genesis_link};
     use image_cloud_base::protocol::user::UnixMillis;
 
     use super::*;
@@ -178,23 +179,23 @@ mod tests {
     }
 
     /// An image with one recipient, who spent two of three views and was never denied.
-    fn valid_account() -> ImageAccounting {
+    fn valid_account() -> ImageViewAccounting {
         let rights = [(RECIPIENT, 3)].into();
-        let terms = WrapTerms { owner: UserId([1; 32]), rights, expires: None, leases_returnable: false };
+        let terms = UnwrappedAccessTerms { owner: UserId([1; 32]), rights, expires: None, leases_returnable: false };
         let image = ImageId([9; 32]);
         let mut link = genesis_link(image, &terms);
-        let mut right = Right { granted: 3, left: 3, ..Right::default() };
-        let audit: Vec<AuditEntry> = (1..=2)
+        let mut right = ViewBalance { granted: 3, left: 3, ..ViewBalance::default() };
+        let audit: Vec<ImageAuditEntry> = (1..=2)
             .map(|number: u8| {
                 (right.left, right.spent) = (right.left - 1, right.spent + 1);
-                let mut entry = AuditEntry {
+                let mut entry = ImageAuditEntry {
                     number: number.into(),
                     commit: number.into(),
                     at: UnixMillis(number.into()),
                     by: RECIPIENT,
                     node: NodeId(1),
                     id: id(number),
-                    action: ImageAction::View,
+                    action: ImageRightsAction::View,
                     right: Some(right),
                     link: Link([0; 32]),
                 };
@@ -206,28 +207,28 @@ mod tests {
         let granted = terms.rights.clone();
         let rights = [(RECIPIENT, right)].into();
         let report =
-            ReportedImage { image, terms, expires: None, rights, leases_returnable: false, audit, entries: 2, link };
+            ImageAuditReport { image, terms, expires: None, rights, leases_returnable: false, audit, entries: 2, link };
         let outcomes = ViewOutcomes { released: [id(1), id(2)].into(), ..ViewOutcomes::default() };
-        ImageAccounting { number: 0, given: granted, asked: [(RECIPIENT, outcomes)].into(), told: Ok(report) }
+        ImageViewAccounting { number: 0, given: granted, asked: [(RECIPIENT, outcomes)].into(), told: Ok(report) }
     }
 
-    fn outcomes_mut(account: &mut ImageAccounting) -> &mut ViewOutcomes {
+    fn outcomes_mut(account: &mut ImageViewAccounting) -> &mut ViewOutcomes {
         account.asked.get_mut(&RECIPIENT).unwrap()
     }
 
     #[test]
     fn consistent_accounts_have_no_overspent_or_lost_views() {
-        let proof = RightsProof::from_accounts(&[valid_account(), valid_account()]);
+        let proof = ViewReconciliationTotals::from_accounts(&[valid_account(), valid_account()]);
         assert!(proof.is_valid(), "{proof:?}");
         assert_eq!((proof.images, proof.granted, proof.left, proof.spent, proof.keys_released), (2, 6, 2, 4, 4));
     }
 
     #[test]
     fn each_fault_kind_is_detected() {
-        let fault_counts = |mutate: &dyn Fn(&mut ImageAccounting)| {
+        let fault_counts = |mutate: &dyn Fn(&mut ImageViewAccounting)| {
             let mut mutated = valid_account();
             mutate(&mut mutated);
-            let proof = RightsProof::from_accounts(&[mutated]);
+            let proof = ViewReconciliationTotals::from_accounts(&[mutated]);
             assert!(!proof.is_valid() && !proof.faults.is_empty(), "{proof:?}");
             [proof.overspent, proof.lost, proof.refused_wrongly, proof.unanswered, proof.broken_chains]
         };

@@ -14,11 +14,11 @@ use image_cloud_base::time::unix_millis;
 use image_cloud_client::Cluster;
 use image_cloud_client::keystore::KeyStore;
 
-use crate::cluster::{ClusterError, ClusterPlan, Echo, LocalCluster};
-use crate::observer::{ClusterSnapshot, Observer};
+use crate::cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
+use crate::observer::{DemoClusterObserver, PolledClusterState};
 use crate::{interrupt, run_directory, terminal};
-use steps::Tour;
-use transcript::Narrator;
+use steps::DemoTourContext;
+use transcript::TourNarrator;
 
 const NODES: u16 = 3;
 const EXIT_UNAVAILABLE: u8 = 4;
@@ -48,7 +48,7 @@ pub async fn run(arguments: TourArgs) -> ExitCode {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             eprintln!("demo tour: {error:#}");
-            ExitCode::from(if error.is::<ClusterError>() { EXIT_UNAVAILABLE } else { 1 })
+            ExitCode::from(if error.is::<LocalClusterError>() { EXIT_UNAVAILABLE } else { 1 })
         }
     }
 }
@@ -57,7 +57,7 @@ async fn run_tour(arguments: &TourArgs) -> Result<u8> {
     let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
-    let mut narrator = Narrator::new(&directory);
+    let mut narrator = TourNarrator::new(&directory);
     // Dropping the tour stops the cluster on every exit path.
     let mut tour = prepare_tour(arguments, &run_id, &directory, &mut narrator)?;
     let result = match signals.run_until_interrupted(tour.run(arguments.seed)).await {
@@ -80,26 +80,29 @@ fn prepare_tour<'a>(
     arguments: &TourArgs,
     run_id: &str,
     directory: &Path,
-    narrator: &'a mut Narrator,
-) -> Result<Tour<'a>> {
-    let plan = ClusterPlan {
+    narrator: &'a mut TourNarrator,
+) -> Result<DemoTourContext<'a>> {
+    let plan = LocalClusterSettings {
         nodes: NODES,
         workers: 1,
         failures: FailureConfig { random: false, ..FailureConfig::default() },
         seed: arguments.seed,
         run_id: run_id.to_owned(),
         logs: directory.to_owned(),
-        echo: Echo::Off,
+        echo: NodeLogEcho::Off,
     };
     let local_cluster = LocalCluster::start(&plan)?;
     let settings = local_cluster.client_settings(arguments.seed);
     let cluster = Cluster::new(settings.clone()).context("cannot set up the client")?;
-    let observer = Observer::new(settings).context("cannot set up the client")?;
+    let observer = DemoClusterObserver::new(settings).context("cannot set up the client")?;
     let keys = KeyStore::open(&local_cluster.directory().join(KEYS_DIRECTORY))?;
-    Ok(Tour::new(local_cluster, cluster, observer, keys, narrator))
+    Ok(DemoTourContext::new(local_cluster, cluster, observer, keys, narrator))
 }
 
 /// Waits until every node is Active and one of them is the coordinator.
-async fn wait_until_stable(local_cluster: &mut LocalCluster, observer: &Observer) -> Result<ClusterSnapshot> {
+async fn wait_until_stable(
+    local_cluster: &mut LocalCluster,
+    observer: &DemoClusterObserver,
+) -> Result<PolledClusterState> {
     Ok(observer.wait_until_settled(usize::from(NODES), |_| local_cluster.check()).await?)
 }

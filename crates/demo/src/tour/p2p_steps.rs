@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
 use image_cloud_base::protocol::inbox::{InboxItemState, InboxRequest};
-use image_cloud_base::protocol::rights::Right;
+use image_cloud_base::protocol::rights::ViewBalance;
 use image_cloud_base::units::format::{format_size, pluralize};
-use image_cloud_client::p2p::{self, IncomingOffer, P2pServer, TransferError};
+use image_cloud_client::p2p::{self, IncomingOffer, P2pServer, P2pTransferError};
 use image_cloud_client::sharing::output_file::default_sealed_name;
 
-use super::steps::{Photo, Tour, TourUsers};
+use super::steps::{DemoTourContext, TourPhoto, TourUsers};
 
 const REQUESTED_VIEWS: u64 = 3;
 const GRANTED_VIEWS: u64 = 1;
 
-impl Tour<'_> {
-    pub(super) async fn transfer_file(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+impl DemoTourContext<'_> {
+    pub(super) async fn transfer_file(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Alice offers Bob the file, and he downloads it from her machine");
         let (alice_directory, bob_directory) =
             (self.local_cluster.directory().join("alice"), self.local_cluster.directory().join("bob"));
@@ -39,9 +39,9 @@ impl Tour<'_> {
         let stop_at_half = |bytes_received| {
             if bytes_received < offer.bytes / 2 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
-        let connections = p2p::PeerClients::default();
+        let connections = p2p::P2pHttpClients::default();
         let received = match p2p::fetch(&users.bob, &connections, &offer, &bob_directory, &stop_at_half).await {
-            Err(TransferError::Stopped { have: bytes_received }) => bytes_received,
+            Err(P2pTransferError::Stopped { have: bytes_received }) => bytes_received,
             Err(error) => return Err(error.into()),
             Ok(_) => bail!("the transfer completed despite being interrupted"),
         };
@@ -66,7 +66,7 @@ impl Tour<'_> {
         Ok(())
     }
 
-    pub(super) async fn request_access(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    pub(super) async fn request_access(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Mallory requests views, and Alice grants one");
         let request = users.mallory.request_views(&photo.sealed, REQUESTED_VIEWS).await?;
         let item_number = request.number.context("the request has no number")?;
@@ -77,7 +77,7 @@ impl Tour<'_> {
             .alice
             .send_inbox_request(&InboxRequest::Approve { number: item_number, views: Some(GRANTED_VIEWS) })
             .await?;
-        let right = Right { granted: GRANTED_VIEWS, left: 0, spent: GRANTED_VIEWS, ..Right::default() };
+        let right = ViewBalance { granted: GRANTED_VIEWS, left: 0, spent: GRANTED_VIEWS, ..ViewBalance::default() };
         let plaintext = self.expect_view(&users.mallory, photo, right).await?;
         self.narrator.add_paragraph(format!(
             "Alice's inbox shows that {} requests {} of {image_name}. She grants {}, and Mallory can now open the file.",

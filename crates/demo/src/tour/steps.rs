@@ -7,26 +7,28 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use image_cloud_base::id::{NodeId, UserId};
 use image_cloud_base::identity::ViewKey;
-use image_cloud_base::protocol::kv::StateHash;
+use image_cloud_base::protocol::kv::StateHashResponse;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::rights::{ImageAction, Right};
-use image_cloud_base::protocol::sharing::ClusterIdentity;
+use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
+use image_cloud_base::protocol::sharing::ClusterIdentityResponse;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{format_local, now, unix_millis};
 use image_cloud_base::units::format::{format_size, pluralize};
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::keystore::{Identity, KeyStore, LeaseError, LeaseStore};
-use image_cloud_client::sharing::audit::{self, ReportedImage};
-use image_cloud_client::sharing::{self, LeaseOutcome, RegistrationOptions, ShareOptions, SharingError, UserSession};
-use image_cloud_client::web::gallery::Gallery;
-use image_cloud_client::{Cluster, SealedFile, Signer};
-use image_cloud_image::{ImageError, Limits};
+use image_cloud_client::keystore::{KeyStore, UserIdentity, ViewLeaseError, ViewLeaseStore};
+use image_cloud_client::sharing::audit::{self, ImageAuditReport};
+use image_cloud_client::sharing::{
+    self, RegistrationOptions, ShareOptions, SharingError, StoredLeaseOutcome, UserSession,
+};
+use image_cloud_client::web::gallery::GalleryAppState;
+use image_cloud_client::{Cluster, SealedImageFile, UserRequestSigner};
+use image_cloud_image::{ImageError, ImageSizeLimits};
 
-use super::transcript::Narrator;
+use super::transcript::TourNarrator;
 use super::{NODES, wait_until_stable};
 use crate::cluster::LocalCluster;
 use crate::images::{self, InputImage};
-use crate::observer::Observer;
+use crate::observer::DemoClusterObserver;
 use crate::replica_check::wait_for_convergence;
 use crate::report::text::format_count;
 use crate::terminal::print;
@@ -42,12 +44,12 @@ const LEASE_TTL: Duration = Duration::from_secs(3600);
 const TAMPERED_BYTE_OFFSET: usize = 140;
 
 /// The tour's cluster and the context shared by its steps.
-pub struct Tour<'a> {
+pub struct DemoTourContext<'a> {
     pub(super) local_cluster: LocalCluster,
     cluster: Cluster,
-    observer: Observer,
+    observer: DemoClusterObserver,
     keys: KeyStore,
-    pub(super) narrator: &'a mut Narrator,
+    pub(super) narrator: &'a mut TourNarrator,
 }
 
 /// The users in the tour.
@@ -60,9 +62,9 @@ pub(super) struct TourUsers {
 }
 
 /// Alice's photo, in original and sealed form.
-pub(super) struct Photo {
+pub(super) struct TourPhoto {
     pub original: InputImage,
-    pub sealed: SealedFile,
+    pub sealed: SealedImageFile,
 }
 
 impl TourUsers {
@@ -72,19 +74,19 @@ impl TourUsers {
             .map(|session| &session.identity)
             .into_iter()
             .find(|identity| identity.user() == user)
-            .map_or("an unknown user", Identity::name)
+            .map_or("an unknown user", UserIdentity::name)
     }
 }
 
-impl<'a> Tour<'a> {
+impl<'a> DemoTourContext<'a> {
     pub fn new(
         local_cluster: LocalCluster,
         cluster: Cluster,
-        observer: Observer,
+        observer: DemoClusterObserver,
         keys: KeyStore,
-        narrator: &'a mut Narrator,
-    ) -> Tour<'a> {
-        Tour { local_cluster, cluster, observer, keys, narrator }
+        narrator: &'a mut TourNarrator,
+    ) -> DemoTourContext<'a> {
+        DemoTourContext { local_cluster, cluster, observer, keys, narrator }
     }
 
     /// Runs all steps and returns Alice's session, for serving her gallery afterward.
@@ -116,7 +118,8 @@ impl<'a> Tour<'a> {
             self.local_cluster.restart(NodeId(node))?;
         }
         wait_until_stable(&mut self.local_cluster, &self.observer).await?;
-        let gallery = Gallery::new(alice, &self.local_cluster.directory().join("alice"), &Limits::default());
+        let gallery =
+            GalleryAppState::new(alice, &self.local_cluster.directory().join("alice"), &ImageSizeLimits::default());
         let page = gallery.open(GALLERY_PORT).context("cannot serve the gallery")?;
         print(&format!(
             "\nThe cluster is running again. Open Alice's gallery in a browser on this machine: {}\nPress Ctrl-C to \
@@ -163,7 +166,7 @@ impl<'a> Tour<'a> {
         Ok(TourUsers { alice: next()?, bob: next()?, carol: next()?, mallory: next()? })
     }
 
-    async fn register(&self, cluster_identity: &ClusterIdentity, name: &str) -> Result<UserSession> {
+    async fn register(&self, cluster_identity: &ClusterIdentityResponse, name: &str) -> Result<UserSession> {
         let no_passphrase = |_: &str| unreachable!("keys created without a passphrase never prompt for one");
         let options = RegistrationOptions { name, invitation: None, passphrase: None };
         let (identity, _) =
@@ -171,7 +174,7 @@ impl<'a> Tour<'a> {
         Ok(UserSession { cluster: self.cluster.clone(), about: cluster_identity.clone(), identity })
     }
 
-    async fn seal_photo(&mut self, users: &TourUsers, seed: u64) -> Result<Photo> {
+    async fn seal_photo(&mut self, users: &TourUsers, seed: u64) -> Result<TourPhoto> {
         self.narrator.start_step("Alice encrypts a photo: three views for Bob, one for Carol");
         let generated =
             tokio::task::spawn_blocking(move || images::generate(seed)).await.context("cannot generate the photo")?;
@@ -179,12 +182,12 @@ impl<'a> Tour<'a> {
         "photo.jpg".clone_into(&mut original.name);
         let file_size = format_size(original.bytes.len() as u64);
         self.narrator.add_image("photo.jpg", &original.bytes, &format!("Alice's photo, {file_size}"))?;
-        let owner: Arc<Signer> = Arc::new(users.alice.signer().clone());
+        let owner: Arc<UserRequestSigner> = Arc::new(users.alice.signer().clone());
         let recipients = vec![("bob".to_owned(), BOBS_VIEWS), ("carol".to_owned(), CAROLS_VIEWS)];
         let (input, options) =
             ((&*original.name, original.bytes.clone()), ShareOptions { to: recipients, ..ShareOptions::default() });
         let response = sharing::seal_on_node(&self.cluster, &owner, input, &options, new_request_id()).await?;
-        let sealed = SealedFile::parse(response.image.clone(), Limits::default())?;
+        let sealed = SealedImageFile::parse(response.image.clone(), ImageSizeLimits::default())?;
         let info = image_cloud_image::inspect(&response.image, &sealed.limits)?;
         ensure!(
             info.public.payload_bytes == original.bytes.len() as u64,
@@ -203,7 +206,7 @@ impl<'a> Tour<'a> {
         ));
         // Recompression by a chat app destroys the hidden original but preserves the cover, which identifies the copy.
         let copy = recompress(&response.image)?;
-        let error = SealedFile::parse(copy, Limits::default())
+        let error = SealedImageFile::parse(copy, ImageSizeLimits::default())
             .err()
             .context("a recompressed copy was accepted as an encrypted image")?;
         ensure!(error == ImageError::ChangedCopy, "the cover of a recompressed copy was not recognized: {error}");
@@ -211,12 +214,17 @@ impl<'a> Tour<'a> {
             "If a chat app recompresses the file in transit, the copy still shows the cover: {error}."
         ));
         self.narrator.add_image("locked.png", &response.image, "The public cover: Access Denied")?;
-        Ok(Photo { original, sealed })
+        Ok(TourPhoto { original, sealed })
     }
 
     /// Opens the photo, expecting success. Verifies that it matches Alice's original and that the recipient's right
     /// then equals `expected`.
-    pub(super) async fn expect_view(&self, recipient: &UserSession, photo: &Photo, expected: Right) -> Result<Vec<u8>> {
+    pub(super) async fn expect_view(
+        &self,
+        recipient: &UserSession,
+        photo: &TourPhoto,
+        expected: ViewBalance,
+    ) -> Result<Vec<u8>> {
         let view = recipient.open_image(&photo.sealed).await?;
         let right = view.right.context("the response does not include the remaining views")?;
         ensure!(right == expected, "permissions are {right:?}, expected {expected:?}");
@@ -227,7 +235,7 @@ impl<'a> Tour<'a> {
     }
 
     /// Tries to open the photo, expecting a denial, and returns the reason.
-    async fn expect_denial(&self, recipient: &UserSession, photo: &Photo) -> Result<String> {
+    async fn expect_denial(&self, recipient: &UserSession, photo: &TourPhoto) -> Result<String> {
         match recipient.open_image(&photo.sealed).await {
             Err(SharingError::Denied { why: reason, .. }) => Ok(reason),
             Err(error) => Err(error.into()),
@@ -235,9 +243,9 @@ impl<'a> Tour<'a> {
         }
     }
 
-    async fn spend_initial_views(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    async fn spend_initial_views(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Bob opens the photo three times");
-        let mut right = Right { granted: BOBS_VIEWS, left: BOBS_VIEWS, ..Right::default() };
+        let mut right = ViewBalance { granted: BOBS_VIEWS, left: BOBS_VIEWS, ..ViewBalance::default() };
         let mut plaintext = Vec::new();
         for _ in 0..BOBS_VIEWS {
             (right.left, right.spent) = (right.left - 1, right.spent + 1);
@@ -259,7 +267,7 @@ impl<'a> Tour<'a> {
         self.narrator.add_image("bob-opens.jpg", &plaintext, "What Bob sees")
     }
 
-    async fn exceed_quota(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    async fn exceed_quota(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Bob's fourth view is denied");
         let reason = self.expect_denial(&users.bob, photo).await?;
         self.narrator.add_paragraph(format!("The cluster responds: {reason}."));
@@ -267,14 +275,14 @@ impl<'a> Tour<'a> {
     }
 
     /// Fetches the photo's audit report as Alice.
-    async fn fetch_audit_report(&self, users: &TourUsers, photo: &Photo) -> Result<ReportedImage> {
+    async fn fetch_audit_report(&self, users: &TourUsers, photo: &TourPhoto) -> Result<ImageAuditReport> {
         Ok(users.alice.audit_report(&photo.sealed).await?)
     }
 
-    async fn read_audit_log(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    async fn read_audit_log(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Alice reads the audit log");
         let report = self.fetch_audit_report(users, photo).await?;
-        let views = report.audit.iter().filter(|entry| entry.action == ImageAction::View);
+        let views = report.audit.iter().filter(|entry| entry.action == ImageRightsAction::View);
         let bobs_views = views.filter(|entry| entry.by == users.bob.identity.user()).count() as u64;
         ensure!(
             bobs_views == BOBS_VIEWS && report.entries == BOBS_VIEWS,
@@ -292,12 +300,12 @@ impl<'a> Tour<'a> {
         Ok(())
     }
 
-    async fn grant_extra_views(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    async fn grant_extra_views(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Alice grants two more views");
-        let action = ImageAction::Grant { user: users.bob.identity.user(), views: EXTRA_VIEWS };
+        let action = ImageRightsAction::Grant { user: users.bob.identity.user(), views: EXTRA_VIEWS };
         let right = self.act_as_alice(users, photo, action).await?;
         let granted = BOBS_VIEWS + EXTRA_VIEWS;
-        let expected = Right { granted, left: EXTRA_VIEWS, spent: BOBS_VIEWS, ..Right::default() };
+        let expected = ViewBalance { granted, left: EXTRA_VIEWS, spent: BOBS_VIEWS, ..ViewBalance::default() };
         ensure!(right == expected, "Bob's permissions are {right:?}, expected {expected:?}");
         self.narrator.add_paragraph(format!(
             "Bob has {} of {} views left. The file is unchanged and did not have to be sent again.",
@@ -306,18 +314,23 @@ impl<'a> Tour<'a> {
         Ok(())
     }
 
-    async fn act_as_alice(&self, users: &TourUsers, photo: &Photo, action: ImageAction) -> Result<Right> {
+    async fn act_as_alice(
+        &self,
+        users: &TourUsers,
+        photo: &TourPhoto,
+        action: ImageRightsAction,
+    ) -> Result<ViewBalance> {
         let response = users.alice.act(&photo.sealed, action, new_request_id()).await?;
         response.right.context("the response does not include the updated permissions")
     }
 
-    async fn kill_coordinator(&mut self, users: &TourUsers, photo: &Photo) -> Result<NodeId> {
+    async fn kill_coordinator(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<NodeId> {
         self.narrator.start_step("The coordinator is killed, and Bob can still open the photo");
         let before = self.cluster.coordinator().await?;
         let start = now();
         self.local_cluster.kill(before.node)?;
         let (granted, spent) = (BOBS_VIEWS + EXTRA_VIEWS, BOBS_VIEWS + 1);
-        let right = Right { granted, left: granted - spent, spent, ..Right::default() };
+        let right = ViewBalance { granted, left: granted - spent, spent, ..ViewBalance::default() };
         let plaintext = self.expect_view(&users.bob, photo, right).await?;
         let elapsed_ms = now().since(start).as_secs_f64() * 1000.0;
         let after = self.cluster.coordinator().await?;
@@ -331,10 +344,12 @@ impl<'a> Tour<'a> {
         Ok(before.node)
     }
 
-    async fn revoke_carol(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    async fn revoke_carol(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Alice revokes Carol's access");
-        let right = self.act_as_alice(users, photo, ImageAction::Revoke { user: users.carol.identity.user() }).await?;
-        let expected = Right { granted: CAROLS_VIEWS, revoked: CAROLS_VIEWS, is_revoked: true, ..Right::default() };
+        let right =
+            self.act_as_alice(users, photo, ImageRightsAction::Revoke { user: users.carol.identity.user() }).await?;
+        let expected =
+            ViewBalance { granted: CAROLS_VIEWS, revoked: CAROLS_VIEWS, is_revoked: true, ..ViewBalance::default() };
         ensure!(right == expected, "Carol's permissions are {right:?}, expected {expected:?}");
         let reason = self.expect_denial(&users.carol, photo).await?;
         self.narrator.add_paragraph(format!(
@@ -344,7 +359,7 @@ impl<'a> Tour<'a> {
         self.narrator.add_image("carol-denied.png", &photo.sealed.bytes, "What Carol's client saves")
     }
 
-    async fn view_as_unauthorized_user(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    async fn view_as_unauthorized_user(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("An unauthorized user is denied");
         let reason = self.expect_denial(&users.mallory, photo).await?;
         self.narrator.add_paragraph(format!(
@@ -354,15 +369,15 @@ impl<'a> Tour<'a> {
         self.narrator.add_image("mallory-denied.png", &photo.sealed.bytes, "What Mallory's client saves")
     }
 
-    async fn tamper_with_header(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    async fn tamper_with_header(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("One byte of the header is tampered with");
         let tampered = flip_header_bit(&photo.sealed)?;
-        let file = SealedFile::parse(tampered.clone(), Limits::default())?;
+        let file = SealedImageFile::parse(tampered.clone(), ImageSizeLimits::default())?;
         let (old, new) = (photo.sealed.header.as_bytes(), file.header.as_bytes());
         let differing: Vec<usize> =
             (0..old.len().max(new.len())).filter(|offset| old.get(*offset) != new.get(*offset)).collect();
         ensure!(differing == [TAMPERED_BYTE_OFFSET], "unexpected header differences at offsets {differing:?}");
-        let result = users.bob.act(&file, ImageAction::View, new_request_id()).await;
+        let result = users.bob.act(&file, ImageRightsAction::View, new_request_id()).await;
         let error = match result {
             Ok(_) => anyhow::bail!("the cluster released a key for a tampered header"),
             Err(error) => error,
@@ -395,12 +410,13 @@ impl<'a> Tour<'a> {
         Ok(())
     }
 
-    async fn lease_view(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    async fn lease_view(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Bob reserves his last view for offline use");
-        let LeaseOutcome { until: expires, answer: response } = users.bob.lease(&photo.sealed, 1, LEASE_TTL).await?;
+        let StoredLeaseOutcome { until: expires, answer: response } =
+            users.bob.lease(&photo.sealed, 1, LEASE_TTL).await?;
         let right = response.right.context("the response does not include the remaining views")?;
         let (granted, spent) = (BOBS_VIEWS + EXTRA_VIEWS, BOBS_VIEWS + 1);
-        let expected = Right { granted, spent, leased: 1, ..Right::default() };
+        let expected = ViewBalance { granted, spent, leased: 1, ..ViewBalance::default() };
         ensure!(right == expected, "Bob's permissions are {right:?}, expected {expected:?}");
         self.narrator.add_paragraph(format!(
             "One view is leased until {}: {} of {} left, {} spent, {} leased.",
@@ -413,7 +429,7 @@ impl<'a> Tour<'a> {
         Ok(())
     }
 
-    async fn verify_audit_chain(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    async fn verify_audit_chain(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Alice verifies the audit chain");
         let report = self.fetch_audit_report(users, photo).await?;
         audit::verify(&report).context("audit chain verification failed")?;
@@ -425,7 +441,7 @@ impl<'a> Tour<'a> {
             &head_hash[..16]
         ));
         for (user, right) in &report.rights {
-            let Right { granted, left, spent, revoked, burnt, leased, .. } = right;
+            let ViewBalance { granted, left, spent, revoked, burnt, leased, .. } = right;
             ensure!(right.is_conserved(), "the view counts for {} do not add up: {right:?}", users.name_of(*user));
             self.narrator.add_paragraph(format!(
                 "{}: {granted} granted = {left} left + {spent} spent + {revoked} revoked + {burnt} burnt + {leased} leased",
@@ -445,7 +461,7 @@ impl<'a> Tour<'a> {
 
     async fn compare_replicas(&mut self) -> Result<()> {
         self.narrator.start_step("The replicas are identical");
-        let StateHash { commit, hash } = wait_for_convergence(&self.cluster).await?;
+        let StateHashResponse { commit, hash } = wait_for_convergence(&self.cluster).await?;
         self.narrator.add_paragraph(format!(
             "{} have each applied {commit} entries and report the same state hash: {}….",
             format_count(NODES.into(), "node"),
@@ -454,10 +470,10 @@ impl<'a> Tour<'a> {
         Ok(())
     }
 
-    fn view_offline(&mut self, users: &TourUsers, photo: &Photo) -> Result<()> {
+    fn view_offline(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("All nodes are stopped, and Bob opens the photo with the leased view");
         self.local_cluster.stop_nodes();
-        let store = LeaseStore::open(&users.bob.identity)?;
+        let store = ViewLeaseStore::open(&users.bob.identity)?;
         let spend =
             || store.spend(photo.sealed.image, UnixMillis(unix_millis()), |view_key| open_original(photo, view_key));
         let (plaintext, left) = spend()?;
@@ -466,7 +482,7 @@ impl<'a> Tour<'a> {
             format_count(left, "leased view")
         ));
         let retry_error = spend().err().context("a spent lease was accepted again")?;
-        let is_spent = retry_error.downcast_ref().is_some_and(|error| matches!(error, LeaseError::Spent));
+        let is_spent = retry_error.downcast_ref().is_some_and(|error| matches!(error, ViewLeaseError::Spent));
         ensure!(is_spent, "the lease was rejected for an unexpected reason: {retry_error:#}");
         self.narrator.add_paragraph(format!("A second attempt fails: {retry_error}."));
         self.narrator.add_image("bob-offline.jpg", &plaintext, "What Bob sees while offline")
@@ -474,13 +490,13 @@ impl<'a> Tour<'a> {
 }
 
 /// Unseals the photo and verifies that it matches Alice's original.
-fn open_original(photo: &Photo, view_key: &ViewKey) -> Result<Vec<u8>> {
+fn open_original(photo: &TourPhoto, view_key: &ViewKey) -> Result<Vec<u8>> {
     let plaintext = photo.sealed.open(view_key)?;
     check_original(photo, &plaintext, view_key)?;
     Ok(plaintext)
 }
 
-fn check_original(photo: &Photo, plaintext: &[u8], view_key: &ViewKey) -> Result<()> {
+fn check_original(photo: &TourPhoto, plaintext: &[u8], view_key: &ViewKey) -> Result<()> {
     crate::verifier::compare_bytes(plaintext, &photo.original.bytes).map_err(anyhow::Error::msg)?;
     ensure!(view_key.name == photo.original.name, "the encrypted image has the unexpected name \"{}\"", view_key.name);
     Ok(())
@@ -494,7 +510,7 @@ fn recompress(sealed: &[u8]) -> Result<Bytes> {
 }
 
 /// Flips one header bit in the sealed image and re-encodes it losslessly.
-fn flip_header_bit(sealed: &SealedFile) -> Result<Bytes> {
+fn flip_header_bit(sealed: &SealedImageFile) -> Result<Bytes> {
     let banner_rows = image_cloud_image::inspect(&sealed.bytes, &sealed.limits)?.banner_rows as usize;
     let mut pixels = image::load_from_memory_with_format(&sealed.bytes, image::ImageFormat::Png)?.to_rgb8();
     // Below the banner, each sample carries four bits, high nibble first.

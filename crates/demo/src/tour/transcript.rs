@@ -16,7 +16,7 @@ const PAGE_FILE_NAME: &str = "index.html";
 
 /// Prints and records the tour's steps.
 #[derive(Debug)]
-pub struct Narrator {
+pub struct TourNarrator {
     directory: PathBuf,
     steps: Vec<TourStep>,
     image_count: usize,
@@ -35,10 +35,10 @@ struct CaptionedImage {
     caption: String,
 }
 
-impl Narrator {
+impl TourNarrator {
     /// Creates a narrator that writes its images and page to `directory`.
-    pub fn new(directory: &Path) -> Narrator {
-        Narrator { directory: directory.to_owned(), steps: Vec::new(), image_count: 0 }
+    pub fn new(directory: &Path) -> TourNarrator {
+        TourNarrator { directory: directory.to_owned(), steps: Vec::new(), image_count: 0 }
     }
 
     pub fn start_step(&mut self, title: &str) {
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn page_lists_steps_in_order_with_escaped_text_and_numbered_images() {
         let directory = tempfile::tempdir().unwrap();
-        let mut narrator = Narrator::new(directory.path());
+        let mut narrator = TourNarrator::new(directory.path());
         narrator.start_step("Alice seals");
         narrator.add_paragraph("bob gets 3 views & carol <1>");
         narrator.add_image("photo.jpg", b"photo", "the original").unwrap();

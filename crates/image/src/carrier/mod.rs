@@ -16,10 +16,10 @@ mod huffman;
 pub(crate) mod read;
 pub(crate) mod write;
 
-use crate::cover::{Banner, Cover};
+use crate::cover::{CompressedBanner, CoverImage};
 use crate::error::ImageError;
 use crate::layout::WIDTHS;
-use crate::limits::Limits;
+use crate::limits::ImageSizeLimits;
 
 /// The PNG chunk that stores the banner height for the fast-path reader. It is ancillary, private and unsafe to copy.
 pub(crate) const LAYOUT_CHUNK: [u8; 4] = *b"icLS";
@@ -31,13 +31,13 @@ const MAX_STORED_BLOCK_BYTES: usize = 65_535;
 
 /// The dimensions of the banner and data areas in a sealed image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Layout {
+pub(crate) struct SealedImageLayout {
     pub width: u32,
     pub banner_rows: u32,
     pub data_rows: u32,
 }
 
-impl Layout {
+impl SealedImageLayout {
     /// Returns the number of data bytes per row.
     pub const fn row_bytes(&self) -> usize {
         self.width as usize * 3 / 2
@@ -72,9 +72,9 @@ impl Layout {
 /// the height, so that it is legible in a thumbnail.
 pub(crate) fn plan_layout<'a>(
     data_bytes: usize,
-    cover: &'a Cover,
-    limits: &Limits,
-) -> Result<(Layout, &'a Banner), ImageError> {
+    cover: &'a CoverImage,
+    limits: &ImageSizeLimits,
+) -> Result<(SealedImageLayout, &'a CompressedBanner), ImageError> {
     let pixels = (data_bytes as u64 * 2).div_ceil(3);
     let width_index = WIDTHS.iter().position(|&width| u64::from(width).pow(2) >= pixels).unwrap_or(WIDTHS.len() - 1);
     let width = WIDTHS[width_index];
@@ -82,5 +82,5 @@ pub(crate) fn plan_layout<'a>(
     let data_rows = u32::try_from(pixels.div_ceil(u64::from(width))).unwrap_or(u32::MAX).max(1);
     limits.check_pixels(width, data_rows.saturating_add(width / 2))?;
     let banner = cover.banner(width_index);
-    Ok((Layout { width, banner_rows: banner.rows, data_rows }, banner))
+    Ok((SealedImageLayout { width, banner_rows: banner.rows, data_rows }, banner))
 }

@@ -1,49 +1,49 @@
 //! Reads sealed images. Files from this crate's writer take a fast path that reads the segments directly. Files
 //! re-encoded by other software are fully decoded.
 
-use image_cloud_base::protocol::job::SealFormat;
+use image_cloud_base::protocol::job::SealedImageEncoding;
 
 use crate::buffer_pool::BufferPool;
 use crate::carrier::huffman::{
     BLOCK_HEADER, BLOCK_HEADER_BITS, END_OF_BLOCK_CODE, FILTER_BYTE_CODE, HuffmanTables, MAX_PAIR_BITS, tables,
 };
-use crate::carrier::{EMPTY_STORED_BLOCK, LAYOUT_CHUNK, Layout};
+use crate::carrier::{EMPTY_STORED_BLOCK, LAYOUT_CHUNK, SealedImageLayout};
 use crate::decode::decode;
 use crate::error::ImageError;
-use crate::format::Format;
+use crate::format::ImageFileFormat;
 use crate::layout::{LOCATOR_MAGIC, WIDTHS};
-use crate::limits::Limits;
+use crate::limits::ImageSizeLimits;
 use crate::lsb::read_nibbles;
 use crate::png::writer::HuffmanCode;
-use crate::png::{Chunks, SIGNATURE};
+use crate::png::{PngChunkIter, SIGNATURE};
 use crate::probe::probe;
 
 /// A sealed image opened for reading.
 #[derive(Debug)]
-pub(crate) struct Container<'a> {
+pub(crate) struct SealedImageReader<'a> {
     file: &'a [u8],
-    pub layout: Layout,
+    pub layout: SealedImageLayout,
     /// The data encoding, or `None` if other software re-encoded the file.
-    pub form: Option<SealFormat>,
-    source: DataSource,
+    pub form: Option<SealedImageEncoding>,
+    source: SealedPayloadSource,
 }
 
 #[derive(Debug)]
-enum DataSource {
+enum SealedPayloadSource {
     /// The start and end offset of each segment in the file.
     Segments(Vec<(usize, usize)>),
     /// The data extracted from a fully decoded image.
     Decoded(Vec<u8>),
 }
 
-impl<'a> Container<'a> {
+impl<'a> SealedImageReader<'a> {
     /// Recognizes a file from this crate's writer by its chunk structure, without decoding. Allocation is bounded by
     /// the file length. Checksums are skipped, because the sealed data is authenticated.
-    pub fn parse_native(file: &'a [u8], limits: &Limits) -> Option<Self> {
+    pub fn parse_native(file: &'a [u8], limits: &ImageSizeLimits) -> Option<Self> {
         if !file.starts_with(&SIGNATURE) {
             return None;
         }
-        let mut chunks = Chunks::new(file);
+        let mut chunks = PngChunkIter::new(file);
         let header = chunks.next().filter(|chunk| chunk.kind == *b"IHDR")?;
         let (size, rest) = header.data.split_first_chunk::<8>()?;
         let width = u32::from_be_bytes([size[0], size[1], size[2], size[3]]);
@@ -54,7 +54,7 @@ impl<'a> Container<'a> {
         let layout_chunk = chunks.next().filter(|chunk| chunk.kind == LAYOUT_CHUNK)?;
         let banner_rows = u32::from_be_bytes(layout_chunk.data.try_into().ok()?);
         let data_rows = height.checked_sub(banner_rows).filter(|&rows| rows > 0)?;
-        let layout = Layout { width, banner_rows, data_rows };
+        let layout = SealedImageLayout { width, banner_rows, data_rows };
 
         let mut idat_ranges: Vec<(usize, usize)> = Vec::new();
         let mut has_ended = false;
@@ -70,22 +70,24 @@ impl<'a> Container<'a> {
         idat_ranges.pop()?;
         let segments = idat_ranges.split_off(idat_ranges.len().checked_sub(segment_count).filter(|_| has_ended)?);
         let (first_offset, _) = *segments.first()?;
-        let form = if *file.get(first_offset)? == 0 { SealFormat::Stored } else { SealFormat::Compact };
-        let container = Container { file, layout, form: Some(form), source: DataSource::Segments(Vec::new()) };
+        let form =
+            if *file.get(first_offset)? == 0 { SealedImageEncoding::Stored } else { SealedImageEncoding::Compact };
+        let container =
+            SealedImageReader { file, layout, form: Some(form), source: SealedPayloadSource::Segments(Vec::new()) };
         let has_valid_lengths = segments.iter().enumerate().all(|(index, &(start, end))| {
             let bytes = container.segment_bytes(index);
             match form {
-                SealFormat::Stored => end - start == 5 + bytes / layout.row_bytes() * layout.raw_row_bytes(),
-                SealFormat::Compact => end - start > bytes,
+                SealedImageEncoding::Stored => end - start == 5 + bytes / layout.row_bytes() * layout.raw_row_bytes(),
+                SealedImageEncoding::Compact => end - start > bytes,
             }
         });
-        has_valid_lengths.then_some(Container { source: DataSource::Segments(segments), ..container })
+        has_valid_lengths.then_some(SealedImageReader { source: SealedPayloadSource::Segments(segments), ..container })
     }
 
     /// Decodes a losslessly re-encoded file, and finds the locator in its samples.
-    pub fn decode_reencoded(file: &'a [u8], limits: &Limits) -> Result<Self, ImageError> {
-        match Format::detect(file) {
-            Some(Format::Png | Format::WebP) => {}
+    pub fn decode_reencoded(file: &'a [u8], limits: &ImageSizeLimits) -> Result<Self, ImageError> {
+        match ImageFileFormat::detect(file) {
+            Some(ImageFileFormat::Png | ImageFileFormat::WebP) => {}
             Some(_) => return Err(ImageError::NotSealed),
             None if file.is_empty() => return Err(ImageError::Empty),
             None => return Err(ImageError::NotALockedPicture),
@@ -108,10 +110,10 @@ impl<'a> Container<'a> {
         if [a, b, c, d] != LOCATOR_MAGIC || banner_rows >= height {
             return Err(ImageError::NotSealed);
         }
-        let layout = Layout { width, banner_rows, data_rows: height - banner_rows };
+        let layout = SealedImageLayout { width, banner_rows, data_rows: height - banner_rows };
         let mut data = vec![0; layout.data_bytes()];
         read_nibbles(&samples[samples.len() - 2 * data.len()..], &mut data);
-        Ok(Container { file, layout, form: None, source: DataSource::Decoded(data) })
+        Ok(SealedImageReader { file, layout, form: None, source: SealedPayloadSource::Decoded(data) })
     }
 
     /// Returns the number of data bytes in segment `index`.
@@ -124,8 +126,8 @@ impl<'a> Container<'a> {
     /// is not in the native format or the data is too short.
     pub fn read_prefix(&self, length: usize) -> Option<Vec<u8>> {
         match &self.source {
-            DataSource::Decoded(data) => data.get(..length).map(<[u8]>::to_vec),
-            DataSource::Segments(segments) => {
+            SealedPayloadSource::Decoded(data) => data.get(..length).map(<[u8]>::to_vec),
+            SealedPayloadSource::Segments(segments) => {
                 let segment_count = length.div_ceil(self.layout.segment_bytes());
                 let mut data =
                     vec![0; (0..segment_count.min(segments.len())).map(|index| self.segment_bytes(index)).sum()];
@@ -142,12 +144,12 @@ impl<'a> Container<'a> {
             return None;
         }
         match self.source {
-            DataSource::Decoded(mut data) => {
+            SealedPayloadSource::Decoded(mut data) => {
                 data.truncate(skip + length);
                 data.drain(..skip);
                 Some(data)
             }
-            DataSource::Segments(ref segments) => {
+            SealedPayloadSource::Segments(ref segments) => {
                 let segments_read = prefix.len().div_ceil(self.layout.segment_bytes());
                 // The data area is padded to complete rows, so it may be longer than the payload.
                 let prefix_payload_len = prefix.len() - skip;
@@ -163,7 +165,7 @@ impl<'a> Container<'a> {
     /// Decodes consecutive segments. Only the last one may be partial.
     fn read_segments(&self, segments: &[(usize, usize)], data: &mut [u8]) -> Option<()> {
         let size = self.layout.segment_bytes();
-        if self.form == Some(SealFormat::Stored) {
+        if self.form == Some(SealedImageEncoding::Stored) {
             return segments
                 .iter()
                 .zip(data.chunks_mut(size))
@@ -263,7 +265,7 @@ impl<'a> Container<'a> {
 
 /// Returns whether every chunk of a PNG file has a valid CRC.
 pub(crate) fn has_valid_checksums(file: &[u8]) -> bool {
-    Chunks::new(file).all(|chunk| chunk.has_valid_crc())
+    PngChunkIter::new(file).all(|chunk| chunk.has_valid_crc())
 }
 
 /// An LSB-first bit reader. It stores only its position, so that many readers fit in registers.

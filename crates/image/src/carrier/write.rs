@@ -1,22 +1,26 @@
 //! Writes sealed images.
 
-use image_cloud_base::protocol::job::SealFormat;
+use image_cloud_base::protocol::job::SealedImageEncoding;
 use simd_adler32::Adler32;
 
 use crate::buffer_pool::BufferPool;
 use crate::carrier::huffman::{BLOCK_HEADER, BLOCK_HEADER_BITS, END_OF_BLOCK_CODE, FILTER_BYTE_CODE, tables};
-use crate::carrier::{EMPTY_STORED_BLOCK, LAYOUT_CHUNK, Layout};
-use crate::cover::Banner;
+use crate::carrier::{EMPTY_STORED_BLOCK, LAYOUT_CHUNK, SealedImageLayout};
+use crate::cover::CompressedBanner;
 use crate::lsb::write_nibbles;
 use crate::png::writer::PngWriter;
 
 /// Returns an upper bound on the output file size.
-pub(crate) fn max_file_bytes(layout: &Layout, banner: &Banner, form: SealFormat) -> usize {
+pub(crate) fn max_file_bytes(
+    layout: &SealedImageLayout,
+    banner: &CompressedBanner,
+    form: SealedImageEncoding,
+) -> usize {
     let segment_count = (layout.data_rows as usize).div_ceil(layout.rows_per_segment());
     let data_bytes = match form {
-        SealFormat::Stored => layout.data_rows as usize * layout.raw_row_bytes(),
+        SealedImageEncoding::Stored => layout.data_rows as usize * layout.raw_row_bytes(),
         // A nibble takes at most 5 bits, and a filter byte takes 6.
-        SealFormat::Compact => layout.data_bytes() * 5 / 4 + layout.data_rows as usize,
+        SealedImageEncoding::Compact => layout.data_bytes() * 5 / 4 + layout.data_rows as usize,
     };
     data_bytes + 128 * segment_count + banner.chunk.len() + 256
 }
@@ -24,9 +28,9 @@ pub(crate) fn max_file_bytes(layout: &Layout, banner: &Banner, form: SealFormat)
 /// Writes the carrier image for `data`, which must fill the data area exactly.
 pub(crate) fn write_carrier(
     data: &[u8],
-    layout: &Layout,
-    banner: &Banner,
-    form: SealFormat,
+    layout: &SealedImageLayout,
+    banner: &CompressedBanner,
+    form: SealedImageEncoding,
     scratch: &mut BufferPool,
 ) -> Vec<u8> {
     debug_assert_eq!(data.len(), layout.data_bytes());
@@ -39,10 +43,10 @@ pub(crate) fn write_carrier(
     for segment in data.chunks(layout.segment_bytes()) {
         let raw_bytes = segment.len() / layout.row_bytes() * layout.raw_row_bytes();
         match form {
-            SealFormat::Stored => {
+            SealedImageEncoding::Stored => {
                 write_stored_block(raw_bytes, &mut writer, &mut checksum, |raw| write_scanlines(segment, layout, raw))
             }
-            SealFormat::Compact => {
+            SealedImageEncoding::Compact => {
                 let raw = &mut raw[..raw_bytes];
                 write_scanlines(segment, layout, raw);
                 checksum.write(raw);
@@ -73,14 +77,14 @@ fn write_stored_block(length: usize, writer: &mut PngWriter, checksum: &mut Adle
 }
 
 /// Expands a segment into PNG scanlines, each a filter byte followed by samples.
-fn write_scanlines(segment: &[u8], layout: &Layout, raw: &mut [u8]) {
+fn write_scanlines(segment: &[u8], layout: &SealedImageLayout, raw: &mut [u8]) {
     for (row, raw) in segment.chunks_exact(layout.row_bytes()).zip(raw.chunks_exact_mut(layout.raw_row_bytes())) {
         raw[0] = 0;
         write_nibbles(&mut raw[1..], row);
     }
 }
 
-fn write_compact_segment(segment: &[u8], layout: &Layout, writer: &mut PngWriter) {
+fn write_compact_segment(segment: &[u8], layout: &SealedImageLayout, writer: &mut PngWriter) {
     let tables = tables();
     let chunk = writer.begin_chunk(b"IDAT");
     writer.put(&BLOCK_HEADER);

@@ -10,7 +10,7 @@ use std::ops::Range;
 use crate::buffer_pool::BufferPool;
 use crate::cover::draw::BannerRenderer;
 use crate::decode::decode;
-use crate::limits::Limits;
+use crate::limits::ImageSizeLimits;
 use crate::probe::probe;
 
 const COLUMNS: usize = 64;
@@ -26,21 +26,21 @@ const MIN_CORRELATION: f64 = 0.8;
 const MAX_DIFFERENCE: f64 = 30.0;
 
 /// Returns whether the image shows the Access Denied banner. Returns false if it cannot be decoded within `limits`.
-pub(crate) fn contains_banner(file: &[u8], limits: &Limits) -> bool {
+pub(crate) fn contains_banner(file: &[u8], limits: &ImageSizeLimits) -> bool {
     measure_similarity(file, limits)
         .is_some_and(|similarity| similarity.correlation >= MIN_CORRELATION && similarity.difference <= MAX_DIFFERENCE)
 }
 
 /// How closely an image resembles the banner.
 #[derive(Clone, Copy, Debug)]
-struct Similarity {
+struct BannerSimilarity {
     /// Pearson correlation, from -1 to 1.
     correlation: f64,
     /// Mean absolute difference between cells, on a scale of 0 to 255.
     difference: f64,
 }
 
-fn measure_similarity(file: &[u8], limits: &Limits) -> Option<Similarity> {
+fn measure_similarity(file: &[u8], limits: &ImageSizeLimits) -> Option<BannerSimilarity> {
     let probe = probe(file, limits).ok()?;
     let has_plausible_size = probe.width >= MIN_WIDTH && u64::from(probe.height) * 2 + 4 >= u64::from(probe.width);
     if probe.animated || !has_plausible_size {
@@ -69,7 +69,7 @@ fn measure_similarity(file: &[u8], limits: &Limits) -> Option<Similarity> {
     Some(compare(&actual.means(), &expected.means()))
 }
 
-fn compare(actual: &[f64], expected: &[f64]) -> Similarity {
+fn compare(actual: &[f64], expected: &[f64]) -> BannerSimilarity {
     let count = actual.len() as f64;
     let mean = |cells: &[f64]| cells.iter().sum::<f64>() / count;
     let (actual_mean, expected_mean) = (mean(actual), mean(expected));
@@ -83,7 +83,7 @@ fn compare(actual: &[f64], expected: &[f64]) -> Similarity {
     }
     // A solid-color image has zero variance, so clamp the divisor.
     let correlation = covariance / (actual_variance * expected_variance).sqrt().max(1.0);
-    Similarity { correlation, difference: total_difference / count }
+    BannerSimilarity { correlation, difference: total_difference / count }
 }
 
 /// Per-cell luma sums of an image.
@@ -145,10 +145,10 @@ mod tests {
         RgbImage::from_raw(width, width, samples).unwrap().into()
     }
 
-    fn similarity_as_jpeg(candidate: &DynamicImage, quality: u8) -> Similarity {
+    fn similarity_as_jpeg(candidate: &DynamicImage, quality: u8) -> BannerSimilarity {
         let mut file = Vec::new();
         candidate.to_rgb8().write_with_encoder(JpegEncoder::new_with_quality(&mut file, quality)).unwrap();
-        measure_similarity(&file, &Limits::default()).unwrap()
+        measure_similarity(&file, &ImageSizeLimits::default()).unwrap()
     }
 
     #[test]
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn tiny_wide_and_non_image_files_do_not_match() {
-        let limits = Limits::default();
+        let limits = ImageSizeLimits::default();
         let tiny = sealed_image(512).resize_exact(64, 64, FilterType::Triangle);
         let wide = RgbImage::from_pixel(900, 100, Rgb(BACKGROUND)).into();
         for candidate in [tiny, wide] {

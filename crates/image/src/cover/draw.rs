@@ -8,38 +8,38 @@ const RED: [u8; 3] = [0xe5, 0x48, 0x4d];
 const WHITE: [u8; 3] = [0xf2, 0xf2, 0xf3];
 const BORDER: [u8; 3] = [0x46, 0x46, 0x4a];
 
-type Point = (f32, f32);
+type DrawingPoint = (f32, f32);
 
 #[derive(Clone, Copy, Debug)]
-enum Shape {
+enum StrokeShape {
     /// A line segment between two points.
-    Line(Point, Point),
+    Line(DrawingPoint, DrawingPoint),
     /// Center, radius, and start and end angles in degrees, clockwise from the positive x-axis.
-    Arc(Point, f32, (f32, f32)),
+    Arc(DrawingPoint, f32, (f32, f32)),
     /// Center, half extents and corner radius. Filled regardless of the stroke width.
-    RoundedRect(Point, Point, f32),
+    RoundedRect(DrawingPoint, DrawingPoint, f32),
 }
 
-fn length((x, y): Point) -> f32 {
+fn length((x, y): DrawingPoint) -> f32 {
     x.hypot(y)
 }
 
-fn rounded_rect_distance((x, y): Point, center: Point, half_size: Point, radius: f32) -> f32 {
+fn rounded_rect_distance((x, y): DrawingPoint, center: DrawingPoint, half_size: DrawingPoint, radius: f32) -> f32 {
     let overshoot = ((x - center.0).abs() - half_size.0 + radius, (y - center.1).abs() - half_size.1 + radius);
     length((overshoot.0.max(0.0), overshoot.1.max(0.0))) + overshoot.0.max(overshoot.1).min(0.0) - radius
 }
 
-impl Shape {
-    fn distance(&self, point: Point) -> f32 {
+impl StrokeShape {
+    fn distance(&self, point: DrawingPoint) -> f32 {
         match *self {
-            Shape::Line(a, b) => {
+            StrokeShape::Line(a, b) => {
                 let (direction, offset) = ((b.0 - a.0, b.1 - a.1), (point.0 - a.0, point.1 - a.1));
                 let length_squared = direction.0 * direction.0 + direction.1 * direction.1;
                 let t = ((offset.0 * direction.0 + offset.1 * direction.1) / length_squared.max(f32::MIN_POSITIVE))
                     .clamp(0.0, 1.0);
                 length((offset.0 - t * direction.0, offset.1 - t * direction.1))
             }
-            Shape::Arc(center, radius, (start_angle, end_angle)) => {
+            StrokeShape::Arc(center, radius, (start_angle, end_angle)) => {
                 let (x, y) = (point.0 - center.0, point.1 - center.1);
                 let relative_angle = (y.atan2(x).to_degrees() - start_angle).rem_euclid(360.0);
                 if relative_angle <= end_angle - start_angle {
@@ -51,44 +51,46 @@ impl Shape {
                 };
                 distance_to_endpoint(start_angle).min(distance_to_endpoint(end_angle))
             }
-            Shape::RoundedRect(center, half_size, radius) => rounded_rect_distance(point, center, half_size, radius),
+            StrokeShape::RoundedRect(center, half_size, radius) => {
+                rounded_rect_distance(point, center, half_size, radius)
+            }
         }
     }
 
     /// Returns the bounding box as (left, top, right, bottom), excluding the stroke width.
     fn bounds(&self) -> (f32, f32, f32, f32) {
         match *self {
-            Shape::Line(a, b) => (a.0.min(b.0), a.1.min(b.1), a.0.max(b.0), a.1.max(b.1)),
-            Shape::Arc(c, r, _) => (c.0 - r, c.1 - r, c.0 + r, c.1 + r),
-            Shape::RoundedRect(c, half_size, _) => {
+            StrokeShape::Line(a, b) => (a.0.min(b.0), a.1.min(b.1), a.0.max(b.0), a.1.max(b.1)),
+            StrokeShape::Arc(c, r, _) => (c.0 - r, c.1 - r, c.0 + r, c.1 + r),
+            StrokeShape::RoundedRect(c, half_size, _) => {
                 (c.0 - half_size.0, c.1 - half_size.1, c.0 + half_size.0, c.1 + half_size.1)
             }
         }
     }
 
-    fn scaled(self, scale: f32, (x, y): Point) -> Shape {
-        let transform = |(px, py): Point| (px * scale + x, py * scale + y);
+    fn scaled(self, scale: f32, (x, y): DrawingPoint) -> StrokeShape {
+        let transform = |(px, py): DrawingPoint| (px * scale + x, py * scale + y);
         match self {
-            Shape::Line(a, b) => Shape::Line(transform(a), transform(b)),
-            Shape::Arc(c, r, angles) => Shape::Arc(transform(c), r * scale, angles),
-            Shape::RoundedRect(c, half_size, r) => {
-                Shape::RoundedRect(transform(c), (half_size.0 * scale, half_size.1 * scale), r * scale)
+            StrokeShape::Line(a, b) => StrokeShape::Line(transform(a), transform(b)),
+            StrokeShape::Arc(c, r, angles) => StrokeShape::Arc(transform(c), r * scale, angles),
+            StrokeShape::RoundedRect(c, half_size, r) => {
+                StrokeShape::RoundedRect(transform(c), (half_size.0 * scale, half_size.1 * scale), r * scale)
             }
         }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Stroke {
-    shape: Shape,
+struct BannerStroke {
+    shape: StrokeShape,
     half_width: f32,
     color: [u8; 3],
 }
 
 /// Returns a glyph's width and shapes. Glyphs have a height of 1.
-fn glyph(glyph: char) -> (f32, Vec<Shape>) {
-    use Shape::{Arc, Line};
-    match glyph {
+fn glyph(character: char) -> (f32, Vec<StrokeShape>) {
+    use StrokeShape::{Arc, Line};
+    match character {
         'A' => (
             0.72,
             vec![Line((0.0, 1.0), (0.36, 0.0)), Line((0.36, 0.0), (0.72, 1.0)), Line((0.12, 0.68), (0.60, 0.68))],
@@ -144,7 +146,7 @@ fn glyph(glyph: char) -> (f32, Vec<Shape>) {
 /// The banner at a specific size, with a 2:1 aspect ratio.
 #[derive(Debug)]
 pub(crate) struct BannerRenderer {
-    strokes: Vec<Stroke>,
+    strokes: Vec<BannerStroke>,
 }
 
 impl BannerRenderer {
@@ -154,24 +156,36 @@ impl BannerRenderer {
         // Split the border into segments, so that only pixels near each segment are evaluated.
         let (left, top, right, bottom, radius) = (0.06, 0.06, 1.94, 0.94, 0.06);
         let border = [
-            Shape::Line((left + radius, top), (right - radius, top)),
-            Shape::Line((left + radius, bottom), (right - radius, bottom)),
-            Shape::Line((left, top + radius), (left, bottom - radius)),
-            Shape::Line((right, top + radius), (right, bottom - radius)),
-            Shape::Arc((left + radius, top + radius), radius, (180.0, 270.0)),
-            Shape::Arc((right - radius, top + radius), radius, (270.0, 360.0)),
-            Shape::Arc((right - radius, bottom - radius), radius, (0.0, 90.0)),
-            Shape::Arc((left + radius, bottom - radius), radius, (90.0, 180.0)),
+            StrokeShape::Line((left + radius, top), (right - radius, top)),
+            StrokeShape::Line((left + radius, bottom), (right - radius, bottom)),
+            StrokeShape::Line((left, top + radius), (left, bottom - radius)),
+            StrokeShape::Line((right, top + radius), (right, bottom - radius)),
+            StrokeShape::Arc((left + radius, top + radius), radius, (180.0, 270.0)),
+            StrokeShape::Arc((right - radius, top + radius), radius, (270.0, 360.0)),
+            StrokeShape::Arc((right - radius, bottom - radius), radius, (0.0, 90.0)),
+            StrokeShape::Arc((left + radius, bottom - radius), radius, (90.0, 180.0)),
         ];
-        let mut strokes = border.map(|shape| Stroke { shape, half_width: 0.0045, color: BORDER }).to_vec();
+        let mut strokes = border.map(|shape| BannerStroke { shape, half_width: 0.0045, color: BORDER }).to_vec();
         strokes.extend([
             // The padlock: shackle, body, keyhole.
-            Stroke { shape: Shape::Arc((1.0, 0.275), 0.105, (180.0, 360.0)), half_width: 0.024, color: RED },
-            Stroke { shape: Shape::Line((0.895, 0.275), (0.895, 0.37)), half_width: 0.024, color: RED },
-            Stroke { shape: Shape::Line((1.105, 0.275), (1.105, 0.37)), half_width: 0.024, color: RED },
-            Stroke { shape: Shape::RoundedRect((1.0, 0.455), (0.175, 0.125), 0.03), half_width: 0.0, color: RED },
-            Stroke { shape: Shape::Line((1.0, 0.435), (1.0, 0.4352)), half_width: 0.032, color: BACKGROUND },
-            Stroke { shape: Shape::Line((1.0, 0.435), (1.0, 0.505)), half_width: 0.014, color: BACKGROUND },
+            BannerStroke {
+                shape: StrokeShape::Arc((1.0, 0.275), 0.105, (180.0, 360.0)),
+                half_width: 0.024,
+                color: RED,
+            },
+            BannerStroke { shape: StrokeShape::Line((0.895, 0.275), (0.895, 0.37)), half_width: 0.024, color: RED },
+            BannerStroke { shape: StrokeShape::Line((1.105, 0.275), (1.105, 0.37)), half_width: 0.024, color: RED },
+            BannerStroke {
+                shape: StrokeShape::RoundedRect((1.0, 0.455), (0.175, 0.125), 0.03),
+                half_width: 0.0,
+                color: RED,
+            },
+            BannerStroke {
+                shape: StrokeShape::Line((1.0, 0.435), (1.0, 0.4352)),
+                half_width: 0.032,
+                color: BACKGROUND,
+            },
+            BannerStroke { shape: StrokeShape::Line((1.0, 0.435), (1.0, 0.505)), half_width: 0.014, color: BACKGROUND },
         ]);
         let (text_height, gap) = (0.135, 0.34);
         let glyphs: Vec<_> = "ACCESS DENIED".chars().map(glyph).collect();
@@ -179,7 +193,7 @@ impl BannerRenderer {
         let mut x = 1.0 - text_width * text_height / 2.0;
         for (width, shapes) in glyphs {
             let positioned = shapes.into_iter().map(|shape| shape.scaled(text_height, (x, 0.695)));
-            strokes.extend(positioned.map(|shape| Stroke { shape, half_width: 0.0115, color: WHITE }));
+            strokes.extend(positioned.map(|shape| BannerStroke { shape, half_width: 0.0115, color: WHITE }));
             x += (width + gap) * text_height;
         }
         for stroke in &mut strokes {

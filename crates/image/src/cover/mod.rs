@@ -17,7 +17,7 @@ use crate::cover::draw::{BACKGROUND, BannerRenderer};
 use crate::decode::decode;
 use crate::error::ImageError;
 use crate::layout::{WIDTHS, encode_locator};
-use crate::limits::Limits;
+use crate::limits::ImageSizeLimits;
 use crate::lsb::write_nibbles;
 use crate::png::writer::PngWriter;
 use crate::probe::probe;
@@ -25,18 +25,18 @@ use crate::probe::probe;
 /// A cover: either the Access Denied banner or a custom image. The compressed banner is cached per size, and clones
 /// share the cache.
 #[derive(Clone, Debug)]
-pub struct Cover(Arc<CoverState>);
+pub struct CoverImage(Arc<CoverImageCache>);
 
 #[derive(Debug)]
-struct CoverState {
+struct CoverImageCache {
     /// The custom image, or `None` for the built-in banner.
     custom_image: Option<RgbImage>,
-    banners: [OnceLock<Banner>; WIDTHS.len()],
+    banners: [OnceLock<CompressedBanner>; WIDTHS.len()],
 }
 
 /// A compressed banner, ready to be written to a file.
 #[derive(Debug)]
-pub(crate) struct Banner {
+pub(crate) struct CompressedBanner {
     pub rows: u32,
     /// The banner's `IDAT` chunk, which starts the zlib stream and ends on a byte boundary.
     pub chunk: Vec<u8>,
@@ -47,18 +47,18 @@ pub(crate) struct Banner {
 /// Maximum stored width of a custom image. Wider banners repeat its pixels, which adds almost nothing to the file size.
 const MAX_COVER_WIDTH: u32 = 2048;
 
-impl Cover {
+impl CoverImage {
     /// Returns the built-in cover: a padlock and the words ACCESS DENIED.
-    pub fn access_denied() -> Cover {
-        static DEFAULT_COVER: OnceLock<Cover> = OnceLock::new();
-        DEFAULT_COVER.get_or_init(|| Cover::new(None)).clone()
+    pub fn access_denied() -> CoverImage {
+        static DEFAULT_COVER: OnceLock<CoverImage> = OnceLock::new();
+        DEFAULT_COVER.get_or_init(|| CoverImage::new(None)).clone()
     }
 
     /// Creates a cover from a custom image, scaled to fit a 2:1 area and composited over the background color.
     ///
     /// # Errors
     /// Same as [`probe`]. Also fails if the decoder detects corruption.
-    pub fn from_file(file: &[u8], limits: &Limits) -> Result<Cover, ImageError> {
+    pub fn from_file(file: &[u8], limits: &ImageSizeLimits) -> Result<CoverImage, ImageError> {
         limits.check_original(file.len())?;
         let header_info = probe(file, limits)?;
         let decoded = decode(file, &header_info, limits, &mut BufferPool::new(0))?.into_8_bit();
@@ -74,18 +74,18 @@ impl Cover {
             .expect("buffer has three samples per pixel");
         let longest_side = custom_image.width().max(custom_image.height());
         if longest_side <= MAX_COVER_WIDTH {
-            return Ok(Cover::new(Some(custom_image)));
+            return Ok(CoverImage::new(Some(custom_image)));
         }
         let resized = DynamicImage::from(custom_image).resize(MAX_COVER_WIDTH, MAX_COVER_WIDTH, FilterType::Triangle);
-        Ok(Cover::new(Some(resized.into_rgb8())))
+        Ok(CoverImage::new(Some(resized.into_rgb8())))
     }
 
-    fn new(custom_image: Option<RgbImage>) -> Cover {
-        Cover(Arc::new(CoverState { custom_image, banners: std::array::from_fn(|_| OnceLock::new()) }))
+    fn new(custom_image: Option<RgbImage>) -> CoverImage {
+        CoverImage(Arc::new(CoverImageCache { custom_image, banners: std::array::from_fn(|_| OnceLock::new()) }))
     }
 
     /// Returns the banner for the width at this index in [`WIDTHS`].
-    pub(crate) fn banner(&self, width_index: usize) -> &Banner {
+    pub(crate) fn banner(&self, width_index: usize) -> &CompressedBanner {
         self.0.banners[width_index].get_or_init(|| match &self.0.custom_image {
             None => {
                 let renderer = BannerRenderer::new(WIDTHS[width_index]);
@@ -123,7 +123,7 @@ fn fit_to_banner(source: &RgbImage, width: u32) -> RgbImage {
 }
 
 /// Compresses a banner whose rows are produced by `draw`. The first 16 samples embed the locator of the data area.
-fn compress_banner(width: u32, rows: u32, draw: impl Fn(u32, &mut [u8])) -> Banner {
+fn compress_banner(width: u32, rows: u32, draw: impl Fn(u32, &mut [u8])) -> CompressedBanner {
     const FILTER_UP: u8 = 2;
     let stride = width as usize * 3;
     let mut checksum = Adler32::new();
@@ -147,7 +147,7 @@ fn compress_banner(width: u32, rows: u32, draw: impl Fn(u32, &mut [u8])) -> Bann
     let data = encoder.get_ref();
     let mut writer = PngWriter::new(vec![0; data.len() + 12]);
     writer.write_chunk(b"IDAT", data);
-    Banner { rows, chunk: writer.finish(), checksum: checksum.finish() }
+    CompressedBanner { rows, chunk: writer.finish(), checksum: checksum.finish() }
 }
 
 const INFALLIBLE_WRITE: &str = "writing to a Vec cannot fail";

@@ -7,7 +7,7 @@ pub(crate) const SIGNATURE: [u8; 8] = *b"\x89PNG\r\n\x1a\n";
 
 /// A chunk of a PNG file.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Chunk<'a> {
+pub(crate) struct PngChunk<'a> {
     /// The four-character chunk type.
     pub kind: [u8; 4],
     pub data: &'a [u8],
@@ -16,7 +16,7 @@ pub(crate) struct Chunk<'a> {
     crc: [u8; 4],
 }
 
-impl Chunk<'_> {
+impl PngChunk<'_> {
     /// Returns whether the stored CRC matches the chunk.
     pub fn has_valid_crc(&self) -> bool {
         compute_crc(&self.kind, self.data) == self.crc
@@ -26,28 +26,28 @@ impl Chunk<'_> {
 /// An iterator over the chunks of a file that starts with [`SIGNATURE`]. Stops at the first incomplete chunk, and reads
 /// only chunk headers.
 #[derive(Clone, Debug)]
-pub(crate) struct Chunks<'a> {
+pub(crate) struct PngChunkIter<'a> {
     file: &'a [u8],
     offset: usize,
 }
 
-impl<'a> Chunks<'a> {
+impl<'a> PngChunkIter<'a> {
     pub fn new(file: &'a [u8]) -> Self {
-        Chunks { file, offset: SIGNATURE.len() }
+        PngChunkIter { file, offset: SIGNATURE.len() }
     }
 }
 
-impl<'a> Iterator for Chunks<'a> {
-    type Item = Chunk<'a>;
+impl<'a> Iterator for PngChunkIter<'a> {
+    type Item = PngChunk<'a>;
 
-    fn next(&mut self) -> Option<Chunk<'a>> {
+    fn next(&mut self) -> Option<PngChunk<'a>> {
         let (header, rest) = self.file.get(self.offset..)?.split_first_chunk::<8>()?;
         let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
         let (data, rest) = rest.split_at_checked(length)?;
         let crc = *rest.first_chunk::<4>()?;
         let start = self.offset + 8;
         self.offset = start + length + 4;
-        Some(Chunk { kind: [header[4], header[5], header[6], header[7]], data, start, crc })
+        Some(PngChunk { kind: [header[4], header[5], header[6], header[7]], data, start, crc })
     }
 }
 

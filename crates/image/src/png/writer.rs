@@ -14,7 +14,7 @@ pub(crate) struct PngWriter {
 /// The start offset of an unfinished chunk.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct OpenChunk(usize);
+pub(crate) struct UnfinishedPngChunk(usize);
 
 impl PngWriter {
     /// Creates a writer at the start of `buffer`. The output must fit in the buffer.
@@ -52,16 +52,16 @@ impl PngWriter {
     }
 
     /// Starts a chunk.
-    pub fn begin_chunk(&mut self, kind: &[u8; 4]) -> OpenChunk {
+    pub fn begin_chunk(&mut self, kind: &[u8; 4]) -> UnfinishedPngChunk {
         let start = self.position;
         self.next_slice(4);
         self.next_slice(4).copy_from_slice(kind);
-        OpenChunk(start)
+        UnfinishedPngChunk(start)
     }
 
     /// Finishes a chunk by writing its length and its CRC, while the data is still in cache. Pending bits carry over to
     /// the next chunk.
-    pub fn end_chunk(&mut self, OpenChunk(start): OpenChunk) {
+    pub fn end_chunk(&mut self, UnfinishedPngChunk(start): UnfinishedPngChunk) {
         let length = (self.position - start - 8) as u32;
         self.bytes[start..start + 4].copy_from_slice(&length.to_be_bytes());
         let crc = crc32fast::hash(&self.bytes[start + 4..self.position]);

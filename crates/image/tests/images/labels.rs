@@ -6,9 +6,10 @@ use super::*;
 fn capacity_of_8x8_image_matches_documented_example() {
     // 64 RGB pixels have 192 samples: a 32-bit length and 20 bytes of capacity, less than any label's JSON.
     let file = rgb_png(8, 8, 1);
-    assert_eq!(capacity(&file, &Limits::default()).unwrap().label_bytes, 20);
-    let empty = Label { usernames: vec![], quota: 0 };
-    let result = label(&file, &empty, &Limits::default(), SealFormat::Stored, &mut BufferPool::default());
+    assert_eq!(capacity(&file, &ImageSizeLimits::default()).unwrap().label_bytes, 20);
+    let empty = ImageLabel { usernames: vec![], quota: 0 };
+    let result =
+        label(&file, &empty, &ImageSizeLimits::default(), SealedImageEncoding::Stored, &mut BufferPool::default());
     assert_eq!(result, Err(ImageError::CarrierTooSmall { need_bytes: 26, have_bytes: 20 }));
 }
 
@@ -16,8 +17,8 @@ fn capacity_of_8x8_image_matches_documented_example() {
 fn bit_layout_matches_documentation() {
     for form in FORMS {
         let file = rgb_png(16, 16, 2);
-        let test_label = Label { usernames: vec!["bob".into()], quota: 5 };
-        let output = label(&file, &test_label, &Limits::default(), form, &mut BufferPool::default()).unwrap();
+        let test_label = ImageLabel { usernames: vec!["bob".into()], quota: 5 };
+        let output = label(&file, &test_label, &ImageSizeLimits::default(), form, &mut BufferPool::default()).unwrap();
         let (before, after) = (decode(&file).into_rgb8(), decode(&output).into_rgb8());
         let json = br#"{"usernames":["bob"],"quota":5}"#;
         let message = [&(json.len() as u32).to_be_bytes()[..], json].concat();
@@ -63,8 +64,9 @@ fn label_changes_only_lsbs_of_leading_samples() {
         writer.write_image_data(&samples).unwrap();
         drop(writer);
         for form in FORMS {
-            let output = label(&file, &sample_label(5), &Limits::default(), form, &mut BufferPool::default()).unwrap();
-            assert_eq!(read_label(&output, &Limits::default()), Ok(sample_label(5)), "seed {seed}");
+            let output =
+                label(&file, &sample_label(5), &ImageSizeLimits::default(), form, &mut BufferPool::default()).unwrap();
+            assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(sample_label(5)), "seed {seed}");
             let after = decode_strict(&output);
             let json = serde_json::to_vec(&sample_label(5)).unwrap();
             let label_samples = 8 * (4 + json.len());
@@ -108,7 +110,7 @@ fn trailing_data_is_not_copied_to_labeled_png() {
         let output = add_label(&file).unwrap_or_else(|error| panic!("{case}: {error}"));
         assert!(decode_strict(&output).iter().zip(&samples).all(|(new, old)| new ^ old < 2), "{case}");
         assert_eq!(output.windows(4).filter(|window| window == b"IDAT").count(), 1, "{case}");
-        assert_eq!(read_label(&output, &Limits::default()), Ok(sample_label(5)), "{case}");
+        assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(sample_label(5)), "{case}");
     }
 }
 
@@ -118,7 +120,7 @@ fn reading_label_decodes_only_leading_rows() {
     let offset = output.len() - 5000;
     output[offset..offset + 100].fill(0xff);
     assert!(image::load_from_memory(&output).is_err());
-    assert_eq!(read_label(&output, &Limits::default()), Ok(sample_label(5)));
+    assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(sample_label(5)));
 }
 
 /// Returns the color type, bit depth and raw samples of a PNG.
@@ -155,10 +157,10 @@ fn all_color_types_and_depths_round_trip() {
         let side = if color.samples().is_multiple_of(2) { 500 } else { 40 };
         let file = random_png(side, side, color, depth, 5);
         let case = format!("{color:?} {depth:?}");
-        let info = capacity(&file, &Limits::default()).unwrap();
+        let info = capacity(&file, &ImageSizeLimits::default()).unwrap();
         assert_eq!(info.colour, expected, "{case}");
         let output = add_label(&file).unwrap_or_else(|error| panic!("{case}: {error}"));
-        assert_eq!(read_label(&output, &Limits::default()), Ok(sample_label(5)), "{case}");
+        assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(sample_label(5)), "{case}");
         let (color_type, before) = decode_samples(&file, png::Transformations::EXPAND);
         let (color_type_after, after) = decode_samples(&output, png::Transformations::IDENTITY);
         assert_eq!(color_type, color_type_after, "{case}");
@@ -184,14 +186,14 @@ fn transparent_pixels_and_alpha_are_unchanged() {
         assert_eq!(old[3], new[3]);
         assert!(old[3] == 255 || old == new);
     }
-    assert_eq!(read_label(&output, &Limits::default()), Ok(sample_label(5)));
+    assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(sample_label(5)));
 }
 
 #[test]
 fn trns_color_is_converted_to_alpha() {
     let file = insert_chunk(&rgb_png(40, 40, 3), b"tRNS", &[0, 1, 0, 2, 0, 3]);
-    assert_eq!(capacity(&file, &Limits::default()).unwrap().colour, "rgb+alpha");
-    assert_eq!(read_label(&add_label(&file).unwrap(), &Limits::default()), Ok(sample_label(5)));
+    assert_eq!(capacity(&file, &ImageSizeLimits::default()).unwrap().colour, "rgb+alpha");
+    assert_eq!(read_label(&add_label(&file).unwrap(), &ImageSizeLimits::default()), Ok(sample_label(5)));
 }
 
 #[test]
@@ -221,11 +223,11 @@ fn interlaced_image_is_decoded_in_row_order() {
     let file = insert_chunk(&file, b"IDAT", &stream);
     let file = [&file[..], b"\0\0\0\0IEND\xaeB`\x82"].concat();
     let output = add_label(&file).unwrap();
-    assert_eq!(read_label(&output, &Limits::default()), Ok(sample_label(5)));
+    assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(sample_label(5)));
     assert!(decode(&output).as_bytes().iter().zip(&samples).all(|(new, old)| new ^ old < 2));
     // The label is also readable from a non-interlaced image with the same samples.
     let plain = add_label(&random_png(64, 64, png::ColorType::Grayscale, png::BitDepth::Eight, 4)).unwrap();
-    assert_eq!(read_label(&plain, &Limits::default()), Ok(sample_label(5)));
+    assert_eq!(read_label(&plain, &ImageSizeLimits::default()), Ok(sample_label(5)));
 }
 
 /// An EXIF block (big-endian TIFF) that holds only an orientation.
@@ -250,7 +252,10 @@ fn jpeg_orientation_is_applied_and_exif_is_stripped() {
     assert!(after.as_bytes().iter().zip(expected.as_bytes()).all(|(new, old)| new ^ old < 2));
     assert!(!output.windows(4).any(|window| window == b"eXIf" || window == b"Exif"));
     assert!(
-        capacity(&file, &Limits::default()).unwrap().changes.contains(&"the picture is turned as its exif data says")
+        capacity(&file, &ImageSizeLimits::default())
+            .unwrap()
+            .changes
+            .contains(&"the picture is turned as its exif data says")
     );
 }
 
@@ -315,7 +320,7 @@ fn unsupported_jpeg_variants_can_be_sealed_but_not_labeled() {
         let error = add_label(&file).unwrap_err();
         assert_eq!(error, ImageError::UnusualJpeg, "{case}");
         assert_eq!(error.to_string(), "this kind of JPEG cannot be labelled: save it anew");
-        assert!(unseal_image(&seal_image(&file, SealFormat::Compact)).unwrap().original == file, "{case}");
+        assert!(unseal_image(&seal_image(&file, SealedImageEncoding::Compact)).unwrap().original == file, "{case}");
     }
 }
 
@@ -329,7 +334,7 @@ fn color_profile_is_copied_if_color_space_matches() {
         let output = add_label(&file).unwrap();
         let info = png::Decoder::new(Cursor::new(&output[..])).read_info().unwrap();
         assert_eq!(info.info().icc_profile.as_deref() == Some(&icc[..]), is_copied);
-        assert_eq!(read_label(&output, &Limits::default()), Ok(sample_label(5)));
+        assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(sample_label(5)));
     }
     let icc = profile(b"RGB ");
     let chunks: [(&[u8; 4], Vec<u8>); 5] = [
@@ -362,8 +367,8 @@ fn text_chunks_are_stripped() {
 #[test]
 fn animated_image_can_be_sealed_but_not_labeled() {
     let file = insert_chunk(&rgb_png(40, 40, 1), b"acTL", &[0, 0, 0, 2, 0, 0, 0, 0]);
-    assert_eq!(add_label(&file), Err(ImageError::Animated { format: Format::Png }));
-    assert_eq!(unseal_image(&seal_image(&file, SealFormat::Compact)).unwrap().original, file);
+    assert_eq!(add_label(&file), Err(ImageError::Animated { format: ImageFileFormat::Png }));
+    assert_eq!(unseal_image(&seal_image(&file, SealedImageEncoding::Compact)).unwrap().original, file);
 }
 
 #[test]
@@ -371,9 +376,9 @@ fn webp_and_grayscale_jpeg_can_be_labeled() {
     let image = DynamicImage::from(image::RgbImage::from_raw(40, 40, noise(4800, 6)).unwrap());
     let gray = DynamicImage::from(image.to_luma8());
     for file in [encode(&image, ImageFormat::WebP), encode(&gray, ImageFormat::Jpeg)] {
-        assert_eq!(read_label(&add_label(&file).unwrap(), &Limits::default()), Ok(sample_label(5)));
+        assert_eq!(read_label(&add_label(&file).unwrap(), &ImageSizeLimits::default()), Ok(sample_label(5)));
     }
-    assert_eq!(capacity(&encode(&gray, ImageFormat::Jpeg), &Limits::default()).unwrap().colour, "grey");
+    assert_eq!(capacity(&encode(&gray, ImageFormat::Jpeg), &ImageSizeLimits::default()).unwrap().colour, "grey");
 }
 
 #[test]
@@ -384,21 +389,27 @@ fn max_width_image_can_be_labeled_in_both_forms() {
     let file =
         encode(&DynamicImage::from(image::RgbaImage::from_raw(16_384, 3, samples.clone()).unwrap()), ImageFormat::Png);
     for form in FORMS {
-        let output = label(&file, &sample_label(5), &Limits::default(), form, &mut BufferPool::default()).unwrap();
-        assert_eq!(read_label(&output, &Limits::default()), Ok(sample_label(5)));
+        let output =
+            label(&file, &sample_label(5), &ImageSizeLimits::default(), form, &mut BufferPool::default()).unwrap();
+        assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(sample_label(5)));
         assert!(decode(&output).as_bytes().iter().zip(&samples).all(|(new, old)| new ^ old < 2));
     }
 }
 
 #[test]
 fn oversized_and_missing_labels_have_distinct_errors() {
-    let oversized = Label { usernames: vec!["x".repeat(70_000)], quota: 1 };
-    let result =
-        label(&rgb_png(9, 9, 1), &oversized, &Limits::default(), SealFormat::Stored, &mut BufferPool::default());
+    let oversized = ImageLabel { usernames: vec!["x".repeat(70_000)], quota: 1 };
+    let result = label(
+        &rgb_png(9, 9, 1),
+        &oversized,
+        &ImageSizeLimits::default(),
+        SealedImageEncoding::Stored,
+        &mut BufferPool::default(),
+    );
     assert!(matches!(result, Err(ImageError::LabelTooLong { limit: 65_536, .. })));
-    assert_eq!(read_label(&rgb_png(50, 50, 1), &Limits::default()), Err(ImageError::NoLabel));
+    assert_eq!(read_label(&rgb_png(50, 50, 1), &ImageSizeLimits::default()), Err(ImageError::NoLabel));
     let black = encode(&DynamicImage::new_rgb8(50, 50), ImageFormat::Png);
-    assert_eq!(read_label(&black, &Limits::default()), Err(ImageError::NoLabel));
+    assert_eq!(read_label(&black, &ImageSizeLimits::default()), Err(ImageError::NoLabel));
 }
 
 proptest! {
@@ -415,14 +426,14 @@ proptest! {
         use png::ColorType::*;
         let color = [Grayscale, Rgb, Indexed, Rgba][kind];
         let file = random_png(width, height, color, png::BitDepth::Eight, seed);
-        let test_label = Label { usernames, quota };
+        let test_label = ImageLabel { usernames, quota };
         let form = FORMS[usize::from(stored)];
         let required = serde_json::to_vec(&test_label).unwrap().len() as u64;
-        let available = capacity(&file, &Limits::default()).unwrap().label_bytes;
-        match label(&file, &test_label, &Limits::default(), form, &mut BufferPool::default()) {
+        let available = capacity(&file, &ImageSizeLimits::default()).unwrap().label_bytes;
+        match label(&file, &test_label, &ImageSizeLimits::default(), form, &mut BufferPool::default()) {
             Ok(output) => {
                 prop_assert!(required <= available);
-                prop_assert_eq!(read_label(&output, &Limits::default()), Ok(test_label));
+                prop_assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(test_label));
             }
             Err(ImageError::CarrierTooSmall { need_bytes, .. }) => {
                 prop_assert_eq!(need_bytes, required);
@@ -437,7 +448,7 @@ proptest! {
         // Trailing data after the image is part of the file.
         let original = [rgb_png(3, 3, seed), noise(length, seed)].concat();
         let options = SealOptions { form: FORMS[usize::from(stored)], ..SealOptions::default() };
-        let limits = Limits::default();
+        let limits = ImageSizeLimits::default();
         let file = seal(&original, &name, &seal_keys(2), &options, &limits, &mut BufferPool::default()).unwrap();
         let decrypted = unseal_image(&file).unwrap();
         prop_assert!(decrypted.original == original);
@@ -450,16 +461,16 @@ proptest! {
 
     #[test]
     fn truncation_and_bit_flips_do_not_panic(cut_fraction in 0.0f64..1.0, flip_fraction in 0.0f64..1.0, bit in 0u8..8) {
-        for file in [rgb_png(70, 50, 1), seal_image(&rgb_png(70, 50, 1), SealFormat::Compact),
-            seal_image(&rgb_png(70, 50, 1), SealFormat::Stored), encode(&DynamicImage::new_rgb8(70, 50), ImageFormat::Jpeg),
+        for file in [rgb_png(70, 50, 1), seal_image(&rgb_png(70, 50, 1), SealedImageEncoding::Compact),
+            seal_image(&rgb_png(70, 50, 1), SealedImageEncoding::Stored), encode(&DynamicImage::new_rgb8(70, 50), ImageFormat::Jpeg),
             encode(&DynamicImage::new_rgb8(70, 50), ImageFormat::WebP)]
         {
             let truncated = &file[..(file.len() as f64 * cut_fraction) as usize];
             prop_assert!(add_label(truncated).is_err());
-            prop_assert!(unseal_image(truncated).is_err() && inspect(truncated, &Limits::default()).is_err());
+            prop_assert!(unseal_image(truncated).is_err() && inspect(truncated, &ImageSizeLimits::default()).is_err());
             let mut flipped = file.clone();
             flipped[(file.len() as f64 * flip_fraction) as usize] ^= 1 << bit;
-            let _ = (add_label(&flipped), unseal_image(&flipped), inspect(&flipped, &Limits::default()), read_label(&flipped, &Limits::default()));
+            let _ = (add_label(&flipped), unseal_image(&flipped), inspect(&flipped, &ImageSizeLimits::default()), read_label(&flipped, &ImageSizeLimits::default()));
         }
     }
 }

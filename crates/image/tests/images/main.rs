@@ -5,7 +5,7 @@
 use std::io::{Cursor, Write};
 
 use image::{DynamicImage, ExtendedColorType, ImageEncoder, ImageFormat};
-use image_cloud_base::protocol::job::{Label, SealFormat};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_image::*;
 use proptest::prelude::*;
@@ -14,7 +14,7 @@ mod bad_input;
 mod labels;
 mod seals;
 
-const FORMS: [SealFormat; 2] = [SealFormat::Compact, SealFormat::Stored];
+const FORMS: [SealedImageEncoding; 2] = [SealedImageEncoding::Compact, SealedImageEncoding::Stored];
 
 /// Returns deterministic pseudorandom bytes.
 fn noise(length: usize, seed: u64) -> Vec<u8> {
@@ -70,12 +70,12 @@ fn insert_chunk(png: &[u8], kind: &[u8; 4], data: &[u8]) -> Vec<u8> {
     [&png[..33], &chunk, &png[33..]].concat()
 }
 
-fn sample_label(quota: u64) -> Label {
-    Label { usernames: vec!["alice".into(), "bob".into()], quota }
+fn sample_label(quota: u64) -> ImageLabel {
+    ImageLabel { usernames: vec!["alice".into(), "bob".into()], quota }
 }
 
 fn add_label(file: &[u8]) -> Result<Vec<u8>, ImageError> {
-    label(file, &sample_label(5), &Limits::default(), SealFormat::Compact, &mut BufferPool::default())
+    label(file, &sample_label(5), &ImageSizeLimits::default(), SealedImageEncoding::Compact, &mut BufferPool::default())
 }
 
 fn test_key() -> ClusterKey {
@@ -91,11 +91,11 @@ fn seal_keys(seed: u8) -> SealKeys {
     }
 }
 
-fn seal_image(original: &[u8], form: SealFormat) -> Vec<u8> {
+fn seal_image(original: &[u8], form: SealedImageEncoding) -> Vec<u8> {
     let options = SealOptions { form, ..SealOptions::default() };
-    seal(original, "cat.png", &seal_keys(1), &options, &Limits::default(), &mut BufferPool::default()).unwrap()
+    seal(original, "cat.png", &seal_keys(1), &options, &ImageSizeLimits::default(), &mut BufferPool::default()).unwrap()
 }
 
 fn unseal_image(file: &[u8]) -> Result<UnsealedImage, ImageError> {
-    unseal(file, &test_key(), &Limits::default())
+    unseal(file, &test_key(), &ImageSizeLimits::default())
 }

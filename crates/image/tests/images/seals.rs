@@ -16,7 +16,7 @@ fn only_image_formats_can_be_sealed() {
     ];
     for (signature, media_type) in signatures {
         let original = [signature, &noise(3000, 1)].concat();
-        let decrypted = unseal_image(&seal_image(&original, SealFormat::Compact)).unwrap();
+        let decrypted = unseal_image(&seal_image(&original, SealedImageEncoding::Compact)).unwrap();
         assert!(decrypted.original == original, "{media_type}");
         assert_eq!(decrypted.media_type, media_type);
         assert!(add_label(&original).is_err());
@@ -24,7 +24,8 @@ fn only_image_formats_can_be_sealed() {
     }
     for text in ["<svg xmlns=\"http://www.w3.org/2000/svg\"/>", "<!DOCTYPE html><script>", "%PDF-1.7"] {
         let (keys, options) = (seal_keys(1), SealOptions::default());
-        let result = seal(text.as_bytes(), "a.png", &keys, &options, &Limits::default(), &mut BufferPool::default());
+        let result =
+            seal(text.as_bytes(), "a.png", &keys, &options, &ImageSizeLimits::default(), &mut BufferPool::default());
         assert_eq!(result, Err(ImageError::NotAnImage), "{text}");
     }
 }
@@ -41,13 +42,18 @@ fn damaged_image_is_detected_but_can_be_sealed() {
     for file in intact_files {
         assert_eq!(detect_corruption(&file), None);
         let truncated = &file[..file.len() - 2];
-        let format = Format::detect(&file).unwrap();
+        let format = ImageFileFormat::detect(&file).unwrap();
         assert_eq!(detect_corruption(truncated), Some(ImageError::Truncated { format }));
-        assert!(unseal_image(&seal_image(truncated, SealFormat::Compact)).unwrap().original == truncated, "{format}");
+        assert!(
+            unseal_image(&seal_image(truncated, SealedImageEncoding::Compact)).unwrap().original == truncated,
+            "{format}"
+        );
     }
     assert_eq!(detect_corruption(&with_stray_byte), None, "decoders skip a stray byte");
     assert!(add_label(&with_stray_byte).is_ok());
-    assert!(unseal_image(&seal_image(&with_stray_byte, SealFormat::Compact)).unwrap().original == with_stray_byte);
+    assert!(
+        unseal_image(&seal_image(&with_stray_byte, SealedImageEncoding::Compact)).unwrap().original == with_stray_byte
+    );
     assert_eq!(detect_corruption(b"GIF89a"), None, "GIF truncation is not detectable");
 }
 
@@ -59,7 +65,7 @@ fn corrupt_image_cannot_be_labeled() {
     // An all-ones Huffman code is invalid in JPEG.
     let middle = jpeg.len() / 2;
     jpeg[middle..middle + 32].copy_from_slice(&[0xff, 0].repeat(16));
-    assert!(matches!(add_label(&jpeg), Err(ImageError::Damaged { format: Format::Jpeg, .. })));
+    assert!(matches!(add_label(&jpeg), Err(ImageError::Damaged { format: ImageFileFormat::Jpeg, .. })));
 }
 
 #[test]
@@ -78,14 +84,14 @@ fn banner_is_visible_in_both_forms() {
 #[test]
 fn banner_overhead_is_under_16_kib() {
     let original = rgb_png(3, 3, 1);
-    let file = seal_image(&original, SealFormat::Compact);
+    let file = seal_image(&original, SealedImageEncoding::Compact);
     assert!(file.len() < 14 << 10, "{} bytes", file.len());
 }
 
 #[test]
 fn seal_is_deterministic_with_reused_scratch() {
     let mut scratch = BufferPool::default();
-    let (limits, options) = (Limits::default(), SealOptions::default());
+    let (limits, options) = (ImageSizeLimits::default(), SealOptions::default());
     let (small, large) = (rgb_png(50, 50, 1), rgb_png(300, 300, 2));
     let mut seal_once = |original: &[u8]| seal(original, "a", &seal_keys(1), &options, &limits, &mut scratch).unwrap();
     let first = seal_once(&small);
@@ -107,7 +113,7 @@ fn losslessly_reencoded_file_can_be_unsealed() {
             let encoder = PngEncoder::new_with_quality(&mut file, CompressionType::Default, filter);
             encoder.write_image(image.as_bytes(), image.width(), image.height(), ExtendedColorType::Rgb8).unwrap();
             assert!(unseal_image(&file).unwrap().original == original, "{filter:?}");
-            assert_eq!(inspect(&file, &Limits::default()).unwrap().form, None);
+            assert_eq!(inspect(&file, &ImageSizeLimits::default()).unwrap().form, None);
         }
         let with_alpha = encode(&DynamicImage::from(image.to_rgba8()), ImageFormat::Png);
         assert!(unseal_image(&with_alpha).unwrap().original == original);
@@ -145,7 +151,7 @@ fn modified_copy_is_recognized_by_banner() {
     // Sealed images 512 and 720 pixels wide, with a small and a large payload. `cover::detect` tests wider ones.
     for bytes in [100, 700_000] {
         let original = [rgb_png(3, 3, 1), noise(bytes, 4)].concat();
-        let image = decode(&seal_image(&original, SealFormat::Stored));
+        let image = decode(&seal_image(&original, SealedImageEncoding::Stored));
         let mut copies = vec![
             ("indexed color".to_owned(), encode_indexed_png(&image)),
             ("grayscale".to_owned(), encode(&DynamicImage::from(image.to_luma8()), ImageFormat::Png)),
@@ -168,7 +174,7 @@ fn modified_copy_is_recognized_by_banner() {
         for (case, copy) in copies {
             let error = unseal_image(&copy).unwrap_err();
             assert_eq!(error, ImageError::ChangedCopy, "{case} of {} x {}", image.width(), image.height());
-            assert_eq!(read_header(&copy, &Limits::default()).unwrap_err(), ImageError::ChangedCopy, "{case}");
+            assert_eq!(read_header(&copy, &ImageSizeLimits::default()).unwrap_err(), ImageError::ChangedCopy, "{case}");
         }
     }
     assert!(ImageError::ChangedCopy.to_string().contains("ask for the original file"));
@@ -225,8 +231,8 @@ fn banner_lookalikes_are_not_reported_as_modified_copies() {
     // Custom covers are not recognized.
     let red_cover =
         encode(&DynamicImage::from(image::RgbImage::from_pixel(90, 60, image::Rgb([250, 10, 20]))), ImageFormat::Png);
-    let limits = Limits::default();
-    let options = SealOptions { cover: Cover::from_file(&red_cover, &limits).unwrap(), ..SealOptions::default() };
+    let limits = ImageSizeLimits::default();
+    let options = SealOptions { cover: CoverImage::from_file(&red_cover, &limits).unwrap(), ..SealOptions::default() };
     let file = seal(&rgb_png(20, 20, 1), "a", &seal_keys(1), &options, &limits, &mut BufferPool::default()).unwrap();
     assert_eq!(unseal_image(&encode_jpeg(&decode(&file), 80)), Err(ImageError::NotSealed));
 }
@@ -251,8 +257,8 @@ fn corrupt_data_byte(image: &image::RgbImage, banner_rows: u32, index: usize, ma
 #[test]
 fn every_header_and_payload_byte_is_authenticated() {
     let original = rgb_png(3, 3, 1);
-    let file = seal_image(&original, SealFormat::Compact);
-    let info = inspect(&file, &Limits::default()).unwrap();
+    let file = seal_image(&original, SealedImageEncoding::Compact);
+    let info = inspect(&file, &ImageSizeLimits::default()).unwrap();
     let image = decode(&file).into_rgb8();
     let protected_len = info.public.header_bytes as usize + original.len() + 16;
     assert!(
@@ -284,7 +290,7 @@ fn bit_flip_is_damage_unless_checksums_are_recomputed() {
         let error = unseal_image(&file).unwrap_err();
         assert!(matches!(error, ImageError::Damaged { .. }), "{form:?}: {error}");
     }
-    let mut file = seal_image(&original, SealFormat::Stored);
+    let mut file = seal_image(&original, SealedImageEncoding::Stored);
     let offset = file.len() - 5000;
     file[offset] ^= 4;
     let mut position = 8;
@@ -300,12 +306,12 @@ fn bit_flip_is_damage_unless_checksums_are_recomputed() {
 #[test]
 fn wrong_cluster_key_and_wrong_data_key_are_rejected() {
     let original = rgb_png(20, 20, 1);
-    let file = seal_image(&original, SealFormat::Compact);
+    let file = seal_image(&original, SealedImageEncoding::Compact);
     let other = ClusterKey::new([8; 32]);
-    let error = unseal(&file, &other, &Limits::default()).unwrap_err();
+    let error = unseal(&file, &other, &ImageSizeLimits::default()).unwrap_err();
     assert_eq!(error, ImageError::WrongKey { file: test_key().id(), own: other.id() });
-    assert!(unseal_with_data_key(&file, &seal_keys(1).data_key, &Limits::default()).unwrap() == original);
-    assert!(unseal_with_data_key(&file, &seal_keys(2).data_key, &Limits::default()).is_err());
+    assert!(unseal_with_data_key(&file, &seal_keys(1).data_key, &ImageSizeLimits::default()).unwrap() == original);
+    assert!(unseal_with_data_key(&file, &seal_keys(2).data_key, &ImageSizeLimits::default()).is_err());
     assert!(!format!("{:?} {:?}", test_key(), seal_keys(1)).contains("07, 07"));
 }
 
@@ -314,12 +320,13 @@ fn wrong_cluster_key_and_wrong_data_key_are_rejected() {
 #[test]
 fn labeled_output_stays_within_read_limits() {
     let image = encode(&DynamicImage::new_rgb16(200, 200), ImageFormat::Png);
-    let limits = Limits { original_bytes: 50_000, sealed_bytes: 100_000, pixels: 40_000, ..Limits::default() };
-    let test_label = Label { usernames: vec!["bob".into()], quota: 5 };
+    let limits =
+        ImageSizeLimits { original_bytes: 50_000, sealed_bytes: 100_000, pixels: 40_000, ..ImageSizeLimits::default() };
+    let test_label = ImageLabel { usernames: vec!["bob".into()], quota: 5 };
     let label_as = |form| label(&image, &test_label, &limits, form, &mut BufferPool::default());
-    assert_eq!(read_label(&label_as(SealFormat::Compact).unwrap(), &limits).unwrap(), test_label);
+    assert_eq!(read_label(&label_as(SealedImageEncoding::Compact).unwrap(), &limits).unwrap(), test_label);
     assert!(
-        matches!(label_as(SealFormat::Stored), Err(ImageError::TooLarge { have: 240_000.., .. })),
+        matches!(label_as(SealedImageEncoding::Stored), Err(ImageError::TooLarge { have: 240_000.., .. })),
         "expected a size of at least 120,000 two-byte samples"
     );
 }
@@ -329,9 +336,9 @@ fn terms_round_trip_and_are_hidden_without_key() {
     let original = rgb_png(20, 20, 1);
     let rights = (0..64u8).map(|user| (UserId([user; 32]), u64::from(user) * 1000)).collect();
     let (owner, expires_at_ms) = (Some(UserId([200; 32])), Some(1_900_000_000_000));
-    let terms = AccessTerms { owner, rights, expires_at_ms, leases_returnable: true };
+    let terms = ImageAccessTerms { owner, rights, expires_at_ms, leases_returnable: true };
     let mut options = SealOptions { terms, ..SealOptions::default() };
-    let limits = Limits::default();
+    let limits = ImageSizeLimits::default();
     let file =
         seal(&original, "dir/secret name.png", &seal_keys(3), &options, &limits, &mut BufferPool::default()).unwrap();
     let decrypted = unseal_image(&file).unwrap();
@@ -369,16 +376,23 @@ fn terms_round_trip_and_are_hidden_without_key() {
 #[test]
 fn sealing_with_existing_header_needs_no_cluster_key() {
     let original = rgb_png(20, 20, 1);
-    let (limits, keys) = (Limits::default(), seal_keys(4));
-    let wrap = Wrap {
+    let (limits, keys) = (ImageSizeLimits::default(), seal_keys(4));
+    let wrap = ImageKeyWrap {
         data_key: keys.data_key.clone(),
-        terms: AccessTerms::default(),
+        terms: ImageAccessTerms::default(),
         media_type: "image/png".into(),
         name: "a.png".into(),
     };
-    let header =
-        Header::create(&wrap, &test_key(), keys.cluster_id, keys.image_nonce, original.len() as u64, &limits).unwrap();
-    let received = Header::read(header.as_bytes(), &limits).unwrap();
+    let header = SealedImageHeader::create(
+        &wrap,
+        &test_key(),
+        keys.cluster_id,
+        keys.image_nonce,
+        original.len() as u64,
+        &limits,
+    )
+    .unwrap();
+    let received = SealedImageHeader::read(header.as_bytes(), &limits).unwrap();
     let file = seal_with_header(
         &original,
         &received,
@@ -403,8 +417,8 @@ fn sealing_with_existing_header_needs_no_cluster_key() {
 fn custom_cover_is_visible() {
     let red =
         encode(&DynamicImage::from(image::RgbImage::from_pixel(90, 60, image::Rgb([250, 10, 20]))), ImageFormat::Png);
-    let limits = Limits::default();
-    let cover = Cover::from_file(&red, &limits).unwrap();
+    let limits = ImageSizeLimits::default();
+    let cover = CoverImage::from_file(&red, &limits).unwrap();
     let original = [rgb_png(3, 3, 1), noise(400_000, 4)].concat();
     for form in FORMS {
         let options = SealOptions { cover: cover.clone(), form, ..SealOptions::default() };
@@ -412,17 +426,18 @@ fn custom_cover_is_visible() {
         assert_eq!(decode(&file).into_rgb8().get_pixel(360, 100).0, [250, 10, 20]);
         assert!(unseal_image(&file).unwrap().original == original);
     }
-    assert_eq!(Cover::from_file(b"text", &limits).unwrap_err(), ImageError::NotAnImage);
+    assert_eq!(CoverImage::from_file(b"text", &limits).unwrap_err(), ImageError::NotAnImage);
 }
 
 #[test]
 fn max_size_input_round_trips() {
-    let limits = Limits::default();
+    let limits = ImageSizeLimits::default();
     let original = [rgb_png(3, 3, 1), noise((64 << 20) - rgb_png(3, 3, 1).len(), 4)].concat();
     assert_eq!(original.len() as u64, limits.original_bytes);
     // The largest possible header.
     let rights = (0..64u8).map(|user| (UserId([user; 32]), 1)).collect();
-    let terms = AccessTerms { owner: Some(UserId([1; 32])), rights, expires_at_ms: Some(1), leases_returnable: true };
+    let terms =
+        ImageAccessTerms { owner: Some(UserId([1; 32])), rights, expires_at_ms: Some(1), leases_returnable: true };
     let mut scratch = BufferPool::default();
     for form in FORMS {
         let options = SealOptions { form, terms: terms.clone(), ..SealOptions::default() };

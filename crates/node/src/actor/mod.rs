@@ -7,7 +7,7 @@ use std::time::Duration;
 use actix::{Actor, AsyncContext, Context, Handler, Message};
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::election::{ElectionMessage, ElectionResult, Heartbeat};
-use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::cluster_size_warning;
 use image_cloud_base::protocol::status::{ClockSkew, RaftRole};
 use image_cloud_base::protocol::user::UnixMillis;
@@ -17,11 +17,11 @@ use image_cloud_core::membership::Membership;
 use image_cloud_core::recovery;
 use tokio::sync::watch;
 
-use crate::actor::node_core::{CoreInput, NodeCore, TickSample};
+use crate::actor::node_core::{NodeCore, NodeCoreInput, NodeTickMeasurements};
 use crate::jobs::{JobQueue, WorkerContext};
-use crate::raft::{Command, RaftNode};
-use crate::state::{NodeView, SharedState};
-use crate::transport::{MembershipStatus, NetworkGate, PeerPool};
+use crate::raft::{RaftCommand, RaftNode};
+use crate::state::{NodeLeadershipView, SharedNodeState};
+use crate::transport::{FailureGate, OwnMembershipStatus, PeerPool};
 use crate::upgrade::initialize_cluster_version;
 
 mod effects;
@@ -35,9 +35,9 @@ pub use queries::{GetLastContact, GetStatus, GetSyncState, PlaceJobs};
 const MAILBOX_CAPACITY: usize = 1024;
 
 /// The components and settings of a [`NodeActor`].
-pub struct NodeComponents {
+pub struct NodeActorComponents {
     /// State shared with other threads.
-    pub shared: Arc<SharedState>,
+    pub shared: Arc<SharedNodeState>,
     /// Keys and limits for the image workers.
     pub tools: Arc<WorkerContext>,
     /// The queue of image jobs.
@@ -45,7 +45,7 @@ pub struct NodeComponents {
     /// Connections to peers.
     pub links: PeerPool,
     /// Blocks peer traffic while the node is Failed.
-    pub gate: NetworkGate,
+    pub gate: FailureGate,
     pub raft: RaftNode,
     /// Number of image workers.
     pub workers: u32,
@@ -56,7 +56,7 @@ pub struct NodeComponents {
 
 /// The actor that drives one cluster node.
 pub struct NodeActor {
-    components: NodeComponents,
+    components: NodeActorComponents,
     memberships: watch::Receiver<Membership>,
     /// Number of jobs that this node has assigned as coordinator.
     placements: u64,
@@ -70,7 +70,7 @@ pub struct NodeActor {
 
 impl NodeActor {
     /// Creates the actor without starting it.
-    pub fn new(components: NodeComponents) -> Self {
+    pub fn new(components: NodeActorComponents) -> Self {
         let mut memberships = components.raft.memberships();
         memberships.mark_changed();
         NodeActor {
@@ -91,7 +91,7 @@ impl NodeActor {
         let now = time::now();
         let (load, pressure, counters) = self.components.desk.load();
         let raft = &self.components.raft;
-        let sample = TickSample {
+        let sample = NodeTickMeasurements {
             load,
             pressure,
             workers: self.components.workers,
@@ -114,11 +114,11 @@ impl NodeActor {
         let reported = std::mem::replace(&mut self.skewed_clocks, skewed);
         for clock in self.skewed_clocks.iter().filter(|clock| reported.iter().all(|old| old.node != clock.node)) {
             let text = clock.to_string();
-            self.components.shared.record(log::Level::Warn, EventKind::Alarm { text });
+            self.components.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
         }
     }
 
-    fn propose(&self, command: Command) {
+    fn propose(&self, command: RaftCommand) {
         let (raft, node_id) = (self.components.raft.clone(), self.node_id());
         tokio::spawn(async move {
             let description = command.to_string();
@@ -130,7 +130,7 @@ impl NodeActor {
 
     fn publish_view(&self) {
         let NodeCore { recovery, raft, election, .. } = &self.components.cores;
-        let view = NodeView { state: recovery.state(), term: raft.term, coordinator: election.coordinator() };
+        let view = NodeLeadershipView { state: recovery.state(), term: raft.term, coordinator: election.coordinator() };
         self.components.shared.publish(view);
     }
 
@@ -140,7 +140,7 @@ impl NodeActor {
         match view.leader {
             Some(leader) if leader == self.node_id() => RaftRole::Leader,
             _ if !is_voter && !view.voters.is_empty() => RaftRole::Learner,
-            _ if self.components.cores.election.phase() == election::Phase::Campaigning => RaftRole::Candidate,
+            _ if self.components.cores.election.phase() == election::ElectionPhase::Campaigning => RaftRole::Candidate,
             _ => RaftRole::Follower,
         }
     }
@@ -167,9 +167,9 @@ impl Actor for NodeActor {
         let mut local_status = self.components.links.membership_status();
         let actor = context.address();
         tokio::spawn(async move {
-            if local_status.wait_for(|status| *status == MembershipStatus::Unknown).await.is_ok() {
+            if local_status.wait_for(|status| *status == OwnMembershipStatus::Unknown).await.is_ok() {
                 // A closed mailbox means that the node is already stopping.
-                let _ = actor.send(CoreInput::Election(election::Input::NotAMember)).await;
+                let _ = actor.send(NodeCoreInput::Election(election::ElectionInput::NotAMember)).await;
             }
         });
         log::info!("node {}: started in state Recovering", self.node_id());
@@ -193,7 +193,7 @@ pub struct HeartbeatReceived {
 /// A peer's heartbeat connection closed.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct PeerClosed(pub MemberId);
+pub struct PeerConnectionClosed(pub MemberId);
 
 /// An election message from a peer.
 #[derive(Message)]
@@ -229,7 +229,7 @@ impl Handler<RaftChanged> for NodeActor {
                 let (raft, links) = (self.components.raft.clone(), self.components.links.clone());
                 tokio::spawn(initialize_cluster_version(raft, links));
             }
-            self.propose(Command::RecordElection(result));
+            self.propose(RaftCommand::RecordElection(result));
         }
     }
 }
@@ -248,10 +248,10 @@ impl Handler<HeartbeatReceived> for NodeActor {
     }
 }
 
-impl Handler<PeerClosed> for NodeActor {
+impl Handler<PeerConnectionClosed> for NodeActor {
     type Result = ();
 
-    fn handle(&mut self, PeerClosed(member): PeerClosed, context: &mut Self::Context) {
+    fn handle(&mut self, PeerConnectionClosed(member): PeerConnectionClosed, context: &mut Self::Context) {
         let effects = self.components.cores.on_disconnect(time::now(), member);
         self.perform(effects, context);
     }
@@ -272,14 +272,14 @@ impl Handler<ElectionMessageReceived> for NodeActor {
 }
 
 /// Lets background tasks and commands send inputs directly to the state machines.
-impl Message for CoreInput {
+impl Message for NodeCoreInput {
     type Result = ();
 }
 
-impl Handler<CoreInput> for NodeActor {
+impl Handler<NodeCoreInput> for NodeActor {
     type Result = ();
 
-    fn handle(&mut self, input: CoreInput, context: &mut Self::Context) {
+    fn handle(&mut self, input: NodeCoreInput, context: &mut Self::Context) {
         let effects = self.components.cores.step(time::now(), input);
         self.perform(effects, context);
     }
@@ -314,10 +314,10 @@ impl Handler<StopNode> for NodeActor {
     fn handle(&mut self, StopNode(reason): StopNode, context: &mut Self::Context) -> bool {
         let now = time::now();
         let node_core = &mut self.components.cores;
-        let mut effects = node_core.step(now, recovery::Input::Stop { why: reason.to_owned() });
+        let mut effects = node_core.step(now, recovery::NodeRecoveryInput::Stop { why: reason.to_owned() });
         let (load, _, _) = self.components.desk.load();
         let state = node_core.recovery.state_for_elections();
-        effects.extend(node_core.step(now, election::Input::Own { load, state }));
+        effects.extend(node_core.step(now, election::ElectionInput::Own { load, state }));
         self.perform(effects, context);
         self.role() == RaftRole::Leader && self.components.cores.peers.has_reachable_peer(now)
     }

@@ -9,8 +9,8 @@ mod peers;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use image_cloud_base::id::{Load, MemberId, NodeId};
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
@@ -18,58 +18,58 @@ use image_cloud_core::election::{self, Election, RaftView};
 use image_cloud_core::failure_detector::{self, FailureDetector};
 use image_cloud_core::failure_injection::{self, FailureInjector};
 use image_cloud_core::membership::Membership;
-use image_cloud_core::placement::{self, PlacementTable};
-use image_cloud_core::recovery::{self, Recovery};
+use image_cloud_core::placement::{self, NodeLoadTable};
+use image_cloud_core::recovery::{self, NodeRecovery};
 
-pub use peers::Peers;
+pub use peers::KnownPeers;
 
 /// The state machines of one node.
 pub struct NodeCore {
     pub election: Election,
     pub liveness: FailureDetector,
-    pub placement: PlacementTable,
-    pub recovery: Recovery,
+    pub placement: NodeLoadTable,
+    pub recovery: NodeRecovery,
     pub failures: FailureInjector,
-    pub peers: Peers,
+    pub peers: KnownPeers,
     /// The most recently reported Raft state.
     pub raft: RaftView,
     last_append: Option<MonotonicTime>,
 }
 
 /// Settings for all state machines.
-pub struct CoreSettings {
-    pub election: election::Settings,
-    pub liveness: failure_detector::Settings,
-    pub recovery: recovery::Settings,
-    pub failures: failure_injection::Settings,
+pub struct NodeCoreSettings {
+    pub election: election::ElectionSettings,
+    pub liveness: failure_detector::FailureDetectorSettings,
+    pub recovery: recovery::NodeRecoverySettings,
+    pub failures: failure_injection::FailureInjectorSettings,
     /// The configured nodes and their HTTP addresses.
-    pub configured: BTreeMap<NodeId, Address>,
+    pub configured: BTreeMap<NodeId, HostAndPort>,
 }
 
 /// An input for one of the state machines.
 #[derive(Clone, Debug, PartialEq)]
-pub enum CoreInput {
-    Election(election::Input),
-    Liveness(failure_detector::Input),
-    Recovery(recovery::Input),
-    Failure(failure_injection::Input),
+pub enum NodeCoreInput {
+    Election(election::ElectionInput),
+    Liveness(failure_detector::FailureDetectorInput),
+    Recovery(recovery::NodeRecoveryInput),
+    Failure(failure_injection::FailureInjectorInput),
 }
 
 /// A side effect for the caller to execute. It has already been propagated to the other state machines.
 #[derive(Clone, Debug, PartialEq)]
-pub enum CoreEffect {
-    Election(election::Effect),
-    Liveness(failure_detector::Effect),
-    Recovery(recovery::Effect),
-    Failure(failure_injection::Effect),
+pub enum NodeCoreEffect {
+    Election(election::ElectionEffect),
+    Liveness(failure_detector::FailureDetectorEffect),
+    Recovery(recovery::NodeRecoveryEffect),
+    Failure(failure_injection::FailureInjectorEffect),
 }
 
 /// The node's local measurements at one tick.
-pub struct TickSample {
+pub struct NodeTickMeasurements {
     /// Smoothed load, used for coordinator elections.
-    pub load: Load,
+    pub load: NodeLoad,
     /// Instantaneous load, used for job placement.
-    pub pressure: Load,
+    pub pressure: NodeLoad,
     pub workers: u32,
     /// Jobs accepted since startup.
     pub jobs_accepted: u64,
@@ -84,13 +84,13 @@ pub struct TickSample {
 }
 
 impl NodeCore {
-    pub fn new(now: MonotonicTime, seed: u64, settings: CoreSettings) -> NodeCore {
+    pub fn new(now: MonotonicTime, seed: u64, settings: NodeCoreSettings) -> NodeCore {
         NodeCore {
-            peers: Peers::new(settings.election.me.node, settings.configured),
+            peers: KnownPeers::new(settings.election.me.node, settings.configured),
             election: Election::new(settings.election, seed),
             liveness: FailureDetector::new(settings.liveness),
-            placement: PlacementTable::new(placement::Settings::default()),
-            recovery: Recovery::new(settings.recovery, now),
+            placement: NodeLoadTable::new(placement::JobPlacementSettings::default()),
+            recovery: NodeRecovery::new(settings.recovery, now),
             failures: FailureInjector::new(settings.failures, seed.wrapping_add(1), now),
             raft: RaftView::default(),
             last_append: None,
@@ -108,61 +108,71 @@ impl NodeCore {
     }
 
     /// Delivers an input to its state machine and propagates the results to the others. Returns all effects in order.
-    pub fn step(&mut self, now: MonotonicTime, input: impl Into<CoreInput>) -> Vec<CoreEffect> {
+    pub fn step(&mut self, now: MonotonicTime, input: impl Into<NodeCoreInput>) -> Vec<NodeCoreEffect> {
         let mut effects = Vec::new();
         self.dispatch(now, input, &mut effects);
         effects
     }
 
     /// Advances timers and feeds in the latest measurements.
-    pub fn tick(&mut self, now: MonotonicTime, sample: TickSample) -> Vec<CoreEffect> {
-        let TickSample { load, pressure, workers, jobs_accepted, last_append, disk_waits, unconfirmed, round_trip } =
-            sample;
-        let mut effects = self.step(now, failure_injection::Input::Tick);
+    pub fn tick(&mut self, now: MonotonicTime, sample: NodeTickMeasurements) -> Vec<NodeCoreEffect> {
+        let NodeTickMeasurements {
+            load,
+            pressure,
+            workers,
+            jobs_accepted,
+            last_append,
+            disk_waits,
+            unconfirmed,
+            round_trip,
+        } = sample;
+        let mut effects = self.step(now, failure_injection::FailureInjectorInput::Tick);
         let (node, state) = (self.peers.me(), self.recovery.state());
-        self.placement.step(now, placement::Input::Report { node, state, load: pressure, workers, jobs_accepted });
+        self.placement
+            .step(now, placement::JobPlacementInput::Report { node, state, load: pressure, workers, jobs_accepted });
         if !self.has_failed() {
             if std::mem::replace(&mut self.last_append, last_append) != last_append {
-                self.dispatch(now, failure_detector::Input::Appended, &mut effects);
+                self.dispatch(now, failure_detector::FailureDetectorInput::Appended, &mut effects);
             }
-            self.dispatch(now, failure_detector::Input::Tick, &mut effects);
+            self.dispatch(now, failure_detector::FailureDetectorInput::Tick, &mut effects);
         }
         let state = self.recovery.state_for_elections();
         for input in [
-            election::Input::Own { load, state },
-            election::Input::Disk { waits: disk_waits },
-            election::Input::Entries { unconfirmed },
-            election::Input::RoundTrip(round_trip),
-            election::Input::Tick,
+            election::ElectionInput::Own { load, state },
+            election::ElectionInput::Disk { waits: disk_waits },
+            election::ElectionInput::Entries { unconfirmed },
+            election::ElectionInput::RoundTrip(round_trip),
+            election::ElectionInput::Tick,
         ] {
             self.dispatch(now, input, &mut effects);
         }
-        self.dispatch(now, recovery::Input::ActivePeers(self.peers.active(now)), &mut effects);
-        self.dispatch(now, recovery::Input::Outsider(self.election.is_excluded()), &mut effects);
-        self.dispatch(now, recovery::Input::Tick, &mut effects);
+        self.dispatch(now, recovery::NodeRecoveryInput::ActivePeers(self.peers.active(now)), &mut effects);
+        self.dispatch(now, recovery::NodeRecoveryInput::Outsider(self.election.is_excluded()), &mut effects);
+        self.dispatch(now, recovery::NodeRecoveryInput::Tick, &mut effects);
         effects
     }
 
     /// Handles a change of the Raft state.
-    pub fn on_raft_change(&mut self, now: MonotonicTime, view: RaftView) -> Vec<CoreEffect> {
+    pub fn on_raft_change(&mut self, now: MonotonicTime, view: RaftView) -> Vec<NodeCoreEffect> {
         self.raft = view.clone();
         let leader = view.leader.filter(|leader| *leader != self.peers.me());
-        let applied = recovery::Input::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
-        let mut effects = self.step(now, failure_detector::Input::Follows { leader });
-        self.dispatch(now, election::Input::Raft(view), &mut effects);
+        let applied =
+            recovery::NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
+        let mut effects = self.step(now, failure_detector::FailureDetectorInput::Follows { leader });
+        self.dispatch(now, election::ElectionInput::Raft(view), &mut effects);
         self.dispatch(now, applied, &mut effects);
         effects
     }
 
     /// Handles a peer's heartbeat. Must not be called during a simulated failure.
-    pub fn on_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<CoreEffect> {
+    pub fn on_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<NodeCoreEffect> {
         let MemberId { node, .. } = heartbeat.member;
         self.peers.record_heartbeat(heartbeat.clone(), now);
         // During a replacement, a node has two incarnations. Ignore the one that its node ID does not refer to.
         if !self.peers.is_current_incarnation(heartbeat.member) {
             return Vec::new();
         }
-        let report = placement::Input::Report {
+        let report = placement::JobPlacementInput::Report {
             node,
             state: heartbeat.state,
             load: heartbeat.pressure,
@@ -170,29 +180,29 @@ impl NodeCore {
             jobs_accepted: heartbeat.jobs_accepted,
         };
         self.placement.step(now, report);
-        let mut effects = self.step(now, failure_detector::Input::Heard { node });
-        self.dispatch(now, election::Input::Heartbeat(heartbeat), &mut effects);
+        let mut effects = self.step(now, failure_detector::FailureDetectorInput::Heard { node });
+        self.dispatch(now, election::ElectionInput::Heartbeat(heartbeat), &mut effects);
         effects
     }
 
     /// Handles the loss of the connection that carried `member`'s heartbeats.
-    pub fn on_disconnect(&mut self, now: MonotonicTime, member: MemberId) -> Vec<CoreEffect> {
+    pub fn on_disconnect(&mut self, now: MonotonicTime, member: MemberId) -> Vec<NodeCoreEffect> {
         if self.has_failed() || !self.peers.is_current_incarnation(member) {
             return Vec::new();
         }
-        self.step(now, failure_detector::Input::Closed { node: member.node })
+        self.step(now, failure_detector::FailureDetectorInput::Closed { node: member.node })
     }
 
     /// Handles an election message from a peer.
-    pub fn receive(&mut self, now: MonotonicTime, from: MemberId, message: ElectionMessage) -> Vec<CoreEffect> {
+    pub fn receive(&mut self, now: MonotonicTime, from: MemberId, message: ElectionMessage) -> Vec<NodeCoreEffect> {
         if self.has_failed() {
             return Vec::new();
         }
-        self.step(now, election::Input::Received { from, message })
+        self.step(now, election::ElectionInput::Received { from, message })
     }
 
     /// Handles a membership change.
-    pub fn on_membership_change(&mut self, now: MonotonicTime, membership: Membership) -> Vec<CoreEffect> {
+    pub fn on_membership_change(&mut self, now: MonotonicTime, membership: Membership) -> Vec<NodeCoreEffect> {
         let nodes = membership.nodes();
         self.peers.set_membership(membership);
         if nodes.is_empty() {
@@ -200,25 +210,25 @@ impl NodeCore {
         }
         let node_id = self.peers.me();
         let peer_ids = nodes.iter().copied().filter(|node| *node != node_id).collect();
-        self.placement.step(now, placement::Input::Nodes(nodes.into_iter().chain([node_id]).collect()));
-        self.step(now, failure_detector::Input::Peers(peer_ids))
+        self.placement.step(now, placement::JobPlacementInput::Nodes(nodes.into_iter().chain([node_id]).collect()));
+        self.step(now, failure_detector::FailureDetectorInput::Peers(peer_ids))
     }
 
-    fn dispatch(&mut self, now: MonotonicTime, input: impl Into<CoreInput>, effects: &mut Vec<CoreEffect>) {
+    fn dispatch(&mut self, now: MonotonicTime, input: impl Into<NodeCoreInput>, effects: &mut Vec<NodeCoreEffect>) {
         let mut inputs = VecDeque::from([input.into()]);
         while let Some(input) = inputs.pop_front() {
-            let produced: Vec<CoreEffect> = match input {
-                CoreInput::Election(input) => {
-                    self.election.step(now, input).into_iter().map(CoreEffect::Election).collect()
+            let produced: Vec<NodeCoreEffect> = match input {
+                NodeCoreInput::Election(input) => {
+                    self.election.step(now, input).into_iter().map(NodeCoreEffect::Election).collect()
                 }
-                CoreInput::Liveness(input) => {
-                    self.liveness.step(now, input).into_iter().map(CoreEffect::Liveness).collect()
+                NodeCoreInput::Liveness(input) => {
+                    self.liveness.step(now, input).into_iter().map(NodeCoreEffect::Liveness).collect()
                 }
-                CoreInput::Recovery(input) => {
-                    self.recovery.step(now, input).into_iter().map(CoreEffect::Recovery).collect()
+                NodeCoreInput::Recovery(input) => {
+                    self.recovery.step(now, input).into_iter().map(NodeCoreEffect::Recovery).collect()
                 }
-                CoreInput::Failure(input) => {
-                    self.failures.step(now, input).into_iter().map(CoreEffect::Failure).collect()
+                NodeCoreInput::Failure(input) => {
+                    self.failures.step(now, input).into_iter().map(NodeCoreEffect::Failure).collect()
                 }
             };
             for effect in produced {
@@ -229,67 +239,67 @@ impl NodeCore {
     }
 
     /// Enqueues the inputs that `effect` implies for the other state machines.
-    fn propagate(&mut self, now: MonotonicTime, effect: &CoreEffect, inputs: &mut VecDeque<CoreInput>) {
-        let mut enqueue = |input: CoreInput| inputs.push_back(input);
+    fn propagate(&mut self, now: MonotonicTime, effect: &NodeCoreEffect, inputs: &mut VecDeque<NodeCoreInput>) {
+        let mut enqueue = |input: NodeCoreInput| inputs.push_back(input);
         match effect {
-            CoreEffect::Election(election::Effect::AskFinding { round, node }) => {
-                enqueue(failure_detector::Input::Asked { round: *round, node: *node }.into());
+            NodeCoreEffect::Election(election::ElectionEffect::AskFinding { round, node }) => {
+                enqueue(failure_detector::FailureDetectorInput::Asked { round: *round, node: *node }.into());
             }
-            CoreEffect::Election(election::Effect::CoordinatorConfirmed(coordinator)) => {
-                enqueue(recovery::Input::Coordinator(Some(*coordinator)).into());
+            NodeCoreEffect::Election(election::ElectionEffect::CoordinatorConfirmed(coordinator)) => {
+                enqueue(recovery::NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
             }
-            CoreEffect::Election(election::Effect::CoordinatorLost) => {
-                enqueue(recovery::Input::Coordinator(None).into())
+            NodeCoreEffect::Election(election::ElectionEffect::CoordinatorLost) => {
+                enqueue(recovery::NodeRecoveryInput::Coordinator(None).into())
             }
-            CoreEffect::Liveness(failure_detector::Effect::Found { round, node, finding }) => {
-                enqueue(election::Input::Found { round: *round, node: *node, finding: *finding }.into());
+            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Found { round, node, finding }) => {
+                enqueue(election::ElectionInput::Found { round: *round, node: *node, finding: *finding }.into());
             }
-            CoreEffect::Liveness(failure_detector::Effect::Suspected { node, cause }) => {
-                self.placement.step(now, placement::Input::Lost(*node));
-                enqueue(election::Input::Suspected { node: *node, cause: *cause }.into());
+            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Suspected { node, cause }) => {
+                self.placement.step(now, placement::JobPlacementInput::Lost(*node));
+                enqueue(election::ElectionInput::Suspected { node: *node, cause: *cause }.into());
             }
-            CoreEffect::Liveness(failure_detector::Effect::Trusted { node }) => {
-                enqueue(election::Input::Trusted { node: *node }.into());
+            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Trusted { node }) => {
+                enqueue(election::ElectionInput::Trusted { node: *node }.into());
             }
-            CoreEffect::Recovery(recovery::Effect::Adopt(response)) => {
-                self.placement.step(now, placement::Input::Adopt(response.placements.clone()));
+            NodeCoreEffect::Recovery(recovery::NodeRecoveryEffect::Adopt(response)) => {
+                self.placement.step(now, placement::JobPlacementInput::Adopt(response.placements.clone()));
                 if let Some(coordinator) = response.coordinator {
-                    enqueue(election::Input::Learned(coordinator).into());
+                    enqueue(election::ElectionInput::Learned(coordinator).into());
                 }
             }
-            CoreEffect::Failure(failure_injection::Effect::Fail { duration }) => {
+            NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Fail { duration }) => {
                 let reason = format!("simulated failure for {:.1} s", duration.as_secs_f64());
-                enqueue(recovery::Input::Failed { why: reason }.into());
+                enqueue(recovery::NodeRecoveryInput::Failed { why: reason }.into());
             }
-            CoreEffect::Failure(failure_injection::Effect::Recover) => {
-                enqueue(failure_detector::Input::Resumed.into());
-                enqueue(recovery::Input::FailureOver.into());
+            NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Recover) => {
+                enqueue(failure_detector::FailureDetectorInput::Resumed.into());
+                enqueue(recovery::NodeRecoveryInput::FailureOver.into());
             }
-            CoreEffect::Election(_) | CoreEffect::Liveness(_) | CoreEffect::Recovery(_) => {}
+            NodeCoreEffect::Election(_) | NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) => {}
         }
     }
 }
 
-impl From<election::Input> for CoreInput {
-    fn from(input: election::Input) -> CoreInput {
-        CoreInput::Election(input)
+impl From<election::ElectionInput> for NodeCoreInput {
+    fn from(input: election::ElectionInput) -> NodeCoreInput {
+        NodeCoreInput::Election(input)
     }
 }
 
-impl From<failure_detector::Input> for CoreInput {
-    fn from(input: failure_detector::Input) -> CoreInput {
-        CoreInput::Liveness(input)
+impl From<failure_detector::FailureDetectorInput> for NodeCoreInput {
+    fn from(input: failure_detector::FailureDetectorInput) -> NodeCoreInput {
+        NodeCoreInput::Liveness(input)
     }
 }
 
-impl From<recovery::Input> for CoreInput {
-    fn from(input: recovery::Input) -> CoreInput {
-        CoreInput::Recovery(input)
+impl From<recovery::NodeRecoveryInput> for NodeCoreInput {
+    fn from(input: recovery::NodeRecoveryInput) -> NodeCoreInput {
+        NodeCoreInput::Recovery(input)
     }
 }
 
-impl From<failure_injection::Input> for CoreInput {
-    fn from(input: failure_injection::Input) -> CoreInput {
-        CoreInput::Failure(input)
+impl From<failure_injection::FailureInjectorInput> for NodeCoreInput {
+    fn from(input: failure_injection::FailureInjectorInput) -> NodeCoreInput {
+        NodeCoreInput::Failure(input)
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use actix::{Handler, Message, MessageResult};
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::job::{Announcement, EncryptionResponse};
+use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::{NodeState, NodeStatus};
 use image_cloud_base::time::{self, MonotonicTime};
@@ -25,7 +25,7 @@ pub struct GetSyncState(pub StateSync);
 /// A client's request to assign announced image jobs to nodes.
 #[derive(Message)]
 #[rtype(result = "Vec<EncryptionResponse>")]
-pub struct PlaceJobs(pub Announcement);
+pub struct PlaceJobs(pub JobAnnouncementBatch);
 
 /// Requests this node's status.
 #[derive(Message)]
@@ -98,12 +98,14 @@ impl NodeActor {
 
     /// Chooses the node for one job. Called only on the coordinator.
     fn place_job(&mut self, now: MonotonicTime) -> Option<NodeId> {
-        self.components.cores.placement.step(now, placement::Input::Place).into_iter().find_map(|effect| match effect {
-            placement::Effect::Placed(node) => {
-                self.placements += 1;
-                Some(node)
+        self.components.cores.placement.step(now, placement::JobPlacementInput::Place).into_iter().find_map(|effect| {
+            match effect {
+                placement::JobPlacementEffect::Placed(node) => {
+                    self.placements += 1;
+                    Some(node)
+                }
+                placement::JobPlacementEffect::NoActiveNode => None,
             }
-            placement::Effect::NoActiveNode => None,
         })
     }
 }

@@ -97,7 +97,7 @@ pub enum DataDirError {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct StoredIdentity {
+struct StoredNodeIdentity {
     format: u32,
     node: u16,
     incarnation: String,
@@ -105,7 +105,7 @@ struct StoredIdentity {
 
 /// Parsed first, so that a newer format is not mistaken for corruption.
 #[derive(Deserialize)]
-struct FormatHeader {
+struct DataDirFormatVersion {
     format: u32,
 }
 
@@ -360,7 +360,7 @@ fn parse_identity_for_node(
 
 fn parse_identity(path: &Path, identity_path: &Path, text: &str) -> Result<(MemberId, ClusterVersion), DataDirError> {
     let corrupt = |reason: String| DataDirError::Corrupt { path: identity_path.to_owned(), what: reason };
-    let FormatHeader { format } =
+    let DataDirFormatVersion { format } =
         toml::from_str(&format_line(text)).map_err(|_| corrupt("no format field".to_owned()))?;
     if format > format_for_version(max_supported_version()) {
         return Err(DataDirError::FormatTooNew { path: path.to_owned(), found: format });
@@ -368,7 +368,7 @@ fn parse_identity(path: &Path, identity_path: &Path, text: &str) -> Result<(Memb
     if format < LEGACY_FORMAT {
         return Err(DataDirError::FormatTooOld { path: path.to_owned(), found: format });
     }
-    let identity: StoredIdentity = toml::from_str(text).map_err(|error| corrupt(error.message().to_owned()))?;
+    let identity: StoredNodeIdentity = toml::from_str(text).map_err(|error| corrupt(error.message().to_owned()))?;
     let incarnation = identity.incarnation.parse().map_err(corrupt)?;
     let node = NodeId(identity.node);
     let version = if format == LEGACY_FORMAT { ClusterVersion::UNVERSIONED } else { ClusterVersion(format as u16) };

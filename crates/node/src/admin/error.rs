@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::units::format::{format_size, pluralize};
 use thiserror::Error;
 
-use crate::transport::dns::ResolveError;
+use crate::transport::dns::DnsLookupError;
 
 #[derive(Debug, Error)]
 pub enum NodeError {
@@ -29,17 +29,17 @@ pub enum NodeError {
          copy DIR/node-N to its machine and start it with --secrets node-N, or change {key} in the configuration or \
          the {flag} flag"
     )]
-    NotLoopback { address: Address, key: &'static str, flag: &'static str },
+    NotLoopback { address: HostAndPort, key: &'static str, flag: &'static str },
     #[error(
         "{address} is a wildcard address, which other nodes cannot connect to; hint: put this node's reachable \
          address in the configuration and start it with --listen {address}"
     )]
-    FoundNowhere { address: Address },
+    FoundNowhere { address: HostAndPort },
     #[error(
         "--home requires all nodes to listen on loopback, but {address} is already reachable from other machines; \
          hint: omit --home"
     )]
-    FoundElsewhere { address: Address },
+    FoundElsewhere { address: HostAndPort },
     #[error(
         "--home requires a single-machine cluster, but the nodes use the multi-machine secrets bundle {}; hint: omit \
          --home",
@@ -69,9 +69,9 @@ pub enum NodeError {
         "cannot listen on {address}: {source}; hint: stop the process that is using it, or choose another address \
          with {flag} or in the configuration"
     )]
-    PortInUse { address: Address, flag: &'static str, source: io::Error },
+    PortInUse { address: HostAndPort, flag: &'static str, source: io::Error },
     #[error("cannot listen on {address}: {source}; hint: correct the host name, or choose another address with {flag}")]
-    NoAddress { address: Address, flag: &'static str, source: ResolveError },
+    NoAddress { address: HostAndPort, flag: &'static str, source: DnsLookupError },
     #[error(
         "node {node} stopped because it was removed from the cluster or replaced, so its data in {directory} is \
          obsolete; hint: to rejoin, delete that directory, start the node with --join, and run `client members \

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use image_cloud_base::config::secrets::NODE_VALIDITY_YEARS;
-use image_cloud_base::config::secrets::bundles::{self, BundleAction, Bundles};
+use image_cloud_base::config::secrets::bundles::{self, BundleAction, GeneratedSecretBundles};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 
 use super::error::NodeError;
@@ -39,7 +39,7 @@ pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
     ))
 }
 
-fn format_instructions(config: &ClusterConfig, bundles: &Bundles, action: BundleAction) -> String {
+fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles, action: BundleAction) -> String {
     let mut text = String::new();
     let mut line = |message: String| {
         let _ = writeln!(text, "{message}");

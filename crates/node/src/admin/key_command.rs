@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::config::secrets::key_ring::{self, KeyState, RetireOutcome};
+use image_cloud_base::config::secrets::key_ring::{self, ClusterKeyState, RetireKeyOutcome};
 use image_cloud_base::config::secrets::{AdminToken, SecretsError, bundles};
 use image_cloud_base::id::KeyId;
 use image_cloud_base::time::format_local;
@@ -13,18 +13,18 @@ use crate::state::KEY_CACHE_TTL;
 
 /// The location of the cluster keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KeyLocation {
+pub enum ClusterKeyLocation {
     /// A single secrets directory shared by the nodes on one machine.
     Directory(PathBuf),
     /// The output directory of `cloud-node init --out`, with the operator directory and one bundle per node.
     Bundles(PathBuf),
 }
 
-impl KeyLocation {
+impl ClusterKeyLocation {
     fn directory(&self) -> Result<PathBuf, SecretsError> {
         let path = match self {
-            KeyLocation::Directory(path) => path.clone(),
-            KeyLocation::Bundles(out) => bundles::operator_dir(out),
+            ClusterKeyLocation::Directory(path) => path.clone(),
+            ClusterKeyLocation::Bundles(out) => bundles::operator_dir(out),
         };
         if path.exists() { Ok(path) } else { Err(SecretsError::NoKeys { path }) }
     }
@@ -34,7 +34,7 @@ impl KeyLocation {
 ///
 /// # Errors
 /// Fails if there is no key to rotate, or on file errors.
-pub fn rotate(location: &KeyLocation) -> Result<String, NodeError> {
+pub fn rotate(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     let key_id = key_ring::rotate(&location.directory()?)?;
     let mut text =
         format!("Created cluster key {key_id}, which will be used to encrypt new images. Old images still open.\n");
@@ -46,15 +46,15 @@ pub fn rotate(location: &KeyLocation) -> Result<String, NodeError> {
 ///
 /// # Errors
 /// Fails if the key is current or unknown, or on file errors.
-pub fn retire(location: &KeyLocation, id: KeyId) -> Result<String, NodeError> {
+pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeError> {
     let retirement = key_ring::retire(&location.directory()?, id)?;
     let mut text = match retirement {
-        RetireOutcome::Done(archive_path) => format!(
+        RetireKeyOutcome::Done(archive_path) => format!(
             "Retired cluster key {id}. Images encrypted with it can no longer be opened.\nThe key was moved to {}, \
              which nodes do not read. Store it elsewhere, or delete it to make the retirement permanent.\n",
             archive_path.display()
         ),
-        RetireOutcome::Before => format!("Cluster key {id} is already retired.\n"),
+        RetireKeyOutcome::Before => format!("Cluster key {id} is already retired.\n"),
     };
     // Distribute the keys even if this one was already retired, in case the earlier command was interrupted.
     text += &distribute_keys(
@@ -68,15 +68,15 @@ pub fn retire(location: &KeyLocation, id: KeyId) -> Result<String, NodeError> {
 ///
 /// # Errors
 /// Fails if there are no secrets, or on file errors.
-pub fn rotate_admin_token(location: &KeyLocation) -> Result<String, NodeError> {
+pub fn rotate_admin_token(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     let mut text =
         String::from("Created a new admin token. The old token and all read-only tokens are no longer valid.\n");
     match location {
-        KeyLocation::Directory(path) => {
+        ClusterKeyLocation::Directory(path) => {
             AdminToken::renew(path)?;
             let _ = writeln!(text, "Nodes that use the secrets in {} will pick it up within a second.", path.display());
         }
-        KeyLocation::Bundles(out) => {
+        ClusterKeyLocation::Bundles(out) => {
             text += "Copy admin.token from each bundle to its machine. The node will pick it up within a second:\n";
             for bundle in bundles::rotate_token(out)? {
                 let _ = writeln!(text, "  {}", format_copy_instruction(&bundle));
@@ -90,13 +90,13 @@ pub fn rotate_admin_token(location: &KeyLocation) -> Result<String, NodeError> {
 ///
 /// # Errors
 /// Fails if there are no keys, or on file errors.
-pub fn list(location: &KeyLocation) -> Result<String, NodeError> {
+pub fn list(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     let mut text = format!("{:<18}{:<9}{:<25}retired\n", "key", "state", "created");
     for key in key_ring::list(&location.directory()?)? {
         let (state, retired) = match key.state {
-            KeyState::Current => ("current", String::new()),
-            KeyState::Old => ("old", String::new()),
-            KeyState::Retired(retired_at) => ("retired", format_local(retired_at)),
+            ClusterKeyState::Current => ("current", String::new()),
+            ClusterKeyState::Old => ("old", String::new()),
+            ClusterKeyState::Retired(retired_at) => ("retired", format_local(retired_at)),
         };
         let line = format!("{:<18}{state:<9}{:<25}{retired}", key.id.to_string(), format_local(key.made_ms));
         text += &format!("{}\n", line.trim_end());
@@ -104,9 +104,9 @@ pub fn list(location: &KeyLocation) -> Result<String, NodeError> {
     Ok(text)
 }
 
-fn distribute_keys(location: &KeyLocation, interim_behavior: &str) -> Result<String, NodeError> {
+fn distribute_keys(location: &ClusterKeyLocation, interim_behavior: &str) -> Result<String, NodeError> {
     Ok(match location {
-        KeyLocation::Directory(path) => {
+        ClusterKeyLocation::Directory(path) => {
             // Nodes cache keys for up to `KEY_CACHE_TTL`. Wait until every local node uses the new ones.
             std::thread::sleep(KEY_CACHE_TTL);
             format!(
@@ -116,7 +116,7 @@ fn distribute_keys(location: &KeyLocation, interim_behavior: &str) -> Result<Str
                 path.display()
             )
         }
-        KeyLocation::Bundles(out) => {
+        ClusterKeyLocation::Bundles(out) => {
             let updated_bundles = bundles::distribute_keys(out)?;
             let mut text = String::from(
                 "Copy old-keys.toml and then cluster.key, in that order, from each bundle to its machine:\n",
@@ -153,7 +153,7 @@ mod tests {
         let nodes = ClusterConfig::default().nodes;
         bundles::generate(&out, &nodes, BundleAction::Create).unwrap();
         let original_key = load_bundle(&out.join("node-2"), image_cloud_base::id::NodeId(2)).unwrap().cluster_key;
-        let location = KeyLocation::Bundles(out.clone());
+        let location = ClusterKeyLocation::Bundles(out.clone());
         let text = rotate(&location).unwrap();
         assert!(
             text.contains("Old images still open") && text.contains("secrets/node-3  to the directory node-3"),

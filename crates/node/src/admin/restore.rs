@@ -11,7 +11,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::config::secrets::{self, CLUSTER_KEY_FILE, KeyBytes, read_cluster_keys};
+use image_cloud_base::config::secrets::{self, CLUSTER_KEY_FILE, ClusterKeyBytes, read_cluster_keys};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::id::{ClusterId, KeyId, MemberId, NodeId};
 use image_cloud_base::protocol::backup::{self, BackupError, MAX_BACKUP_BYTES};
@@ -22,22 +22,22 @@ use image_cloud_base::units::format;
 use super::data_dir::{DataDir, DataDirError};
 use super::error::NodeError;
 use super::restore_error::DisasterRecoveryError;
-use crate::raft::{RaftError, Replica};
+use crate::raft::{ExportedState, RaftError};
 
 /// A validated plan for restarting a cluster as a single node.
 #[derive(Debug)]
-pub struct RecoveryPlan {
+pub struct DisasterRecoveryPlan {
     node: NodeId,
     /// The node's advertised addresses.
     addresses: MemberAddresses,
     path: PathBuf,
     cluster: ClusterId,
-    replica: Replica,
-    source: RecoverySource,
+    replica: ExportedState,
+    source: DisasterRecoverySource,
 }
 
 #[derive(Debug)]
-enum RecoverySource {
+enum DisasterRecoverySource {
     Backup {
         created_unix_ms: u64,
         /// Source and destination of the secrets to copy, or `None` if the node already has secrets.
@@ -59,7 +59,7 @@ pub fn verify_backup(file: &Path, secrets: &Path) -> Result<String, NodeError> {
     let members: BTreeMap<MemberId, MemberAddresses> =
         description.members.into_iter().map(|backup_member| (backup_member.member, backup_member.place)).collect();
     let nodes: Vec<String> = members.keys().map(|member| member.node.to_string()).collect();
-    Replica::read(description.position, members, state).map_err(|_| invalid_backup(BackupError::OtherRelease))?;
+    ExportedState::read(description.position, members, state).map_err(|_| invalid_backup(BackupError::OtherRelease))?;
     check_keys(&description.keys, secrets)?;
     Ok(format!(
         "{} is intact: {}, created {} on a cluster with nodes {}.\nThe keys in {} can decrypt its images.\n",
@@ -71,7 +71,7 @@ pub fn verify_backup(file: &Path, secrets: &Path) -> Result<String, NodeError> {
     ))
 }
 
-impl RecoveryPlan {
+impl DisasterRecoveryPlan {
     /// Plans a restore of node `id`, which must have no data, from a backup. The cluster's `secrets` are copied to the
     /// node if it has none.
     pub fn from_backup(
@@ -79,14 +79,14 @@ impl RecoveryPlan {
         id: NodeId,
         config: &ClusterConfig,
         secrets: &Path,
-    ) -> Result<RecoveryPlan, NodeError> {
+    ) -> Result<DisasterRecoveryPlan, NodeError> {
         let invalid_backup = |why| DisasterRecoveryError::NoBackup { path: file.to_owned(), why };
         let bytes = read_backup_file(file)
             .map_err(|source| DisasterRecoveryError::Unreadable { path: file.to_owned(), source })?;
         let (description, state) = backup::read(&bytes).map_err(invalid_backup)?;
         let members =
             description.members.into_iter().map(|backup_member| (backup_member.member, backup_member.place)).collect();
-        let replica = Replica::read(description.position, members, state)
+        let replica = ExportedState::read(description.position, members, state)
             .map_err(|_| invalid_backup(BackupError::OtherRelease))?;
         check_keys(&description.keys, secrets)?;
         let local_secrets = config.secrets_directory();
@@ -105,28 +105,35 @@ impl RecoveryPlan {
         }
         let addresses = resolve_addresses(id, config, &replica.members)?;
         let secrets = (!has_local_secrets).then(|| (secrets.to_owned(), local_secrets));
-        let source = RecoverySource::Backup { created_unix_ms: description.made_unix_ms, secrets };
-        Ok(RecoveryPlan { node: id, addresses, path, cluster: description.cluster, replica, source })
+        let source = DisasterRecoverySource::Backup { created_unix_ms: description.made_unix_ms, secrets };
+        Ok(DisasterRecoveryPlan { node: id, addresses, path, cluster: description.cluster, replica, source })
     }
 
     /// Plans a rescue of node `id` from its own disk.
     ///
     /// # Errors
     /// Returns [`DataDirError::AlreadyRunning`] if the node is running, or [`DisasterRecoveryError`].
-    pub async fn from_disk(id: NodeId, config: &ClusterConfig) -> Result<RecoveryPlan, NodeError> {
+    pub async fn from_disk(id: NodeId, config: &ClusterConfig) -> Result<DisasterRecoveryPlan, NodeError> {
         let path = config.node_directory(id);
         let Some(directory) = DataDir::open_existing(&path, id)? else {
             return Err(DisasterRecoveryError::NothingThere { path }.into());
         };
         let member = directory.member();
-        let replica = Replica::load_offline(member, &directory.raft()).await.map_err(|error| match error {
+        let replica = ExportedState::load_offline(member, &directory.raft()).await.map_err(|error| match error {
             // This error's usual hint assumes that the cluster is still running.
             RaftError::Corrupt { path, error, .. } => DisasterRecoveryError::Damaged { path, what: error }.into(),
             error => NodeError::Raft(error),
         })?;
         let Some(cluster) = replica.cluster_id() else { return Err(DisasterRecoveryError::NeverBegun { path }.into()) };
         let addresses = resolve_addresses(id, config, &replica.members)?;
-        Ok(RecoveryPlan { node: id, addresses, path, cluster, replica, source: RecoverySource::Disk(directory) })
+        Ok(DisasterRecoveryPlan {
+            node: id,
+            addresses,
+            path,
+            cluster,
+            replica,
+            source: DisasterRecoverySource::Disk(directory),
+        })
     }
 
     /// Checks that the other nodes on this machine neither have newer data nor form a majority.
@@ -136,8 +143,8 @@ impl RecoveryPlan {
     pub async fn check_local_peers(&self, config: &ClusterConfig) -> Result<(), NodeError> {
         let peers = self.load_local_peers(config).await?;
         match &self.source {
-            RecoverySource::Backup { .. } => self.check_backup_is_newest(peers)?,
-            RecoverySource::Disk(directory) => {
+            DisasterRecoverySource::Backup { .. } => self.check_backup_is_newest(peers)?,
+            DisasterRecoverySource::Disk(directory) => {
                 self.check_rescue_is_safe(directory.member(), directory.stale_data()?.is_none(), peers)?
             }
         }
@@ -145,7 +152,7 @@ impl RecoveryPlan {
     }
 
     /// Loads the state of the cluster's other nodes on this machine, skipping corrupt and stale ones.
-    async fn load_local_peers(&self, config: &ClusterConfig) -> Result<Vec<(MemberId, Replica)>, NodeError> {
+    async fn load_local_peers(&self, config: &ClusterConfig) -> Result<Vec<(MemberId, ExportedState)>, NodeError> {
         let mut peers = Vec::new();
         let read_error = |source| DisasterRecoveryError::Unreadable { path: config.data.clone(), source };
         for (id, path) in config.node_directories().map_err(read_error)?.into_iter().filter(|(id, _)| *id != self.node)
@@ -166,7 +173,7 @@ impl RecoveryPlan {
                 _ => continue,
             };
             if let (Ok(None), Ok(replica)) =
-                (directory.stale_data(), Replica::load_offline(directory.member(), &directory.raft()).await)
+                (directory.stale_data(), ExportedState::load_offline(directory.member(), &directory.raft()).await)
                 && replica.cluster_id() == Some(self.cluster)
             {
                 peers.push((directory.member(), replica));
@@ -176,7 +183,7 @@ impl RecoveryPlan {
     }
 
     /// Rejects the backup if a local node's data is at least as recent.
-    fn check_backup_is_newest(&self, mut peers: Vec<(MemberId, Replica)>) -> Result<(), DisasterRecoveryError> {
+    fn check_backup_is_newest(&self, mut peers: Vec<(MemberId, ExportedState)>) -> Result<(), DisasterRecoveryError> {
         // Log positions are comparable only for members known to the backup. Any other member's log may have diverged,
         // so treat it as newer.
         let is_known = |member: &MemberId| {
@@ -196,10 +203,10 @@ impl RecoveryPlan {
         &self,
         local_member: MemberId,
         is_current: bool,
-        mut peers: Vec<(MemberId, Replica)>,
+        mut peers: Vec<(MemberId, ExportedState)>,
     ) -> Result<(), DisasterRecoveryError> {
         let (id, voters) = (self.node, &self.replica.voters);
-        let has_removed = |replica: &Replica| replica.state().removed().any(|removed| removed == local_member);
+        let has_removed = |replica: &ExportedState| replica.state().removed().any(|removed| removed == local_member);
         if let Some((successor, _)) = peers.iter().find(|(_, replica)| has_removed(replica)) {
             return Err(DisasterRecoveryError::WentOn { heir: successor.node, id });
         }
@@ -211,7 +218,7 @@ impl RecoveryPlan {
             return Err(DisasterRecoveryError::MajorityIsHere { nodes: format_node_ids(&peers), id });
         }
         match peers.iter().max_by_key(|(_, replica)| replica.position) {
-            Some((member, Replica { position, .. })) if *position > self.replica.position => {
+            Some((member, ExportedState { position, .. })) if *position > self.replica.position => {
                 Err(DisasterRecoveryError::NewerHere { newer: member.node, position: *position, id })
             }
             _ => Ok(()),
@@ -232,14 +239,14 @@ impl RecoveryPlan {
     /// # Errors
     /// Fails if a file cannot be read.
     pub fn describe(&self) -> Result<String, NodeError> {
-        let Replica { position, .. } = self.replica;
+        let ExportedState { position, .. } = self.replica;
         let (node, ledger) = (self.node, self.replica.ledger());
         let (cluster, contents) = (&self.cluster.to_string()[..12], ledger.record_counts().summary());
         let origin = match &self.source {
-            RecoverySource::Backup { created_unix_ms, .. } => {
+            DisasterRecoverySource::Backup { created_unix_ms, .. } => {
                 format!("from the backup of {}", format_local(*created_unix_ms))
             }
-            RecoverySource::Disk(directory) => {
+            DisasterRecoverySource::Disk(directory) => {
                 let stale_note = if directory.stale_data()?.is_some() { " (stale data)" } else { "" };
                 let (path, date) = (self.path.display(), format_local(ledger.date().0));
                 format!("from {path}{stale_note}, with the log ending at {position} on {date}")
@@ -254,27 +261,27 @@ impl RecoveryPlan {
     /// # Errors
     /// Returns [`DataDirError`] or [`RaftError`], leaving any existing directory unchanged.
     pub async fn execute(self) -> Result<Option<PathBuf>, NodeError> {
-        if let RecoverySource::Backup { secrets: Some((backup_secrets, destination)), .. } = &self.source {
+        if let DisasterRecoverySource::Backup { secrets: Some((backup_secrets, destination)), .. } = &self.source {
             secrets::restore_backup(backup_secrets, destination)?;
         }
         let extension = match &self.source {
-            RecoverySource::Backup { .. } => "new".to_owned(),
+            DisasterRecoverySource::Backup { .. } => "new".to_owned(),
             // After the swap below, the old directory has this name.
-            RecoverySource::Disk(old) => format!("old-{}", old.member().incarnation),
+            DisasterRecoverySource::Disk(old) => format!("old-{}", old.member().incarnation),
         };
         let directory = DataDir::create_beside(&self.path, &extension, self.node)?;
         let addresses = MemberAddresses { since_unix_ms: Some(unix_millis()), ..self.addresses };
         directory.set_cluster_version(self.replica.state().cluster_version())?;
         self.replica.restore_as_sole_member(directory.member(), addresses, &directory.raft()).await?;
         match &self.source {
-            RecoverySource::Backup { .. } => directory.rename(&self.path).map(|()| None),
-            RecoverySource::Disk(old) => directory.swap_names(old).map(|()| Some(directory.path().to_owned())),
+            DisasterRecoverySource::Backup { .. } => directory.rename(&self.path).map(|()| None),
+            DisasterRecoverySource::Disk(old) => directory.swap_names(old).map(|()| Some(directory.path().to_owned())),
         }
         .map_err(NodeError::from)
     }
 }
 
-fn format_node_ids(peers: &[(MemberId, Replica)]) -> String {
+fn format_node_ids(peers: &[(MemberId, ExportedState)]) -> String {
     let nodes: Vec<NodeId> = peers.iter().map(|(member, _)| member.node).collect();
     format::format_list(nodes)
 }
@@ -294,7 +301,7 @@ fn check_keys(required: &[KeyId], secrets: &Path) -> Result<(), NodeError> {
     let mut known = BTreeSet::new();
     if file.exists() {
         let keys = read_cluster_keys(&file)?;
-        known.extend(keys.old.iter().chain([&keys.current]).map(KeyBytes::id).chain(keys.retired));
+        known.extend(keys.old.iter().chain([&keys.current]).map(ClusterKeyBytes::id).chain(keys.retired));
     }
     match required.iter().find(|key| !known.contains(key)) {
         None => Ok(()),

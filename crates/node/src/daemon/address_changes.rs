@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::frame::HandshakeRejection;
 use image_cloud_base::protocol::membership::{MemberAddresses, MembershipChangeKind, MembershipChangeRequest};
 
@@ -78,7 +78,7 @@ fn find_moved_members(members: &MembershipService) -> Vec<(MemberId, MemberAddre
 }
 
 /// Whether `member` responds to a handshake at `address`.
-async fn is_reachable_at(members: &MembershipService, member: MemberId, address: &Address) -> bool {
+async fn is_reachable_at(members: &MembershipService, member: MemberId, address: &HostAndPort) -> bool {
     let version = members.ledger.raft.cluster_version();
     match members.links.identify(member.node, address.clone(), version, HANDSHAKE_TIMEOUT).await {
         Ok(handshake) => handshake.member == member,

@@ -1,6 +1,6 @@
 //! Validates listen addresses: a non-loopback address requires a secrets bundle.
 
-use image_cloud_base::config::{ClusterConfig, ConfiguredNode, HttpTls};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, HttpTlsMode};
 
 use crate::admin::NodeError;
 
@@ -12,7 +12,7 @@ pub(super) fn check(config: &ClusterConfig, node: &ConfiguredNode) -> Result<Opt
     if let (Some((address, key, flag)), None) = (non_loopback, &config.secrets) {
         return Err(NodeError::NotLoopback { address, key, flag });
     }
-    let is_plaintext = config.http.tls == HttpTls::Never;
+    let is_plaintext = config.http.tls == HttpTlsMode::Never;
     Ok(is_plaintext.then(|| {
         let http = &node.http;
         format!(
@@ -28,7 +28,12 @@ mod tests {
 
     use super::*;
 
-    fn check_addresses(http: &str, peer: &str, has_bundle: bool, tls: HttpTls) -> Result<Option<String>, NodeError> {
+    fn check_addresses(
+        http: &str,
+        peer: &str,
+        has_bundle: bool,
+        tls: HttpTlsMode,
+    ) -> Result<Option<String>, NodeError> {
         let node = ConfiguredNode { id: NodeId(1), http: http.parse().unwrap(), peer: Some(peer.parse().unwrap()) };
         let mut config =
             ClusterConfig { secrets: has_bundle.then(|| "secrets/node-1".into()), ..ClusterConfig::default() };
@@ -47,20 +52,20 @@ mod tests {
             (loopback, "[::]:1"),
             (hostname, loopback),
         ] {
-            let error = check_addresses(http, peer, false, HttpTls::Auto).unwrap_err().to_string();
+            let error = check_addresses(http, peer, false, HttpTlsMode::Auto).unwrap_err().to_string();
             assert!(error.contains("cloud-node init") && error.contains("--secrets"), "{error}");
-            assert_eq!(check_addresses(http, peer, true, HttpTls::Auto).unwrap(), None);
+            assert_eq!(check_addresses(http, peer, true, HttpTlsMode::Auto).unwrap(), None);
         }
         for peer in ["[::1]:9001", "localhost:9001"] {
-            assert_eq!(check_addresses(loopback, peer, false, HttpTls::Auto).unwrap(), None);
+            assert_eq!(check_addresses(loopback, peer, false, HttpTlsMode::Auto).unwrap(), None);
         }
     }
 
     #[test]
     fn plaintext_http_warns_and_requires_bundle_off_loopback() {
-        assert!(check_addresses("10.0.0.1:8001", "10.0.0.1:9001", false, HttpTls::Never).is_err());
+        assert!(check_addresses("10.0.0.1:8001", "10.0.0.1:9001", false, HttpTlsMode::Never).is_err());
         for http in ["10.0.0.1:8001", "127.0.0.1:8001"] {
-            let warning = check_addresses(http, "127.0.0.1:9001", true, HttpTls::Never).unwrap().unwrap();
+            let warning = check_addresses(http, "127.0.0.1:9001", true, HttpTlsMode::Never).unwrap().unwrap();
             assert!(warning.contains(http) && warning.contains("not encrypted"), "{warning}");
         }
     }

@@ -9,7 +9,7 @@ use actix::Actor;
 use futures::FutureExt;
 use futures::future::join_all;
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::signals::ShutdownListener;
+use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::time;
 use image_cloud_core::{admission, failure_injection};
 use parking_lot::Mutex;
@@ -19,8 +19,8 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 
 use super::housekeeping::{self, CertificateReloader};
-use super::inbound::InboundHandler;
-use super::network::Network;
+use super::inbound::InboundPeerHandler;
+use super::network::NodeNetworkStack;
 use super::options::NodeOptions;
 use super::settings::{
     MIB, election_settings, failure_settings, http_threads, liveness_settings, recovery_settings, worker_count,
@@ -29,8 +29,8 @@ use super::shutdown::{self, ParentProcess, wait_for_exit_request};
 use super::{
     address_changes, cluster_version, data_loss, heartbeats, presence, raft_status_log, share_link_listener, standby,
 };
-use crate::actor::node_core::{self, CoreInput, NodeCore};
-use crate::actor::{NodeActor, NodeComponents};
+use crate::actor::node_core::{self, NodeCore, NodeCoreInput};
+use crate::actor::{NodeActor, NodeActorComponents};
 use crate::admin::NodeError;
 use crate::admin::data_dir::DataDir;
 use crate::http::{self, HttpListener, StandbyState};
@@ -39,10 +39,10 @@ use crate::raft::{RaftError, RaftNode};
 use crate::services::{
     BlobService, BlobStore, HELD_REQUEST_PERMITS, LedgerService, MembershipService, Node, RequestLimits, RightsService,
 };
-use crate::state::SharedState;
+use crate::state::SharedNodeState;
 use crate::state::quorum::NO_QUORUM_TIMEOUT;
-use crate::transport::listener::{self, ListenerConfig};
-use crate::transport::{MembershipStatus, NodeTls};
+use crate::transport::listener::{self, PeerListenerConfig};
+use crate::transport::{NodeTlsConfig, OwnMembershipStatus};
 
 /// Process state that outlives standby periods.
 pub struct ProcessContext {
@@ -54,21 +54,21 @@ pub struct ProcessContext {
 }
 
 /// The node's HTTP and peer listeners, with their access settings.
-pub struct Listeners {
+pub struct NodeListeners {
     /// Listener for the client API.
     pub http_socket: TcpListener,
-    pub http: http::ServerSettings,
+    pub http: http::HttpServerSettings,
     /// Listeners on the LAN. Empty without `--home`.
     pub lan: Vec<HttpListener>,
     /// Listener for peer connections.
     pub peer_socket: TcpListener,
-    pub tls: NodeTls,
+    pub tls: NodeTlsConfig,
     /// Reloads certificates while the node runs.
     pub reloader: CertificateReloader,
 }
 
 /// The next state of the process after the node has stopped.
-pub enum RunOutcome {
+pub enum NodeRunOutcome {
     /// The process exits.
     Stopped,
     /// The node enters standby and keeps serving HTTP on this listener.
@@ -92,16 +92,16 @@ enum StopReason {
 pub async fn run_member(
     process: ProcessContext,
     worker_context: Arc<WorkerContext>,
-    sockets: Listeners,
-) -> Result<RunOutcome, NodeError> {
+    sockets: NodeListeners,
+) -> Result<NodeRunOutcome, NodeError> {
     // Subscribe to signals first. After standby the handler is still installed, so a signal without a subscriber would
     // be lost.
-    let mut signals = ShutdownListener::listen().map_err(NodeError::system)?;
-    let Listeners { http_socket, http, lan, peer_socket, tls, reloader } = sockets;
+    let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
+    let NodeListeners { http_socket, http, lan, peer_socket, tls, reloader } = sockets;
     let standby_socket = http_socket.try_clone().map_err(NodeError::system)?;
     log_start(&process, &http_socket, &http, &lan)?;
 
-    let network = Network::open(&process.options, &process.directory, &tls).await?;
+    let network = NodeNetworkStack::open(&process.options, &process.directory, &tls).await?;
     let node = Arc::new(start_node(&process, &network, worker_context, &http_socket)?);
     let mut tasks = start_tasks(&process, &network, &node, peer_socket, tls)?;
     tasks.push(tokio::spawn(housekeeping::run_housekeeping(
@@ -120,10 +120,10 @@ pub async fn run_member(
     };
     // Stop the peer listener and heartbeats first, so that peers detect the shutdown immediately.
     tasks.iter().for_each(JoinHandle::abort);
-    join_all(servers.into_iter().map(http::Server::stop)).await;
+    join_all(servers.into_iter().map(http::RunningHttpServer::stop)).await;
     network.raft.shutdown().await;
     if signals.next().now_or_never().is_some() {
-        return outcome.map(|_| RunOutcome::Stopped);
+        return outcome.map(|_| NodeRunOutcome::Stopped);
     }
     outcome
 }
@@ -131,7 +131,7 @@ pub async fn run_member(
 fn log_start(
     process: &ProcessContext,
     http_socket: &TcpListener,
-    http: &http::ServerSettings,
+    http: &http::HttpServerSettings,
     lan: &[HttpListener],
 ) -> Result<(), NodeError> {
     let NodeOptions { id, seed, .. } = &process.options;
@@ -151,25 +151,25 @@ fn log_start(
 /// Starts the actor and builds the node's services.
 fn start_node(
     process: &ProcessContext,
-    network: &Network,
+    network: &NodeNetworkStack,
     worker_context: Arc<WorkerContext>,
     http_socket: &TcpListener,
 ) -> Result<Node, NodeError> {
     let NodeOptions { id, config, seed, place, .. } = &process.options;
-    let Network { configured, gate, faults, peers, raft, .. } = network;
+    let NodeNetworkStack { configured, gate, faults, peers, raft, .. } = network;
     let member = process.directory.member();
     let address = http_socket.local_addr().map_err(NodeError::system)?;
-    let shared = Arc::new(SharedState::new(member, address, place.clone()));
+    let shared = Arc::new(SharedNodeState::new(member, address, place.clone()));
     let workers = worker_count(config);
     let job_queue = build_job_queue(config, workers, &worker_context);
-    let core_settings = node_core::CoreSettings {
+    let core_settings = node_core::NodeCoreSettings {
         election: election_settings(&process.options, member),
         liveness: liveness_settings(config, *id),
         recovery: recovery_settings(config, *id),
         failures: failure_settings(config),
         configured: configured.iter().map(|node| (node.id, node.http.clone())).collect(),
     };
-    let dependencies = NodeComponents {
+    let dependencies = NodeActorComponents {
         shared: shared.clone(),
         tools: worker_context.clone(),
         desk: job_queue.clone(),
@@ -227,15 +227,15 @@ fn start_node(
 /// Spawns the background tasks, such as the peer listener and the heartbeat sender.
 fn start_tasks(
     process: &ProcessContext,
-    network: &Network,
+    network: &NodeNetworkStack,
     node: &Arc<Node>,
     peer_socket: TcpListener,
-    tls: NodeTls,
+    tls: NodeTlsConfig,
 ) -> Result<Vec<JoinHandle<()>>, NodeError> {
     let NodeOptions { config, place, .. } = &process.options;
-    let Network { configured, gate, faults, peers, raft_logs: logs, raft } = network;
+    let NodeNetworkStack { configured, gate, faults, peers, raft_logs: logs, raft } = network;
     let local_member = process.directory.member();
-    let listener_settings = ListenerConfig {
+    let listener_settings = PeerListenerConfig {
         me: local_member,
         place: place.clone(),
         nodes: configured.iter().map(|node| node.id).collect(),
@@ -248,7 +248,7 @@ fn start_tasks(
     };
     peer_socket.set_nonblocking(true).map_err(NodeError::system)?;
     let peer_socket = tokio::net::TcpListener::from_std(peer_socket).map_err(NodeError::system)?;
-    let handler = Arc::new(InboundHandler(node.clone()));
+    let handler = Arc::new(InboundPeerHandler(node.clone()));
     let heartbeat_interval = Duration::from_millis(config.election.heartbeat_ms);
     Ok(vec![
         tokio::spawn(listener::serve(peer_socket, listener_settings, gate.clone(), faults.clone(), handler)),
@@ -272,13 +272,13 @@ fn start_tasks(
 async fn run_until_stopped(
     process: &ProcessContext,
     node: &Node,
-    signals: &mut ShutdownListener,
+    signals: &mut ShutdownSignalListener,
     standby_socket: TcpListener,
-) -> Result<RunOutcome, NodeError> {
+) -> Result<NodeRunOutcome, NodeError> {
     let ProcessContext { options: NodeOptions { id, config, .. }, directory, parent } = process;
     let end_simulated_failure = async || {
         // A closed mailbox means that the node is already stopping.
-        let _ = node.actor.send(CoreInput::Failure(failure_injection::Input::End)).await;
+        let _ = node.actor.send(NodeCoreInput::Failure(failure_injection::FailureInjectorInput::End)).await;
     };
     let reason = tokio::select! {
         never = data_loss::stop_if_data_is_stale(directory, node) => match never {},
@@ -301,9 +301,9 @@ async fn run_until_stopped(
     match reason {
         StopReason::Removed => Err(NodeError::Removed { node: *id, directory: directory.path().to_owned() }),
         StopReason::ShutdownCommand if !should_exit => {
-            Ok(RunOutcome::Standby(standby::standby_status(node).await?, standby_socket))
+            Ok(NodeRunOutcome::Standby(standby::standby_status(node).await?, standby_socket))
         }
-        _ => Ok(RunOutcome::Stopped),
+        _ => Ok(NodeRunOutcome::Stopped),
     }
 }
 
@@ -321,7 +321,7 @@ async fn wait_for_removal(node: &Node) {
     let local_member = node.shared.member;
     let (mut local_status, mut memberships) =
         (node.membership.links.membership_status(), node.ledger.raft.memberships());
-    let reported_by_peer = local_status.wait_for(|status| *status == MembershipStatus::Removed);
+    let reported_by_peer = local_status.wait_for(|status| *status == OwnMembershipStatus::Removed);
     let applied_locally = memberships.wait_for(|membership| membership.removed.contains(&local_member));
     // Both futures fail only if the peer pool and Raft have stopped, which is handled elsewhere.
     let is_removed =
@@ -332,7 +332,7 @@ async fn wait_for_removal(node: &Node) {
 }
 
 fn build_job_queue(config: &ClusterConfig, workers: u32, worker_context: &Arc<WorkerContext>) -> JobQueue {
-    let settings = admission::Settings {
+    let settings = admission::JobAdmissionSettings {
         workers,
         waiting_per_worker: config.jobs.waiting_per_worker,
         transfer_bytes: config.limits.transfer_memory_mib * MIB,

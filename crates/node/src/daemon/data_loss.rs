@@ -4,13 +4,13 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::frame::HandshakeRejection;
 use image_cloud_base::protocol::membership::format_quorum_loss;
 use image_cloud_base::protocol::status::StaleData;
 use image_cloud_core::election;
 
-use crate::actor::node_core::CoreInput;
+use crate::actor::node_core::NodeCoreInput;
 use crate::admin::data_dir::DataDir;
 use crate::services::Node;
 use crate::state::quorum::lost_majority;
@@ -37,7 +37,7 @@ pub async fn stop_if_data_is_stale(directory: &DataDir, node: &Node) -> Infallib
         let StaleData { has, had } = stale_data;
         let reason = HandshakeRejection::OldCopy { caller, has, had }.to_string();
         // A closed mailbox means that the node is already stopping.
-        let _ = node.actor.send(CoreInput::Election(election::Input::OldCopy { why: reason })).await;
+        let _ = node.actor.send(NodeCoreInput::Election(election::ElectionInput::OldCopy { why: reason })).await;
     }
     std::future::pending().await
 }
@@ -53,7 +53,7 @@ pub async fn monitor_quorum_loss(node: &Node) -> Infallible {
         if nodes == previous && nodes != reported {
             if !nodes.is_empty() {
                 let text = format_quorum_loss(&nodes, shared.node());
-                shared.record(log::Level::Error, EventKind::Alarm { text });
+                shared.record(log::Level::Error, NodeEventKind::Alarm { text });
             }
             reported.clone_from(&nodes);
         }

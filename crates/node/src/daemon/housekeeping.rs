@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::config::secrets::{self, Credentials, NodeSecrets, SecretsError, has_ca_key};
-use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::status::{NodeResources, Warning};
+use image_cloud_base::config::secrets::{self, NodeSecrets, NodeTlsCredentials, SecretsError, has_ca_key};
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::status::{NodeResourceWarning, NodeResources};
 use image_cloud_base::time::{now, unix_millis};
 use log::LevelFilter;
 use rustix::fs::statvfs;
@@ -24,7 +24,7 @@ use super::set_log_level;
 use crate::admin::data_dir::DataDir;
 use crate::http::ServerCertificate;
 use crate::services::{Node, health_warnings};
-use crate::transport::NodeTls;
+use crate::transport::NodeTlsConfig;
 
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -49,9 +49,9 @@ pub struct CertificateReloader {
     /// This machine's LAN addresses.
     pub lan_addresses: Vec<IpAddr>,
     pub certificate: Arc<ServerCertificate>,
-    pub tls: NodeTls,
+    pub tls: NodeTlsConfig,
     /// The credentials currently in use.
-    pub credentials: Credentials,
+    pub credentials: NodeTlsCredentials,
 }
 
 /// Runs the housekeeping loop while the node is active.
@@ -113,7 +113,12 @@ fn reload_log_level(options: &NodeOptions) {
     }
 }
 
-fn measure_resources(node: &Node, data_dir: &Path, config: &ClusterConfig, credentials: &Credentials) -> NodeResources {
+fn measure_resources(
+    node: &Node,
+    data_dir: &Path,
+    config: &ClusterConfig,
+    credentials: &NodeTlsCredentials,
+) -> NodeResources {
     let disk = statvfs(data_dir).ok();
     NodeResources {
         ledger_bytes: node.ledger.raft.read(|ledger| ledger.footprint_bytes()).1,
@@ -130,11 +135,11 @@ fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
     let previous = node.shared.signs.lock().1.clone();
     let current = health_warnings(node.shared.node(), &usage, now, auto_renews).map(|(topic, text)| {
         let since = previous.iter().find(|old| old.about == topic).map(|old| old.since_unix_ms);
-        Warning { about: topic, text, since_unix_ms: since.unwrap_or(now) }
+        NodeResourceWarning { about: topic, text, since_unix_ms: since.unwrap_or(now) }
     });
-    let current: Vec<Warning> = current.collect();
+    let current: Vec<NodeResourceWarning> = current.collect();
     for warning in current.iter().filter(|warning| !previous.iter().any(|old| old.about == warning.about)) {
-        node.shared.record(log::Level::Warn, EventKind::Alarm { text: warning.text.clone() });
+        node.shared.record(log::Level::Warn, NodeEventKind::Alarm { text: warning.text.clone() });
     }
     *node.shared.signs.lock() = (usage, current);
 }

@@ -8,13 +8,13 @@ use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time;
 
-use crate::actor::{ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerClosed};
+use crate::actor::{ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerConnectionClosed};
 use crate::services::Node;
 use crate::transport::listener::PeerMessageHandler;
 
-pub struct InboundHandler(pub Arc<Node>);
+pub struct InboundPeerHandler(pub Arc<Node>);
 
-impl InboundHandler {
+impl InboundPeerHandler {
     /// Logs a message dropped because the actor's mailbox is full. Dropping is safe: senders already retry to tolerate
     /// network loss.
     fn log_dropped(&self, description: &str) {
@@ -22,7 +22,7 @@ impl InboundHandler {
     }
 }
 
-impl PeerMessageHandler for InboundHandler {
+impl PeerMessageHandler for InboundPeerHandler {
     fn heartbeat(&self, heartbeat: Heartbeat) {
         if self.0.actor.try_send(HeartbeatReceived { heartbeat, at: time::now() }).is_err() {
             self.log_dropped("a heartbeat");
@@ -30,7 +30,7 @@ impl PeerMessageHandler for InboundHandler {
     }
 
     fn closed(&self, member: MemberId) {
-        if self.0.actor.try_send(PeerClosed(member)).is_err() {
+        if self.0.actor.try_send(PeerConnectionClosed(member)).is_err() {
             self.log_dropped("a disconnect notification");
         }
     }

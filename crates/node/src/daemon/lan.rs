@@ -12,7 +12,7 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 
 use super::options::{NodeOptions, bind};
 use crate::admin::NodeError;
-use crate::http::{self, AccessPolicy, HttpListener, ServerCertificate, ServerSettings};
+use crate::http::{self, HttpAccessPolicy, HttpListener, HttpServerSettings, ServerCertificate};
 use crate::transport::lan_addresses;
 
 /// Returns the LAN addresses to listen on: `requested`, or the detected addresses if it is empty.
@@ -59,16 +59,19 @@ pub(super) fn startup_addresses(options: &NodeOptions) -> Result<Vec<IpAddr>, No
 pub(super) fn bind_listeners(
     node: &ConfiguredNode,
     addresses: &[IpAddr],
-    base_settings: &ServerSettings,
+    base_settings: &HttpServerSettings,
     certificate: &Arc<ServerCertificate>,
 ) -> Result<Vec<HttpListener>, NodeError> {
     let bind_one = |address: &IpAddr| -> Result<HttpListener, NodeError> {
         let listener = bind(node.id, &SocketAddr::new(*address, node.http.port()).into(), "--home")?;
         // Do not expose local paths to remote clients.
         let token_file = format!("data/cluster/{ADMIN_TOKEN_FILE}");
-        let access = AccessPolicy { every_call: true, token_file, ..base_settings.access.clone() };
-        let settings =
-            ServerSettings { access, tls: Some(http::server_config(certificate.clone())?), ..base_settings.clone() };
+        let access = HttpAccessPolicy { every_call: true, token_file, ..base_settings.access.clone() };
+        let settings = HttpServerSettings {
+            access,
+            tls: Some(http::server_config(certificate.clone())?),
+            ..base_settings.clone()
+        };
         Ok(HttpListener { listener, settings })
     };
     addresses.iter().map(bind_one).collect()

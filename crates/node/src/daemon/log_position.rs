@@ -6,25 +6,25 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{LogPosition, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_core::membership::connection_policy::AckedPositions;
+use image_cloud_core::membership::connection_policy::AckedLogPositions;
 use tokio::sync::SetOnce;
 
 use crate::raft::RaftNode;
-use crate::transport::log_position::LogStatus;
+use crate::transport::log_position::LogPositionSource;
 
 /// The transport's handle to Raft. It is set after construction, because Raft depends on the transport. The reference
 /// is weak, because a cycle would keep Raft alive forever.
 #[derive(Debug)]
-pub struct RaftLogSource {
+pub struct WeakRaftHandle {
     raft: SetOnce<Weak<RaftNode>>,
     /// The cluster version from the previous run. Applies until Raft has replayed the version from its log.
     last_version: ClusterVersion,
 }
 
-impl RaftLogSource {
+impl WeakRaftHandle {
     /// Creates an unset handle. Handshakes block until [`open`](Self::open) is called.
     pub fn new(last_version: ClusterVersion) -> Self {
-        RaftLogSource { raft: SetOnce::new(), last_version }
+        WeakRaftHandle { raft: SetOnce::new(), last_version }
     }
 
     /// Sets the Raft handle and unblocks handshakes.
@@ -41,8 +41,8 @@ impl RaftLogSource {
     }
 }
 
-impl LogStatus for RaftLogSource {
-    fn confirmed(&self) -> BoxFuture<'_, AckedPositions> {
+impl LogPositionSource for WeakRaftHandle {
+    fn confirmed(&self) -> BoxFuture<'_, AckedLogPositions> {
         async { self.raft().await.replication_progress() }.boxed()
     }
 

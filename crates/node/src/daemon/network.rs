@@ -8,42 +8,48 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::config::ConfiguredNode;
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::frame::RaftLane;
+use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::protocol::frame::RaftConnectionKind;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_core::membership::Membership;
 
-use super::log_position::RaftLogSource;
+use super::log_position::WeakRaftHandle;
 use super::options::NodeOptions;
 use super::settings::raft_settings;
 use crate::admin::NodeError;
 use crate::admin::data_dir::DataDir;
 use crate::raft::{RaftNode, RaftTransport, TransportError};
-use crate::transport::{CONNECT_TIMEOUT, NetworkFaults, NetworkGate, NodeTls, PeerPool, RpcError, TransportConfig};
+use crate::transport::{
+    CONNECT_TIMEOUT, FailureGate, NetworkFaults, NodeTlsConfig, PeerPool, RpcError, TransportConfig,
+};
 
-pub struct Network {
+pub struct NodeNetworkStack {
     /// The nodes listed in the configuration. Empty for a joining node.
     pub configured: Vec<ConfiguredNode>,
-    pub gate: NetworkGate,
+    pub gate: FailureGate,
     pub faults: NetworkFaults,
     pub peers: PeerPool,
-    pub raft_logs: Arc<RaftLogSource>,
+    pub raft_logs: Arc<WeakRaftHandle>,
     /// Keeps Raft alive: `raft_logs` holds only a weak reference.
     pub raft: Arc<RaftNode>,
 }
 
-impl Network {
-    pub async fn open(options: &NodeOptions, directory: &DataDir, tls: &NodeTls) -> Result<Network, NodeError> {
+impl NodeNetworkStack {
+    pub async fn open(
+        options: &NodeOptions,
+        directory: &DataDir,
+        tls: &NodeTlsConfig,
+    ) -> Result<NodeNetworkStack, NodeError> {
         let NodeOptions { id, config, seed, place, .. } = options;
         let member = directory.member();
         // A joining node does not dial peers. It is contacted when it is added, and then discovers the other members.
         let has_static_peers = options.first_start != BootstrapMode::Never;
         let configured = if has_static_peers { config.nodes.clone() } else { Vec::new() };
         let other_nodes = configured.iter().filter(|node| node.id != *id);
-        let peer_addresses: BTreeMap<NodeId, Address> =
+        let peer_addresses: BTreeMap<NodeId, HostAndPort> =
             other_nodes.map(|node| (node.id, node.peer_address())).collect();
-        let (gate, raft_logs) = (NetworkGate::default(), Arc::new(RaftLogSource::new(directory.cluster_version())));
+        let (gate, raft_logs) = (FailureGate::default(), Arc::new(WeakRaftHandle::new(directory.cluster_version())));
         let faults = NetworkFaults::new(peer_addresses.keys().copied(), seed.wrapping_add(3));
         let transport_config = TransportConfig {
             me: member,
@@ -56,7 +62,7 @@ impl Network {
         if let Some(stale_data) = directory.stale_data()? {
             peers.mark_stale(stale_data);
         }
-        let transport = Arc::new(PeerTransport(peers.clone()));
+        let transport = Arc::new(PeerRaftTransport(peers.clone()));
         let raft = Arc::new(RaftNode::open(raft_settings(config, member, directory), transport).await?);
         raft_logs.open(&raft);
         // The membership in the log supersedes the configuration.
@@ -78,7 +84,7 @@ impl Network {
                 );
             }
         }
-        Ok(Network { configured, gate, faults, peers, raft_logs, raft })
+        Ok(NodeNetworkStack { configured, gate, faults, peers, raft_logs, raft })
     }
 }
 
@@ -105,13 +111,13 @@ fn warn_if_address_differs(membership: &Membership, local_member: MemberId, adve
 }
 
 /// Sends Raft RPCs over the peer connections.
-struct PeerTransport(PeerPool);
+struct PeerRaftTransport(PeerPool);
 
-impl RaftTransport for PeerTransport {
+impl RaftTransport for PeerRaftTransport {
     fn call(
         &self,
         to: MemberId,
-        lane: RaftLane,
+        lane: RaftConnectionKind,
         request: Vec<u8>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_core::election::BootstrapMode;
 
@@ -36,7 +36,7 @@ const BACKLOG: i32 = 1024;
 
 /// Binds `address`. If a host name resolves to several IP addresses, the first local one is used. The standard library
 /// sets `SO_REUSEADDR`, so a node can restart immediately.
-pub(super) fn bind(node: NodeId, address: &Address, flag: &'static str) -> Result<TcpListener, NodeError> {
+pub(super) fn bind(node: NodeId, address: &HostAndPort, flag: &'static str) -> Result<TcpListener, NodeError> {
     let candidates =
         resolve_blocking(address).map_err(|source| NodeError::NoAddress { address: address.clone(), flag, source })?;
     let is_nonlocal = |error: &io::Error| error.kind() == io::ErrorKind::AddrNotAvailable;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::time::now;
-use image_cloud_core::presence::{ClusterView, PRESENCE_WINDOW, PresenceTracker};
+use image_cloud_core::presence::{MemberPresenceView, NodeAbsenceTracker, PRESENCE_WINDOW};
 
 use crate::services::Node;
 
@@ -16,11 +16,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn report_presence(node: Arc<Node>) {
     let shared = &node.shared;
     let mut interval = tokio::time::interval(POLL_INTERVAL);
-    let mut presence = PresenceTracker::default();
+    let mut presence = NodeAbsenceTracker::default();
     loop {
         interval.tick().await;
         let membership = node.ledger.raft.memberships().borrow().clone();
-        let observation = ClusterView {
+        let observation = MemberPresenceView {
             members: membership.places.keys().copied().collect(),
             voters: membership.next_voters,
             present: shared.reachable_members(PRESENCE_WINDOW),
@@ -31,7 +31,7 @@ pub async fn report_presence(node: Arc<Node>) {
             continue;
         }
         for event in events {
-            let is_warning = matches!(event, EventKind::PeerSilent { .. });
+            let is_warning = matches!(event, NodeEventKind::PeerSilent { .. });
             shared.record(if is_warning { log::Level::Warn } else { log::Level::Info }, event);
         }
     }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use image_cloud_base::config::{ClusterConfig, ElectionConfig, LimitsConfig, StrategyName};
-use image_cloud_base::id::{Load, MemberId, NodeId};
-use image_cloud_core::election::{self, Strategy};
+use image_cloud_base::config::{ClusterConfig, ElectionConfig, ElectionStrategyName, LimitsConfig};
+use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_core::election::{self, ElectionStrategy};
 use image_cloud_core::{failure_detector, failure_injection, recovery};
-use image_cloud_image::Limits;
+use image_cloud_image::ImageSizeLimits;
 
 use super::options::NodeOptions;
 use crate::admin::data_dir::DataDir;
@@ -31,17 +31,17 @@ pub fn worker_count(config: &ClusterConfig) -> u32 {
     if config.jobs.workers > 0 { config.jobs.workers } else { cpu_cores() }
 }
 
-pub fn image_limits(limits: &LimitsConfig) -> Limits {
-    Limits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
+pub fn image_limits(limits: &LimitsConfig) -> ImageSizeLimits {
+    ImageSizeLimits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
 }
 
-pub fn election_settings(options: &NodeOptions, member: MemberId) -> election::Settings {
+pub fn election_settings(options: &NodeOptions, member: MemberId) -> election::ElectionSettings {
     let election_config = &options.config.election;
     let nodes = options.config.nodes.iter().map(|node| node.id).collect();
-    election::Settings {
+    election::ElectionSettings {
         strategy: match election_config.strategy {
-            StrategyName::Bully => Strategy::Bully,
-            StrategyName::Raft => Strategy::Raft,
+            ElectionStrategyName::Bully => ElectionStrategy::Bully,
+            ElectionStrategyName::Raft => ElectionStrategy::Raft,
         },
         first_start: options.first_start,
         suspicion: Duration::from_millis(election_config.suspicion_ms),
@@ -52,12 +52,12 @@ pub fn election_settings(options: &NodeOptions, member: MemberId) -> election::S
         dead_man: Duration::from_millis(election_config.dead_man_ms),
         hand_over: Duration::from_millis(election_config.raft_election_min_ms) / 2,
         prefer: election_config.prefer.clone(),
-        hand_over_margin: Load::from(election_config.hand_over_margin),
-        hand_over_cost: Load::from(election_config.hand_over_cost),
+        hand_over_margin: NodeLoad::from(election_config.hand_over_margin),
+        hand_over_cost: NodeLoad::from(election_config.hand_over_cost),
         hand_over_hold: Duration::from_secs_f64(election_config.hand_over_hold_s),
         hand_over_cool_down: Duration::from_secs_f64(election_config.hand_over_cooldown_s),
         disk_stall: Duration::from_millis(election_config.disk_stall_ms),
-        ..election::Settings::new(member, nodes)
+        ..election::ElectionSettings::new(member, nodes)
     }
 }
 
@@ -66,20 +66,20 @@ fn lease(election_config: &ElectionConfig) -> Duration {
     Duration::from_millis(election_config.raft_election_max_ms) / 2
 }
 
-pub fn liveness_settings(config: &ClusterConfig, node_id: NodeId) -> failure_detector::Settings {
+pub fn liveness_settings(config: &ClusterConfig, node_id: NodeId) -> failure_detector::FailureDetectorSettings {
     let election_config = &config.election;
     let peers = config.nodes.iter().map(|node| node.id).filter(|node| *node != node_id).collect();
-    failure_detector::Settings {
+    failure_detector::FailureDetectorSettings {
         suspicion: Duration::from_millis(election_config.suspicion_ms),
         lease: lease(election_config),
         tick: Duration::from_millis(election_config.tick_ms),
-        ..failure_detector::Settings::new(peers)
+        ..failure_detector::FailureDetectorSettings::new(peers)
     }
 }
 
-pub fn failure_settings(config: &ClusterConfig) -> failure_injection::Settings {
+pub fn failure_settings(config: &ClusterConfig) -> failure_injection::FailureInjectorSettings {
     let failure_config = &config.failures;
-    failure_injection::Settings {
+    failure_injection::FailureInjectorSettings {
         random: failure_config.random,
         every: Duration::from_secs_f64(failure_config.every_s),
         probability: failure_config.probability,
@@ -88,11 +88,11 @@ pub fn failure_settings(config: &ClusterConfig) -> failure_injection::Settings {
     }
 }
 
-pub fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> recovery::Settings {
-    recovery::Settings {
+pub fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> recovery::NodeRecoverySettings {
+    recovery::NodeRecoverySettings {
         answer_limit: Duration::from_millis(config.recovery.answer_limit_ms),
         jobs_only_after: Duration::from_millis(config.recovery.jobs_only_after_ms),
-        ..recovery::Settings::new(node_id)
+        ..recovery::NodeRecoverySettings::new(node_id)
     }
 }
 
@@ -102,7 +102,7 @@ pub fn raft_settings(config: &ClusterConfig, member: MemberId, directory: &DataD
         heartbeat: Duration::from_millis(election_config.raft_heartbeat_ms),
         election_min: Duration::from_millis(election_config.raft_election_min_ms),
         election_max: Duration::from_millis(election_config.raft_election_max_ms),
-        native_elections: election_config.strategy == StrategyName::Raft,
+        native_elections: election_config.strategy == ElectionStrategyName::Raft,
         snapshot_after: log.snapshot_entries,
         snapshot_after_bytes: log.snapshot_mib * MIB,
         snapshot_after_time: Duration::from_secs_f64(log.snapshot_s),
@@ -131,9 +131,9 @@ mod tests {
         let member = MemberId { node: id, incarnation: Incarnation(7) };
         let nodes: Vec<NodeId> = config.nodes.iter().map(|node| node.id).collect();
         let peers = nodes.iter().copied().filter(|node| *node != id).collect();
-        assert_eq!(liveness_settings(&config, id), failure_detector::Settings::new(peers));
+        assert_eq!(liveness_settings(&config, id), failure_detector::FailureDetectorSettings::new(peers));
         let limits = image_limits(&config.limits);
-        assert_eq!(limits, Limits::default());
+        assert_eq!(limits, ImageSizeLimits::default());
         let addresses = config.nodes[0].addresses();
         let first_start = BootstrapMode::Everybody;
         let secrets_from = None;
@@ -147,6 +147,6 @@ mod tests {
             seed: 1,
             exit_with_parent: false,
         };
-        assert_eq!(election_settings(&options, member), election::Settings::new(member, nodes));
+        assert_eq!(election_settings(&options, member), election::ElectionSettings::new(member, nodes));
     }
 }

@@ -15,7 +15,7 @@ fn share_link_port(http_port: u16) -> Option<u16> {
 }
 
 /// Starts the share link server. If the port is in use, the node runs without it.
-pub fn serve(node: &Arc<Node>) -> Result<Option<http::Server>, NodeError> {
+pub fn serve(node: &Arc<Node>) -> Result<Option<http::RunningHttpServer>, NodeError> {
     let Some(port) = share_link_port(node.shared.address.port()) else { return Ok(None) };
     match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
         Ok(listener) => http::serve_share_links(listener, node.clone()).map(Some).map_err(NodeError::system),

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::state_sync::RECOVER_COMMAND;
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::signals::{ShutdownListener, ShutdownSignal};
+use image_cloud_base::signals::{ShutdownSignal, ShutdownSignalListener};
 use image_cloud_base::time::now;
 use tokio::sync::{Mutex, mpsc};
 
@@ -43,7 +43,7 @@ pub async fn shut_down(
     node: &Node,
     reason: &'static str,
     (finish_timeout, drain_delay): (Duration, Duration),
-    signals: &mut ShutdownListener,
+    signals: &mut ShutdownSignalListener,
     mut is_exiting: bool,
 ) -> bool {
     let shutdown =
@@ -135,7 +135,7 @@ impl ParentProcess {
 /// A node ignores the network during a simulated failure, so its parent can end the failure by writing the line
 /// `recover` to stdin.
 pub async fn wait_for_exit_request(
-    signals: &mut ShutdownListener,
+    signals: &mut ShutdownSignalListener,
     parent: Option<&ParentProcess>,
     end_simulated_failure: impl AsyncFn(),
 ) -> &'static str {

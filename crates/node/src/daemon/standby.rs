@@ -7,14 +7,14 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use futures::FutureExt;
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::status::{NodeStatus, RaftRole};
-use image_cloud_base::signals::ShutdownListener;
+use image_cloud_base::signals::ShutdownSignalListener;
 use tokio::sync::Notify;
 
 use super::shutdown::{ParentProcess, wait_for_exit_request};
 use crate::admin::NodeError;
-use crate::http::{self, ServerSettings, StandbyState};
+use crate::http::{self, HttpServerSettings, StandbyState};
 use crate::services::Node;
 
 /// Captures the status that the node reports in standby.
@@ -40,8 +40,8 @@ pub async fn standby_status(node: &Node) -> Result<Arc<StandbyState>, NodeError>
     let recorded = node.ledger.raft.memberships().borrow().places.get(&shared.member).cloned();
     let names =
         [Some(shared.place.clone()), recorded].into_iter().flatten().filter_map(|addresses| match addresses.http {
-            Address::Name(name, _) => Some(name),
-            Address::Ip(_) => None,
+            HostAndPort::Name(name, _) => Some(name),
+            HostAndPort::Ip(_) => None,
         });
     Ok(Arc::new(StandbyState {
         status,
@@ -59,14 +59,14 @@ pub async fn standby_status(node: &Node) -> Result<Arc<StandbyState>, NodeError>
 /// Fails if the HTTP server or the signal handlers cannot be set up.
 pub async fn wait_for_restart(
     standby: Arc<StandbyState>,
-    settings: ServerSettings,
+    settings: HttpServerSettings,
     socket: TcpListener,
     parent: Option<ParentProcess>,
 ) -> Result<Option<TcpListener>, NodeError> {
     let node = standby.status.node;
     let restart_socket = socket.try_clone().map_err(NodeError::system)?;
     let server = http::serve_standby(socket, settings, standby.clone()).map_err(NodeError::system)?;
-    let mut signals = ShutdownListener::listen().map_err(NodeError::system)?;
+    let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
     log::info!("node {node}: in standby; run `client restart {node}` to rejoin the cluster");
     let next_socket = tokio::select! {
         reason = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => {

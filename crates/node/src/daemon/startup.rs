@@ -8,10 +8,10 @@ use std::time::Duration;
 use actix::System;
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, NodeSecrets};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
-use image_cloud_base::protocol::invitation::Fingerprint;
-use image_cloud_image::Cover;
+use image_cloud_base::protocol::invitation::CertificateFingerprint;
+use image_cloud_image::CoverImage;
 
-use super::composition::{Listeners, ProcessContext, RunOutcome, run_member};
+use super::composition::{NodeListeners, NodeRunOutcome, ProcessContext, run_member};
 use super::housekeeping::{CertificateReloader, load_secrets};
 use super::options::{NodeOptions, bind};
 use super::settings::image_limits;
@@ -21,8 +21,8 @@ use crate::admin::NodeError;
 use crate::admin::data_dir::DataDir;
 use crate::http;
 use crate::jobs::WorkerContext;
-use crate::state::KeyCache;
-use crate::transport::NodeTls;
+use crate::state::ClusterKeyCache;
+use crate::transport::NodeTlsConfig;
 
 /// Runs a node until Ctrl-C, SIGTERM or the exit of its parent process.
 ///
@@ -44,9 +44,11 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
     loop {
         let lan_addresses = lan::startup_addresses(&options)?;
         let secrets = load_secrets(&options, &lan_addresses)?;
-        let worker_context =
-            Arc::new(build_worker_context(&options.config, KeyCache::open(&options.config.secrets_directory())?)?);
-        let tls = NodeTls::new(&secrets.credentials)?;
+        let worker_context = Arc::new(build_worker_context(
+            &options.config,
+            ClusterKeyCache::open(&options.config.secrets_directory())?,
+        )?);
+        let tls = NodeTlsConfig::new(&secrets.credentials)?;
         let certificate = Arc::new(http::ServerCertificate::new(&secrets.credentials)?);
         let http = http_settings(&options.config, &configured, &secrets, &lan_addresses, &certificate)?;
         let lan_listeners = lan::bind_listeners(&configured, &lan_addresses, &http, &certificate)?;
@@ -56,9 +58,10 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
             tls: tls.clone(),
             credentials: secrets.credentials.clone(),
         };
-        let listeners = Listeners { http_socket, http: http.clone(), lan: lan_listeners, peer_socket, tls, reloader };
+        let listeners =
+            NodeListeners { http_socket, http: http.clone(), lan: lan_listeners, peer_socket, tls, reloader };
         let process = ProcessContext { options: options.clone(), directory: directory.clone(), parent: parent.clone() };
-        let RunOutcome::Standby(standby, socket) = run_in_system(run_member(process, worker_context, listeners))?
+        let NodeRunOutcome::Standby(standby, socket) = run_in_system(run_member(process, worker_context, listeners))?
         else {
             return Ok(());
         };
@@ -90,7 +93,7 @@ fn http_settings(
     NodeSecrets { credentials, admin_token, .. }: &NodeSecrets,
     lan_addresses: &[IpAddr],
     certificate: &Arc<http::ServerCertificate>,
-) -> Result<http::ServerSettings, NodeError> {
+) -> Result<http::HttpServerSettings, NodeError> {
     let is_tls = config.http.is_tls(&node.http);
     let tls = is_tls.then(|| http::server_config(certificate.clone())).transpose()?;
     // Error responses name the token file. Local clients get the full path. Remote clients keep the file elsewhere and
@@ -103,27 +106,30 @@ fn http_settings(
     let hosts = config.http.hosts.clone();
     // The configured connection limit is split evenly across all listeners.
     let connections = fd_limit::connection_limit(config.http.connections) / (1 + lan_addresses.len() as u32);
-    let access = http::AccessPolicy {
+    let access = http::HttpAccessPolicy {
         cluster: credentials.cluster.clone(),
-        token: Arc::new(http::TokenFile::new(config.secrets_directory().join(ADMIN_TOKEN_FILE), admin_token.clone())),
+        token: Arc::new(http::AdminTokenFile::new(
+            config.secrets_directory().join(ADMIN_TOKEN_FILE),
+            admin_token.clone(),
+        )),
         token_file,
         every_call: auth_required,
         hosts,
         home: lan_addresses.to_vec(),
-        authority: Fingerprint::from_certificate(&credentials.authority),
+        authority: CertificateFingerprint::from_certificate(&credentials.authority),
     };
     let connection_ttl = Duration::from_secs_f64(config.http.connection_s);
-    Ok(http::ServerSettings { access, tls, connections, connection_time: connection_ttl })
+    Ok(http::HttpServerSettings { access, tls, connections, connection_time: connection_ttl })
 }
 
-fn build_worker_context(config: &ClusterConfig, keys: KeyCache) -> Result<WorkerContext, NodeError> {
+fn build_worker_context(config: &ClusterConfig, keys: ClusterKeyCache) -> Result<WorkerContext, NodeError> {
     let limits = image_limits(&config.limits);
     let cover = match &config.jobs.cover {
-        None => Cover::access_denied(),
+        None => CoverImage::access_denied(),
         Some(path) => {
             let cover_error = |reason: String| NodeError::Cover { path: path.clone(), reason };
             let file = std::fs::read(path).map_err(|error| cover_error(error.to_string()))?;
-            Cover::from_file(&file, &limits).map_err(|error| cover_error(error.to_string()))?
+            CoverImage::from_file(&file, &limits).map_err(|error| cover_error(error.to_string()))?
         }
     };
     let simulated_delay = Duration::from_millis(config.jobs.simulated_delay_ms);

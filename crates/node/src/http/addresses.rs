@@ -6,16 +6,16 @@
 use std::net::SocketAddr;
 
 use actix_web::{HttpRequest, web};
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 
-use super::authorization::AccessPolicy;
+use super::authorization::HttpAccessPolicy;
 use crate::services::Node;
 
 /// Maps a member's loopback address to its LAN equivalent, if the request arrived on a LAN listener.
 pub fn to_lan_address(request: &HttpRequest, address: &str) -> Option<SocketAddr> {
-    let access = request.app_data::<web::Data<AccessPolicy>>()?;
+    let access = request.app_data::<web::Data<HttpAccessPolicy>>()?;
     let local_ip = request.app_config().local_addr().ip();
-    let address = address.parse::<Address>().ok().filter(Address::is_loopback)?;
+    let address = address.parse::<HostAndPort>().ok().filter(HostAndPort::is_loopback)?;
     access.home.contains(&local_ip).then(|| SocketAddr::new(local_ip, address.port()))
 }
 
@@ -26,9 +26,9 @@ pub fn url_for_client(request: &HttpRequest, url: String) -> String {
 }
 
 /// Returns the members' TLS addresses that are reachable from other machines. Empty if all members are loopback-only.
-pub fn external_addresses(node: &Node, access: &AccessPolicy) -> Vec<Address> {
-    let (loopback, remote): (Vec<_>, Vec<_>) = node.ledger.addresses().into_iter().partition(Address::is_loopback);
-    let ports = || loopback.iter().map(Address::port);
+pub fn external_addresses(node: &Node, access: &HttpAccessPolicy) -> Vec<HostAndPort> {
+    let (loopback, remote): (Vec<_>, Vec<_>) = node.ledger.addresses().into_iter().partition(HostAndPort::is_loopback);
+    let ports = || loopback.iter().map(HostAndPort::port);
     let lan = access.home.iter().flat_map(|ip| ports().map(|port| SocketAddr::new(*ip, port).into()));
     lan.chain(remote.into_iter().filter(|address| node.ledger.rules.is_tls(address))).collect()
 }
@@ -41,20 +41,20 @@ mod tests {
 
     use actix_web::test::TestRequest;
     use image_cloud_base::config::secrets::AdminToken;
-    use image_cloud_base::protocol::invitation::Fingerprint;
+    use image_cloud_base::protocol::invitation::CertificateFingerprint;
     use rustls::pki_types::CertificateDer;
 
     use super::*;
-    use crate::http::TokenFile;
+    use crate::http::AdminTokenFile;
 
     /// A loopback URL would point a LAN client at its own machine.
     #[test]
     fn lan_clients_never_get_loopback_urls() {
         let url_for = |lan_addresses: Vec<IpAddr>, url: &str| {
-            let token = Arc::new(TokenFile::new(PathBuf::new(), AdminToken::generate().unwrap()));
-            let ca_fingerprint = Fingerprint::from_certificate(&CertificateDer::from(vec![7]));
+            let token = Arc::new(AdminTokenFile::new(PathBuf::new(), AdminToken::generate().unwrap()));
+            let ca_fingerprint = CertificateFingerprint::from_certificate(&CertificateDer::from(vec![7]));
             let (cluster, token_file) = (String::new(), String::new());
-            let access = AccessPolicy {
+            let access = HttpAccessPolicy {
                 cluster,
                 token,
                 token_file,

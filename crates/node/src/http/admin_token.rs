@@ -12,13 +12,13 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The admin token file and its cached contents.
 #[derive(Debug)]
-pub struct TokenFile {
+pub struct AdminTokenFile {
     path: PathBuf,
-    cached: Mutex<CachedToken>,
+    cached: Mutex<CachedAdminToken>,
 }
 
 #[derive(Debug)]
-struct CachedToken {
+struct CachedAdminToken {
     /// Time of the last read attempt.
     checked_at: MonotonicTime,
     token: AdminToken,
@@ -26,9 +26,9 @@ struct CachedToken {
     read_error: Option<String>,
 }
 
-impl TokenFile {
-    pub fn new(path: PathBuf, token: AdminToken) -> TokenFile {
-        TokenFile { path, cached: Mutex::new(CachedToken { checked_at: now(), token, read_error: None }) }
+impl AdminTokenFile {
+    pub fn new(path: PathBuf, token: AdminToken) -> AdminTokenFile {
+        AdminTokenFile { path, cached: Mutex::new(CachedAdminToken { checked_at: now(), token, read_error: None }) }
     }
 
     /// Returns the current token. If the file is unreadable, the previous token remains valid.

@@ -5,7 +5,7 @@ use actix_web::{HttpMessage, HttpRequest, web};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::identity::{AUTH_SCHEME, Authorization};
+use image_cloud_base::identity::{AUTH_SCHEME, AuthorizationHeader};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::ledger::LedgerError;
 use image_cloud_base::protocol::problem::ProblemCode;
@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 
 use super::body_limits;
 use super::error::ApiError;
-use crate::services::{AuthenticatedUser, Node, SignatureClaim, SignedHeader};
+use crate::services::{AuthenticatedUser, Node, SignedImageHeader, UnverifiedSignature};
 
 /// Returns the request's idempotency key, or a new ID if it has none.
 pub fn request_id(node: &web::Data<Node>, request: &HttpRequest) -> Result<RequestId, ApiError> {
@@ -27,7 +27,7 @@ pub fn request_id(node: &web::Data<Node>, request: &HttpRequest) -> Result<Reque
 ///
 /// # Errors
 /// Fails if the signature is malformed or the request has no ID.
-pub fn parse_claim(request: &HttpRequest) -> Result<Option<SignatureClaim>, ApiError> {
+pub fn parse_claim(request: &HttpRequest) -> Result<Option<UnverifiedSignature>, ApiError> {
     let signature_error = |detail: String| ApiError::new(ProblemCode::SignatureRefused, detail);
     let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let Some((_, parameters)) =
@@ -35,17 +35,17 @@ pub fn parse_claim(request: &HttpRequest) -> Result<Option<SignatureClaim>, ApiE
     else {
         return Ok(None);
     };
-    let authorization = Authorization::parse(parameters).map_err(|error| signature_error(error.to_string()))?;
+    let authorization = AuthorizationHeader::parse(parameters).map_err(|error| signature_error(error.to_string()))?;
     let id = request.headers().get(route::REQUEST_ID).and_then(|value| value.to_str().ok()?.parse().ok());
     let id = id.ok_or_else(|| {
         signature_error(format!("a signed request requires a unique ID in the {} header", route::REQUEST_ID))
     })?;
     let path = request.uri().path_and_query().map_or_else(String::new, ToString::to_string);
-    Ok(Some(SignatureClaim { authorization, id, method: request.method().to_string(), path }))
+    Ok(Some(UnverifiedSignature { authorization, id, method: request.method().to_string(), path }))
 }
 
 /// Like [`parse_claim`], but rejects unsigned requests.
-pub fn require_claim(request: &HttpRequest) -> Result<SignatureClaim, ApiError> {
+pub fn require_claim(request: &HttpRequest) -> Result<UnverifiedSignature, ApiError> {
     parse_claim(request)?.ok_or_else(|| {
         let detail = format!(
             "{} {} requires a user's signature; hint: run `client register NAME` to create the keys that `client` \
@@ -58,12 +58,12 @@ pub fn require_claim(request: &HttpRequest) -> Result<SignatureClaim, ApiError> 
 }
 
 /// Checks that the body matches the signed hash.
-pub fn check_body(claim: &SignatureClaim, body: &[u8]) -> Result<(), ApiError> {
+pub fn check_body(claim: &UnverifiedSignature, body: &[u8]) -> Result<(), ApiError> {
     check_hash(claim, BodyHash::from_body(body))
 }
 
 /// Like [`check_body`], for a body that was hashed while streaming.
-pub fn check_hash(claim: &SignatureClaim, body: BodyHash) -> Result<(), ApiError> {
+pub fn check_hash(claim: &UnverifiedSignature, body: BodyHash) -> Result<(), ApiError> {
     if claim.authorization.body == body {
         return Ok(());
     }
@@ -74,7 +74,7 @@ pub fn check_hash(claim: &SignatureClaim, body: BodyHash) -> Result<(), ApiError
 pub async fn parse_signed_command<T: DeserializeOwned>(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    body: &body_limits::SmallBytes,
+    body: &body_limits::SmallRawBody,
 ) -> Result<(AuthenticatedUser, T), ApiError> {
     verify_and_parse(node, request, body, require_claim(request)?).await
 }
@@ -83,7 +83,7 @@ pub async fn parse_signed_command<T: DeserializeOwned>(
 pub async fn parse_signed_query<T: DeserializeOwned>(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    body: &body_limits::SmallBytes,
+    body: &body_limits::SmallRawBody,
 ) -> Result<(AuthenticatedUser, T), ApiError> {
     let claim = require_claim(request)?;
     check_timestamp(node, &claim)?;
@@ -101,8 +101,8 @@ pub async fn authenticate_read(node: &web::Data<Node>, request: &HttpRequest) ->
 async fn verify_and_parse<T: DeserializeOwned>(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    body: &body_limits::SmallBytes,
-    claim: SignatureClaim,
+    body: &body_limits::SmallRawBody,
+    claim: UnverifiedSignature,
 ) -> Result<(AuthenticatedUser, T), ApiError> {
     check_body(&claim, &body.0)?;
     // Check the signature before parsing the body.
@@ -114,7 +114,7 @@ async fn verify_and_parse<T: DeserializeOwned>(
 pub async fn authenticate(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    claim: SignatureClaim,
+    claim: UnverifiedSignature,
 ) -> Result<AuthenticatedUser, ApiError> {
     // If the listener requires authentication on every route, `access::authorize` has already verified the signature.
     let cached = request.extensions().get::<AuthenticatedUser>().copied();
@@ -126,7 +126,7 @@ pub async fn authenticate(
 
 /// Rejects a signature whose timestamp is too far from the current time. Used for requests that create no log entry to
 /// compare it with.
-pub fn check_timestamp(node: &web::Data<Node>, claim: &SignatureClaim) -> Result<(), ApiError> {
+pub fn check_timestamp(node: &web::Data<Node>, claim: &UnverifiedSignature) -> Result<(), ApiError> {
     let (signed_at, now) = (claim.authorization.at.0, node.rights.date().0);
     if signed_at.abs_diff(now) <= MAX_SIGNATURE_SKEW_MS {
         return Ok(());
@@ -142,9 +142,9 @@ pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
 }
 
 /// Decodes a base64 image header and pairs it with the request's signer.
-pub fn decode_signed_header(signer: AuthenticatedUser, header: &str) -> Result<SignedHeader, ApiError> {
+pub fn decode_signed_header(signer: AuthenticatedUser, header: &str) -> Result<SignedImageHeader, ApiError> {
     let header = BASE64_STANDARD.decode(header).map_err(|error| {
         ApiError::new(ProblemCode::BadRequest, format!("the image header is not valid base64: {error}"))
     })?;
-    Ok(SignedHeader { signer, header })
+    Ok(SignedImageHeader { signer, header })
 }

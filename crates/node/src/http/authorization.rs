@@ -14,12 +14,12 @@ use actix_web::middleware::{Next, from_fn};
 use actix_web::{Error, HttpMessage, HttpRequest, Route, web};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::invitation::Fingerprint;
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::invitation::CertificateFingerprint;
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::{backup, job, membership, sharing};
 
-use super::admin_token::TokenFile;
+use super::admin_token::AdminTokenFile;
 use super::auth;
 use super::error::ApiError;
 use crate::services::Node;
@@ -50,7 +50,7 @@ impl RequiredAuth {
 
 /// The component that verifies a user's signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verifier {
+pub enum SignatureCheckStage {
     /// The middleware verifies the signer and the timestamp.
     Middleware,
     /// The middleware verifies the signer. The ledger checks the timestamp against that of the log entry.
@@ -61,29 +61,31 @@ pub enum Verifier {
 
 /// Access control settings of a listener.
 #[derive(Clone, Debug)]
-pub struct AccessPolicy {
+pub struct HttpAccessPolicy {
     /// The cluster name from the CA certificate.
     pub cluster: String,
-    pub token: Arc<TokenFile>,
+    pub token: Arc<AdminTokenFile>,
     /// Path of the token file, as shown in error messages.
     pub token_file: String,
     /// Whether every non-public route requires a token or a user's signature. If false, only admin routes require the
     /// token.
     pub every_call: bool,
-    /// Allowed `HostInfo` header values, in addition to IP addresses and `localhost`.
+    /// Allowed `HostMachineSpecs` header values, in addition to IP addresses and `localhost`.
     pub hosts: Vec<String>,
     /// The LAN addresses on which this machine's nodes also listen.
     pub home: Vec<IpAddr>,
     /// Fingerprint of the cluster's CA certificate.
-    pub authority: Fingerprint,
+    pub authority: CertificateFingerprint,
 }
 
-impl AccessPolicy {
+impl HttpAccessPolicy {
     /// Wraps a route in the middleware that enforces `required`.
-    pub(super) fn protect(&self, route: Route, required: RequiredAuth, verifier: Verifier) -> Route {
+    pub(super) fn protect(&self, route: Route, required: RequiredAuth, verifier: SignatureCheckStage) -> Route {
         match required {
             RequiredAuth::Token => route.wrap(from_fn(require_admin)),
-            _ if required == RequiredAuth::Public || verifier == Verifier::Handler || !self.every_call => route,
+            _ if required == RequiredAuth::Public || verifier == SignatureCheckStage::Handler || !self.every_call => {
+                route
+            }
             _ => route.wrap(from_fn(move |request: ServiceRequest, next: Next<_>| async move {
                 match authorize(&request, required, verifier).await {
                     Ok(()) => next.call(request).await,
@@ -153,7 +155,7 @@ fn extract_token(request: &HttpRequest) -> Option<(String, ProblemCode)> {
 
 /// Middleware for admin routes: rejects requests without the admin token.
 async fn require_admin(
-    access: web::Data<AccessPolicy>,
+    access: web::Data<HttpAccessPolicy>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
@@ -163,7 +165,7 @@ async fn require_admin(
         Ok(()) => {
             let response = next.call(request).await?;
             if let Some(node) = node.filter(|_| response.status().is_success()) {
-                node.shared.record(log::Level::Info, EventKind::Administered { what: action, from: client_ip });
+                node.shared.record(log::Level::Info, NodeEventKind::Administered { what: action, from: client_ip });
             }
             Ok(response.map_into_left_body())
         }
@@ -203,13 +205,17 @@ fn peer_ip(request: &HttpRequest) -> String {
 
 /// Requires a token, or a user's signature if `required` accepts one. If the user is unknown, the node first catches up
 /// with the leader.
-async fn authorize(request: &ServiceRequest, required: RequiredAuth, verifier: Verifier) -> Result<(), ApiError> {
-    let access = request.app_data::<web::Data<AccessPolicy>>();
+async fn authorize(
+    request: &ServiceRequest,
+    required: RequiredAuth,
+    verifier: SignatureCheckStage,
+) -> Result<(), ApiError> {
+    let access = request.app_data::<web::Data<HttpAccessPolicy>>();
     let access =
         access.ok_or_else(|| ApiError::new(ProblemCode::Internal, "access policy is missing from the server state"))?;
     match (auth::parse_claim(request.request())?, request.app_data::<web::Data<Node>>()) {
         (Some(claim), Some(node)) if required.accepts_signature() => {
-            if verifier == Verifier::Middleware {
+            if verifier == SignatureCheckStage::Middleware {
                 auth::check_timestamp(node, &claim)?;
             }
             let signer = node.rights.authenticate(claim).await?;

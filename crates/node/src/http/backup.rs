@@ -5,7 +5,7 @@ use std::sync::Arc;
 use actix_web::{HttpRequest, HttpResponse, web};
 use futures::{StreamExt, stream};
 use image_cloud_base::protocol::backup::route;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use tokio::sync::Semaphore;
 
 use super::chunked_body;
@@ -40,7 +40,7 @@ pub async fn backup(
 ) -> Result<HttpResponse, ApiError> {
     let Ok(permit) = limiter.0.clone().try_acquire_owned() else {
         let detail = "another backup is in progress on this node; hint: retry later or use another node";
-        return Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
+        return Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
     let chunks = backup::start_backup(&node).await?;
     // The stream holds the permit until the last chunk is sent or the client disconnects.

@@ -20,7 +20,7 @@ use utoipa::IntoParams;
 use super::auth;
 use super::error::ApiError;
 use super::openapi_errors::{BlobReadErrors, BlobWriteErrors};
-use crate::services::{BlobWriter, Node, Permit, store_problem};
+use crate::services::{BlobTransferPermit, BlobWriter, Node, store_problem};
 
 /// Idle timeout for uploads. A photo can take a long time on a slow network, so the total time is limited only by the
 /// connection age (`http.connection_s`).
@@ -80,7 +80,7 @@ async fn receive_body(mut writer: Option<BlobWriter>, mut body: web::Payload) ->
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct BlobQuery {
+pub struct BlobParams {
     /// Number of an offer sent or received by the caller, or of one of the caller's share links.
     letter: u64,
     /// Byte offset to start from.
@@ -92,17 +92,17 @@ pub struct BlobQuery {
 ///
 /// The image is still encrypted twice. The offer contains the outer key, encrypted for its recipient.
 #[utoipa::path(get, path = route::BLOBS, operation_id = "kept_get", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), BlobQuery),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), BlobParams),
     security(("signature" = [])),
     responses((status = 200, description = "The file, starting at the requested offset", body = [u8], content_type = "application/octet-stream"),
         BlobReadErrors))]
 pub async fn get(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<BlobQuery>,
+    query: web::Query<BlobParams>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = auth::authenticate_read(&node, &request).await?;
-    let BlobQuery { letter, from } = query.into_inner();
+    let BlobParams { letter, from } = query.into_inner();
     let (mut file, blob, permit) = node.kept.open(signer.user, letter).await?;
     let Some(remaining) = blob.bytes.checked_sub(from) else {
         return Err(ApiError::new(
@@ -118,7 +118,7 @@ pub async fn get(
 
 /// Streams a file, aborting if the node fails. The file was just verified, so it is in the page cache and reads do not
 /// block this thread.
-pub fn stream_file(file: File, node: Arc<Node>, permit: Permit) -> impl Stream<Item = io::Result<Bytes>> {
+pub fn stream_file(file: File, node: Arc<Node>, permit: BlobTransferPermit) -> impl Stream<Item = io::Result<Bytes>> {
     let failures = node.shared.failures();
     stream::try_unfold((file, permit), move |(mut file, permit)| {
         let has_failed = node.shared.failures() != failures;

@@ -13,7 +13,7 @@ use actix_web::web::{self, JsonBody};
 use actix_web::{Error, FromRequest, HttpRequest};
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt, StreamExt};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -42,19 +42,19 @@ const BASE_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_UPLOAD_RATE: usize = 64 << 10;
 
 /// Memory budgets for request bodies and large responses.
-pub struct BodyBudget {
+pub struct BodyMemoryBudget {
     requests: Arc<Semaphore>,
     responses: Arc<Semaphore>,
 }
 
-impl Default for BodyBudget {
+impl Default for BodyMemoryBudget {
     fn default() -> Self {
         let new_pool = || Arc::new(Semaphore::new(MAX_BUFFERED_BYTES as usize));
-        BodyBudget { requests: new_pool(), responses: new_pool() }
+        BodyMemoryBudget { requests: new_pool(), responses: new_pool() }
     }
 }
 
-impl BodyBudget {
+impl BodyMemoryBudget {
     /// Reserves memory for a response, which a slow client may hold for a long time.
     ///
     /// # Errors
@@ -63,7 +63,7 @@ impl BodyBudget {
         let bytes = bytes.clamp(1, MAX_BUFFERED_BYTES as usize) as u32;
         self.responses.clone().try_acquire_many_owned(bytes).map_err(|_| {
             let detail = "too many large responses are pending for slow clients (retry or use another node)";
-            Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
+            ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
         })
     }
 
@@ -75,24 +75,24 @@ impl BodyBudget {
         let bytes = content_length.unwrap_or(limit as u64).clamp(1, limit as u64) as u32;
         self.requests.clone().try_acquire_many_owned(bytes).map_err(|_| {
             let detail = "too many concurrent large requests, so this one was not processed; hint: retry later";
-            Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
+            ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
         })
     }
 }
 
 /// Extractor for a small JSON body.
-pub struct Json<T>(pub T);
+pub struct SmallJsonBody<T>(pub T);
 
 /// Extractor for a small raw body. Signatures cover the exact bytes.
-pub struct SmallBytes(pub bytes::Bytes);
+pub struct SmallRawBody(pub bytes::Bytes);
 
 /// Extractor for a JSON body that may contain ledger values.
-pub struct LargeJson<T>(pub T);
+pub struct LargeJsonBody<T>(pub T);
 
 /// Extractor for a raw body that may contain a ledger value.
-pub struct LargeBytes(pub bytes::Bytes);
+pub struct LargeRawBody(pub bytes::Bytes);
 
-impl<T: DeserializeOwned + 'static> FromRequest for Json<T> {
+impl<T: DeserializeOwned + 'static> FromRequest for SmallJsonBody<T> {
     type Error = Error;
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
@@ -104,7 +104,7 @@ impl<T: DeserializeOwned + 'static> FromRequest for Json<T> {
         async move {
             let read_timeout = body_timeout(MAX_SMALL_BODY_BYTES, upload_timeout.unwrap_or(BASE_READ_TIMEOUT));
             match timeout(read_timeout, body).await {
-                Ok(body) => body.map(Json).map_err(|error| error::json_error(error, &request)),
+                Ok(body) => body.map(SmallJsonBody).map_err(|error| error::json_error(error, &request)),
                 Err(_) => Err(timeout_error(read_timeout).into()),
             }
         }
@@ -112,7 +112,7 @@ impl<T: DeserializeOwned + 'static> FromRequest for Json<T> {
     }
 }
 
-impl FromRequest for SmallBytes {
+impl FromRequest for SmallRawBody {
     type Error = Error;
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
@@ -123,7 +123,7 @@ impl FromRequest for SmallBytes {
             let body = body?.to_bytes_limited(MAX_SMALL_BODY_BYTES);
             let read_timeout = body_timeout(MAX_SMALL_BODY_BYTES, upload_timeout.unwrap_or(BASE_READ_TIMEOUT));
             match timeout(read_timeout, body).await {
-                Ok(Ok(body)) => body.map(SmallBytes),
+                Ok(Ok(body)) => body.map(SmallRawBody),
                 Ok(Err(_)) => Err(error::payload_error(&PayloadError::Overflow, MAX_SMALL_BODY_BYTES).into()),
                 Err(_) => Err(timeout_error(read_timeout).into()),
             }
@@ -132,24 +132,24 @@ impl FromRequest for SmallBytes {
     }
 }
 
-impl<T: DeserializeOwned + 'static> FromRequest for LargeJson<T> {
+impl<T: DeserializeOwned + 'static> FromRequest for LargeJsonBody<T> {
     type Error = Error;
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
         let body = read_large_body::<web::Json<T>>(request, payload, RequestLimits::json_bytes);
-        async move { Ok(LargeJson(body?.await?.into_inner())) }.boxed_local()
+        async move { Ok(LargeJsonBody(body?.await?.into_inner())) }.boxed_local()
     }
 }
 
-impl FromRequest for LargeBytes {
+impl FromRequest for LargeRawBody {
     type Error = Error;
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
         let body = read_large_body::<web::Bytes>(request, payload, RequestLimits::request_bytes);
         // Copy the body, or it would pin its receive buffer of at least 8 KiB for its whole lifetime.
-        async move { Ok(LargeBytes(bytes::Bytes::copy_from_slice(&body?.await?))) }.boxed_local()
+        async move { Ok(LargeRawBody(bytes::Bytes::copy_from_slice(&body?.await?))) }.boxed_local()
     }
 }
 
@@ -179,7 +179,7 @@ where
     T::Future: 'static,
 {
     let (Some(node), Some(budget)) =
-        (request.app_data::<web::Data<Node>>(), request.app_data::<web::Data<BodyBudget>>())
+        (request.app_data::<web::Data<Node>>(), request.app_data::<web::Data<BodyMemoryBudget>>())
     else {
         return Err(ApiError::new(ProblemCode::Internal, "node is missing from the server state").into());
     };

@@ -6,16 +6,16 @@ use actix_web::{HttpRequest, HttpResponse, web};
 use futures::future::{OptionFuture, join};
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{
-    BatchOperation, BulkBody, BulkRequest, BulkResponse, BulkResult, KvItem, MAX_OPERATIONS, route,
+    KvBatchOperation, KvBulkItemResult, KvBulkRequest, KvBulkRequestItem, KvBulkResponse, KvItem, MAX_OPERATIONS, route,
 };
-use image_cloud_base::protocol::ledger::WriteCommand;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::ledger::LedgerWriteCommand;
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
 
-use super::body_limits::LargeJson;
+use super::body_limits::LargeJsonBody;
 use super::error::ApiError;
 use super::openapi_errors::CommandErrors;
-use super::request_metrics::{RequestKind, RequestMetrics};
+use super::request_metrics::{RequestMetricLabel, RequestMetrics};
 use super::{chunked_body, kv};
 use crate::services::{KvQuery, Node, RequestLimits};
 
@@ -23,10 +23,10 @@ use crate::services::{KvQuery, Node, RequestLimits};
 const MAX_RESPONSE_VALUE_BYTES: usize = 2 << 20;
 
 /// A bulk item after validation. The writes themselves are collected separately.
-enum ValidatedRequest {
+enum ValidatedBulkItem {
     Read { key: String, stale: bool },
     Write(RequestId),
-    Rejected(RequestKind, Problem),
+    Rejected(RequestMetricLabel, ProblemDetails),
 }
 
 /// Run several independent requests
@@ -34,13 +34,13 @@ enum ValidatedRequest {
 /// For clients with many concurrent requests. The requests run concurrently as if sent separately, so some may fail
 /// while others succeed. The response is sent when the slowest one completes. The writes together are subject to the
 /// size limit of a single request, and the values read are limited to 2 MiB in total.
-#[utoipa::path(post, path = route::BULK, operation_id = "kv_bulk", tag = "kv", request_body = BulkBody,
-    responses((status = 200, description = "The result of each request", body = BulkResponse), CommandErrors))]
+#[utoipa::path(post, path = route::BULK, operation_id = "kv_bulk", tag = "kv", request_body = KvBulkRequest,
+    responses((status = 200, description = "The result of each request", body = KvBulkResponse), CommandErrors))]
 pub async fn bulk(
     node: web::Data<Node>,
     metrics: web::Data<RequestMetrics>,
     request: HttpRequest,
-    body: LargeJson<BulkBody>,
+    body: LargeJsonBody<KvBulkRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let start = now();
     let requests = body.0.requests;
@@ -50,22 +50,22 @@ pub async fn bulk(
     }
     let mut writes = Vec::new();
     let validate = |request| match request {
-        BulkRequest::Read { key, stale } => match kv::check_key(key.as_bytes(), &node.limits) {
-            Ok(()) => ValidatedRequest::Read { key, stale },
-            Err(ApiError(problem)) => ValidatedRequest::Rejected(RequestKind::Read, problem),
+        KvBulkRequestItem::Read { key, stale } => match kv::check_key(key.as_bytes(), &node.limits) {
+            Ok(()) => ValidatedBulkItem::Read { key, stale },
+            Err(ApiError(problem)) => ValidatedBulkItem::Rejected(RequestMetricLabel::Read, problem),
         },
-        BulkRequest::Write { id, operations } => match build_write(id, operations, &node.limits) {
+        KvBulkRequestItem::Write { id, operations } => match build_write(id, operations, &node.limits) {
             Ok(write) => {
                 writes.push(write);
-                ValidatedRequest::Write(id)
+                ValidatedBulkItem::Write(id)
             }
-            Err(ApiError(problem)) => ValidatedRequest::Rejected(RequestKind::Write, problem),
+            Err(ApiError(problem)) => ValidatedBulkItem::Rejected(RequestMetricLabel::Write, problem),
         },
     };
-    let requests: Vec<ValidatedRequest> = requests.into_iter().map(validate).collect();
-    kv::check_size(writes.iter().map(WriteCommand::size_bytes).sum(), &node.limits)?;
+    let requests: Vec<ValidatedBulkItem> = requests.into_iter().map(validate).collect();
+    kv::check_size(writes.iter().map(LedgerWriteCommand::size_bytes).sum(), &node.limits)?;
     let has_writes = !writes.is_empty();
-    let needs_barrier = requests.iter().any(|request| matches!(request, ValidatedRequest::Read { stale: false, .. }));
+    let needs_barrier = requests.iter().any(|request| matches!(request, ValidatedBulkItem::Read { stale: false, .. }));
     let barrier = OptionFuture::from(needs_barrier.then(|| node.ledger.read_barrier()));
     let (write_results, barrier) = join(node.ledger.write_each(writes), barrier).await;
 
@@ -73,27 +73,27 @@ pub async fn bulk(
     let mut responses = Vec::with_capacity(requests.len());
     for request in requests {
         let (kind, result) = match request {
-            ValidatedRequest::Rejected(kind, problem) => (kind, Err(problem)),
-            ValidatedRequest::Write(id) => {
+            ValidatedBulkItem::Rejected(kind, problem) => (kind, Err(problem)),
+            ValidatedBulkItem::Write(id) => {
                 let result = write_results.next().expect("one result per write");
                 (
-                    RequestKind::Write,
-                    result.and_then(|result| kv::to_write_response(&result, id)).map(BulkResult::Written),
+                    RequestMetricLabel::Write,
+                    result.and_then(|result| kv::to_write_response(&result, id)).map(KvBulkItemResult::Written),
                 )
             }
-            ValidatedRequest::Read { key, stale } => match &barrier {
-                Some(Err(problem)) if !stale => (RequestKind::Read, Err(problem.clone())),
-                _ => (RequestKind::Read, read_key(&node, key, &mut remaining_bytes).await),
+            ValidatedBulkItem::Read { key, stale } => match &barrier {
+                Some(Err(problem)) if !stale => (RequestMetricLabel::Read, Err(problem.clone())),
+                _ => (RequestMetricLabel::Read, read_key(&node, key, &mut remaining_bytes).await),
             },
         };
         let status = result.as_ref().err().and_then(|problem| StatusCode::from_u16(problem.status).ok());
         metrics.record(kind, now().since(start), status.unwrap_or(StatusCode::OK));
-        responses.push(result.unwrap_or_else(BulkResult::Refused));
+        responses.push(result.unwrap_or_else(KvBulkItemResult::Refused));
     }
     if let Some(problem) = find_retryable_error(&responses) {
         return Err(problem.clone().into());
     }
-    chunked_body::json(&BulkResponse { answers: responses }, &request).map_err(|error| {
+    chunked_body::json(&KvBulkResponse { answers: responses }, &request).map_err(|error| {
         let detail = format!(
             "{}, but the writes were still processed; hint: retry them with the same request IDs",
             error.0.detail
@@ -104,10 +104,10 @@ pub async fn bulk(
 
 /// Returns an error for the whole bulk request if every item failed and a retry may help, so that the client fails over
 /// to another node.
-fn find_retryable_error(responses: &[BulkResult]) -> Option<&Problem> {
+fn find_retryable_error(responses: &[KvBulkItemResult]) -> Option<&ProblemDetails> {
     let mut retryable = None;
     for response in responses {
-        let BulkResult::Refused(problem) = response else { return None };
+        let KvBulkItemResult::Refused(problem) = response else { return None };
         // An unknown write outcome takes precedence over other errors.
         if problem.code.is_retryable() && (retryable.is_none() || problem.code == ProblemCode::OutcomeUnknown) {
             retryable = Some(problem);
@@ -118,23 +118,23 @@ fn find_retryable_error(responses: &[BulkResult]) -> Option<&Problem> {
 
 fn build_write(
     id: RequestId,
-    operations: Vec<BatchOperation>,
+    operations: Vec<KvBatchOperation>,
     limits: &RequestLimits,
-) -> Result<WriteCommand, ApiError> {
+) -> Result<LedgerWriteCommand, ApiError> {
     let operations = kv::parse_operations(operations)?;
     kv::check_operations(&operations, limits)?;
-    Ok(WriteCommand::kv(id, operations))
+    Ok(LedgerWriteCommand::kv(id, operations))
 }
 
 /// Reads a key from the local applied state. `remaining_bytes` is the response's remaining budget for values, in bytes.
-async fn read_key(node: &Node, key: String, remaining_bytes: &mut usize) -> Result<BulkResult, Problem> {
+async fn read_key(node: &Node, key: String, remaining_bytes: &mut usize) -> Result<KvBulkItemResult, ProblemDetails> {
     let result = node.ledger.read(KvQuery::Key(key.into()), true).await?;
     let item = result.items.into_iter().next();
     *remaining_bytes = remaining_bytes.checked_sub(item.as_ref().map_or(0, |item| item.value.len())).ok_or_else(|| {
         let detail =
             format!("the values in one response are limited to {MAX_RESPONSE_VALUE_BYTES} bytes; hint: read this key in a separate \
                  request");
-        Problem::new(ProblemCode::TooLarge, detail)
+        ProblemDetails::new(ProblemCode::TooLarge, detail)
     })?;
-    Ok(BulkResult::Read { commit: result.commit, revision: result.revision, item: item.map(KvItem::from) })
+    Ok(KvBulkItemResult::Read { commit: result.commit, revision: result.revision, item: item.map(KvItem::from) })
 }

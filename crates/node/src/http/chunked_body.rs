@@ -14,7 +14,7 @@ use futures::Stream;
 use image_cloud_base::protocol::problem::ProblemCode;
 use serde::Serialize;
 
-use super::body_limits::BodyBudget;
+use super::body_limits::BodyMemoryBudget;
 use super::error::ApiError;
 
 /// Responses up to this size are not charged, because the connection's buffer is just as large.
@@ -27,34 +27,34 @@ const CHUNK_SIZE: usize = 64 << 10;
 const IMAGE_CHUNK_SIZE: usize = 256 << 10;
 
 /// The memory reservation of an in-flight response, released on drop.
-pub type MemoryGuard = Box<dyn Send>;
+pub type MemoryReservationGuard = Box<dyn Send>;
 
 /// The unsent part of a response. A large response holds its reservation until the last chunk is sent or the client
 /// disconnects.
-pub struct ResponseBody {
+pub struct ChunkedBody {
     remaining: Bytes,
     chunk_size: usize,
-    guard: Option<MemoryGuard>,
+    guard: Option<MemoryReservationGuard>,
 }
 
-impl ResponseBody {
+impl ChunkedBody {
     /// Creates a body, charging it to `budget` if it is large.
     ///
     /// # Errors
     /// Returns `Overloaded` if the budget is exhausted.
-    pub fn new(remaining: Bytes, budget: &BodyBudget) -> Result<ResponseBody, ApiError> {
+    pub fn new(remaining: Bytes, budget: &BodyMemoryBudget) -> Result<ChunkedBody, ApiError> {
         let permit =
             (remaining.len() > MAX_UNTRACKED_BYTES).then(|| budget.reserve_response(remaining.len())).transpose()?;
-        Ok(ResponseBody {
+        Ok(ChunkedBody {
             remaining,
             chunk_size: CHUNK_SIZE,
-            guard: permit.map(|permit| Box::new(permit) as MemoryGuard),
+            guard: permit.map(|permit| Box::new(permit) as MemoryReservationGuard),
         })
     }
 
     /// Creates the body for a job's output image, whose memory is tracked by the job queue.
-    pub fn from_image(remaining: Bytes, guard: MemoryGuard) -> ResponseBody {
-        ResponseBody { remaining, chunk_size: IMAGE_CHUNK_SIZE, guard: Some(guard) }
+    pub fn from_image(remaining: Bytes, guard: MemoryReservationGuard) -> ChunkedBody {
+        ChunkedBody { remaining, chunk_size: IMAGE_CHUNK_SIZE, guard: Some(guard) }
     }
 }
 
@@ -64,8 +64,8 @@ impl ResponseBody {
 /// Returns `Overloaded` if the response is large and the memory budget is exhausted.
 pub fn json(value: &impl Serialize, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let bytes = serde_json::to_vec(value).map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string()))?;
-    let budget = request.app_data::<web::Data<BodyBudget>>().expect("every server registers a body budget");
-    Ok(HttpResponse::Ok().content_type("application/json").body(ResponseBody::new(bytes.into(), budget)?))
+    let budget = request.app_data::<web::Data<BodyMemoryBudget>>().expect("every server registers a body budget");
+    Ok(HttpResponse::Ok().content_type("application/json").body(ChunkedBody::new(bytes.into(), budget)?))
 }
 
 /// Builds a streaming response of unknown length.
@@ -89,7 +89,7 @@ pub fn stream<E: Error + 'static>(
     response
 }
 
-impl MessageBody for ResponseBody {
+impl MessageBody for ChunkedBody {
     type Error = Infallible;
 
     fn size(&self) -> BodySize {
@@ -114,21 +114,21 @@ mod tests {
     /// Once the budget is exhausted, large responses are rejected until a client releases its reservation.
     #[test]
     fn unread_large_responses_use_bounded_memory() {
-        let budget = BodyBudget::default();
+        let budget = BodyMemoryBudget::default();
         let large = Bytes::from(vec![7; 1 << 20]);
-        let mut held: Vec<ResponseBody> = Vec::new();
+        let mut held: Vec<ChunkedBody> = Vec::new();
         let error = loop {
             assert!(held.len() <= 64, "the budget must be bounded");
-            match ResponseBody::new(large.clone(), &budget) {
+            match ChunkedBody::new(large.clone(), &budget) {
                 Ok(body) => held.push(body),
                 Err(error) => break error,
             }
         };
         assert_eq!((held.len(), error.0.code), (64, ProblemCode::Overloaded));
         assert!(error.0.retry_after_ms.is_some());
-        let small = ResponseBody::new(large.slice(..MAX_UNTRACKED_BYTES), &budget).unwrap();
+        let small = ChunkedBody::new(large.slice(..MAX_UNTRACKED_BYTES), &budget).unwrap();
         assert_eq!(small.try_into_bytes().ok().unwrap().len(), MAX_UNTRACKED_BYTES);
         held.pop();
-        assert!(ResponseBody::new(large, &budget).is_ok());
+        assert!(ChunkedBody::new(large, &budget).is_ok());
     }
 }

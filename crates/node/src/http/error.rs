@@ -9,20 +9,20 @@ use actix_web::http::header::{CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER, 
 use actix_web::{HttpRequest, HttpResponse, ResponseError};
 use image_cloud_base::identity::AUTH_SCHEME;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 
-/// Wraps a [`Problem`] as an actix-web error response.
+/// Wraps a [`ProblemDetails`] as an actix-web error response.
 #[derive(Debug)]
-pub struct ApiError(pub Problem);
+pub struct ApiError(pub ProblemDetails);
 
 impl ApiError {
     pub fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
-        ApiError(Problem::new(code, detail))
+        ApiError(ProblemDetails::new(code, detail))
     }
 }
 
-impl From<Problem> for ApiError {
-    fn from(problem: Problem) -> Self {
+impl From<ProblemDetails> for ApiError {
+    fn from(problem: ProblemDetails) -> Self {
         ApiError(problem)
     }
 }
@@ -56,7 +56,7 @@ impl ResponseError for ApiError {
     }
 }
 
-/// Builds a redirect for a leader-only request, with the target URL in `RecordLocation` and in the error detail. `rewrite_url` maps
+/// Builds a redirect for a leader-only request, with the target URL in `LogRecordLocation` and in the error detail. `rewrite_url` maps
 /// the leader's URL to one that the client can reach. Returns `None` if the error names no leader.
 pub fn redirect_to_leader(
     ApiError(problem): &ApiError,
@@ -66,8 +66,11 @@ pub fn redirect_to_leader(
     let internal_url = problem.leader.as_ref()?;
     let leader = rewrite_url(internal_url.clone());
     let location = format!("{leader}{}", request.uri());
-    let problem =
-        Problem { detail: problem.detail.replace(internal_url, &location), leader: Some(leader), ..problem.clone() };
+    let problem = ProblemDetails {
+        detail: problem.detail.replace(internal_url, &location),
+        leader: Some(leader),
+        ..problem.clone()
+    };
     let mut response = ApiError(problem).error_response();
     response.headers_mut().insert(LOCATION, HeaderValue::from_str(&location).ok()?);
     Some(response)

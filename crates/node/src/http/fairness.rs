@@ -11,9 +11,9 @@ const MAX_CONSECUTIVE_REQUESTS: u32 = 8;
 
 /// Tracks the last connection served on this thread and its number of consecutive requests.
 #[derive(Default)]
-pub struct FairScheduler(Cell<(Option<SocketAddr>, u32)>);
+pub struct ConnectionYieldBudget(Cell<(Option<SocketAddr>, u32)>);
 
-impl FairScheduler {
+impl ConnectionYieldBudget {
     /// Yields to the thread's other tasks if `connection` has reached its limit of consecutive requests.
     pub async fn maybe_yield(&self, connection: Option<SocketAddr>) {
         let (last, consecutive) = self.0.get();
@@ -44,7 +44,7 @@ mod tests {
     #[test]
     fn busy_connection_yields_to_others() {
         let count_yields = |ports: [u16; 2]| {
-            let scheduler = FairScheduler::default();
+            let scheduler = ConnectionYieldBudget::default();
             let peer = |i: usize| Some(SocketAddr::from(([127, 0, 0, 1], ports[i % 2])));
             (0..3 * MAX_CONSECUTIVE_REQUESTS as usize).filter(|i| yields(scheduler.maybe_yield(peer(*i)))).count()
         };

@@ -7,23 +7,23 @@ use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use image_cloud_base::id::{NodeId, RequestId, UserId};
-use image_cloud_base::protocol::job::{Label, SealFormat, route};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::sharing::parse_rights;
 use image_cloud_base::protocol::user::BodyHash;
 use image_cloud_base::units::format::format_size;
 use image_cloud_core::admission::CompletedJob;
-use image_cloud_image::{AccessTerms, ImageTask};
+use image_cloud_image::{ImageAccessTerms, ImageTask};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::auth::{self, request_id};
 use super::body_limits;
-use super::chunked_body::ResponseBody;
+use super::chunked_body::ChunkedBody;
 use super::error::{self, ApiError};
 use super::openapi_errors::JobErrors;
-use crate::jobs::{JobRequest, Reservation};
-use crate::services::{Node, SignatureClaim};
+use crate::jobs::{JobAdmissionRequest, JobAdmissionResult};
+use crate::services::{Node, UnverifiedSignature};
 
 /// Maximum length of the file name stored in a sealed image, in bytes.
 const MAX_NAME_BYTES: usize = 255;
@@ -33,11 +33,11 @@ const MAX_LABEL_USERS: usize = 1024;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct SealQuery {
+pub struct SealImageParams {
     /// Encoding of the output PNG.
     #[serde(default)]
     #[param(inline)]
-    form: SealFormat,
+    form: SealedImageEncoding,
     /// File name, which is encrypted with the image.
     #[serde(default)]
     #[param(max_length = 255)]
@@ -55,7 +55,7 @@ pub struct SealQuery {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct LabelQuery {
+pub struct EmbedLabelParams {
     /// Recipients: 1 to 1,024 comma-separated names.
     to: String,
     /// Number of views allowed.
@@ -63,7 +63,7 @@ pub struct LabelQuery {
     /// Encoding of the output PNG.
     #[serde(default)]
     #[param(inline)]
-    form: SealFormat,
+    form: SealedImageEncoding,
 }
 
 /// Encrypt an image
@@ -84,10 +84,10 @@ pub struct LabelQuery {
 pub async fn seal(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<SealQuery>,
+    query: web::Query<SealImageParams>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let SealQuery { form, name, to, expires, leases_returnable } = query.into_inner();
+    let SealImageParams { form, name, to, expires, leases_returnable } = query.into_inner();
     if name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
         let detail =
             format!("the file name must be at most {MAX_NAME_BYTES} bytes and must not contain control characters");
@@ -100,10 +100,10 @@ pub async fn seal(
                 "only an owner can grant permissions; hint: sign the request, e.g. with `client encrypt --owner NAME`";
             return Err(ApiError::new(ProblemCode::SignatureRefused, detail));
         }
-        None => AccessTerms::default(),
+        None => ImageAccessTerms::default(),
         Some(claim) => {
             let (owner, rights) = resolve_rights(&node, &request, claim, to.as_deref()).await?;
-            AccessTerms { owner: Some(owner), rights, expires_at_ms: expires, leases_returnable }
+            ImageAccessTerms { owner: Some(owner), rights, expires_at_ms: expires, leases_returnable }
         }
     };
     run_job(&node, &request, ImageTask::Seal { form, name, terms }, claim.as_ref(), body).await
@@ -113,7 +113,7 @@ pub async fn seal(
 async fn resolve_rights(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    claim: &SignatureClaim,
+    claim: &UnverifiedSignature,
     to: Option<&str>,
 ) -> Result<(UserId, BTreeMap<UserId, u64>), ApiError> {
     auth::check_timestamp(node, claim)?;
@@ -141,10 +141,10 @@ async fn resolve_rights(
 pub async fn label(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<LabelQuery>,
+    query: web::Query<EmbedLabelParams>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let LabelQuery { to, quota, form } = query.into_inner();
+    let EmbedLabelParams { to, quota, form } = query.into_inner();
     let usernames: Vec<String> = to.split(',').map(|name| name.trim().to_owned()).collect();
     if usernames.len() > MAX_LABEL_USERS
         || usernames.iter().any(|name| name.is_empty() || name.chars().any(char::is_control))
@@ -153,19 +153,20 @@ pub async fn label(
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let claim = auth::parse_claim(&request)?;
-    run_job(&node, &request, ImageTask::Label { label: Label { usernames, quota }, form }, claim.as_ref(), body).await
+    run_job(&node, &request, ImageTask::Label { label: ImageLabel { usernames, quota }, form }, claim.as_ref(), body)
+        .await
 }
 
 async fn run_job(
     node: &web::Data<Node>,
     request: &HttpRequest,
     task: ImageTask,
-    claim: Option<&SignatureClaim>,
+    claim: Option<&UnverifiedSignature>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
     let id = request_id(node, request)?;
     let length = content_length(node, request)?;
-    let reservation = match node.reserve(JobRequest { id, work: task, bytes: length }).await {
+    let reservation = match node.reserve(JobAdmissionRequest { id, work: task, bytes: length }).await {
         Ok(reservation) => reservation,
         Err(problem) => {
             // Drain only small bodies. A large upload is rejected immediately.
@@ -176,13 +177,13 @@ async fn run_job(
         }
     };
     let (output, repeated) = match reservation {
-        Reservation::Repeated { done: output, checksum } => {
+        JobAdmissionResult::Repeated { done: output, checksum } => {
             if body_checksum(node, body, length, claim).await? != checksum {
-                return Err(Problem::reused_id(id).into());
+                return Err(ProblemDetails::reused_id(id).into());
             }
             (output, true)
         }
-        Reservation::Admitted(submit) => {
+        JobAdmissionResult::Admitted(submit) => {
             let image = read_body(node, body, length, claim).await?;
             (submit(image).await?, false)
         }
@@ -200,7 +201,7 @@ fn job_response(node: &web::Data<Node>, output: CompletedJob, repeated: bool) ->
         response.insert_header((route::REPEATED, "true"));
     }
     let transfer_guard = node.desk.track_response(output.image.len() as u64);
-    response.body(ResponseBody::from_image(output.image, Box::new(transfer_guard)))
+    response.body(ChunkedBody::from_image(output.image, Box::new(transfer_guard)))
 }
 
 fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, ApiError> {
@@ -234,7 +235,7 @@ async fn read_body(
     node: &web::Data<Node>,
     body: web::Payload,
     length: u64,
-    claim: Option<&SignatureClaim>,
+    claim: Option<&UnverifiedSignature>,
 ) -> Result<Bytes, ApiError> {
     let mut image = BytesMut::with_capacity(length as usize);
     for_each_chunk(node, body, length, claim, |chunk| image.extend_from_slice(chunk)).await?;
@@ -246,7 +247,7 @@ async fn body_checksum(
     node: &web::Data<Node>,
     body: web::Payload,
     length: u64,
-    claim: Option<&SignatureClaim>,
+    claim: Option<&UnverifiedSignature>,
 ) -> Result<u32, ApiError> {
     let mut hasher = crc32fast::Hasher::new();
     for_each_chunk(node, body, length, claim, |chunk| hasher.update(chunk)).await?;
@@ -259,7 +260,7 @@ async fn for_each_chunk(
     node: &web::Data<Node>,
     mut body: web::Payload,
     length: u64,
-    claim: Option<&SignatureClaim>,
+    claim: Option<&UnverifiedSignature>,
     mut on_chunk: impl FnMut(&[u8]),
 ) -> Result<(), ApiError> {
     let read = async {

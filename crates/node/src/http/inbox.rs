@@ -19,7 +19,7 @@ use crate::services::Node;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct InboxQuery {
+pub struct InboxPageParams {
     /// Return only items after this number.
     after: Option<u64>,
     /// Maximum number of items, up to 200.
@@ -30,13 +30,13 @@ pub struct InboxQuery {
 ///
 /// Includes pending and resolved items, which are retained for 30 days.
 #[utoipa::path(get, path = route::INBOX, operation_id = "letters_list", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), InboxQuery),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), InboxPageParams),
     security(("signature" = [])),
     responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = InboxPage), SignedReadErrors))]
 pub async fn list(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<InboxQuery>,
+    query: web::Query<InboxPageParams>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = auth::authenticate_read(&node, &request).await?;
     let (after, limit) = (query.after.unwrap_or_default(), query.limit.unwrap_or(MAX_INBOX_PAGE_SIZE));
@@ -54,7 +54,7 @@ pub async fn list(
 pub async fn write(
     node: web::Data<Node>,
     request: HttpRequest,
-    body: body_limits::SmallBytes,
+    body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
     let (signer, inbox_request) = auth::parse_signed_command::<InboxRequest>(&node, &request, &body).await?;
     validate(&inbox_request)?;

@@ -7,16 +7,18 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{
-    Batch, BatchOperation, KvItem, ListResponse, MAX_OPERATIONS, StateHash, WriteResponse, route,
+    KvAtomicBatch, KvBatchOperation, KvItem, KvListResponse, KvWriteResponse, MAX_OPERATIONS, StateHashResponse, route,
 };
-use image_cloud_base::protocol::ledger::{CommandResult, Expectation, KeyValue, KvOperation, WriteCommand};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::ledger::{
+    CommandResult, KvOperation, KvPrecondition, LedgerWriteCommand, VersionedKeyValue,
+};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::auth::request_id;
-use super::body_limits::{self, BodyBudget, LargeJson};
-use super::chunked_body::{self, ResponseBody};
+use super::body_limits::{self, BodyMemoryBudget, LargeJsonBody};
+use super::chunked_body::{self, ChunkedBody};
 use super::error::ApiError;
 use super::openapi_errors::{HashErrors, ReadErrors, WriteErrors};
 use crate::services::{KvQuery, KvQueryResult, Node, RequestLimits};
@@ -31,7 +33,7 @@ const MAX_PAGE_BYTES: usize = 1 << 20;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct ReadQuery {
+pub struct KvReadParams {
     /// Read from this node's local state, which may be stale.
     #[serde(default)]
     stale: bool,
@@ -40,7 +42,7 @@ pub struct ReadQuery {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct ListQuery {
+pub struct KvListParams {
     /// Key prefix. Default: all keys.
     #[serde(default)]
     prefix: String,
@@ -57,7 +59,7 @@ pub struct ListQuery {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct PutQuery {
+pub struct KvPutParams {
     /// Time to live, in milliseconds.
     expires_in_ms: Option<u64>,
     /// Write only if the key exists (true) or does not exist (false).
@@ -69,7 +71,7 @@ pub struct PutQuery {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct AddQuery {
+pub struct KvIncrementParams {
     /// Amount to add. Use a negative number to subtract.
     add: i64,
     /// Minimum result. If the sum would be lower, the value is not changed.
@@ -95,9 +97,9 @@ pub struct AddQuery {
     ))]
 pub async fn get(
     node: web::Data<Node>,
-    budget: web::Data<BodyBudget>,
+    budget: web::Data<BodyMemoryBudget>,
     request: HttpRequest,
-    query: web::Query<ReadQuery>,
+    query: web::Query<KvReadParams>,
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_key(&request, &node.limits)?;
     let result = node.ledger.read(KvQuery::Key(key.clone()), query.stale).await?;
@@ -118,20 +120,20 @@ pub async fn get(
         .insert_header((route::CREATE_REVISION, item.create_revision.to_string()))
         .insert_header((route::MOD_REVISION, item.mod_revision.to_string()))
         .insert_header((route::VERSION, item.version.to_string()))
-        .body(ResponseBody::new(item.value, &budget)?))
+        .body(ChunkedBody::new(item.value, &budget)?))
 }
 
 /// List keys and values in key order
 ///
 /// A page holds at most 1 MiB of keys and values, regardless of `limit`.
 #[utoipa::path(get, path = route::KV, operation_id = "kv_list", tag = "kv",
-    responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = ListResponse), ReadErrors))]
+    responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = KvListResponse), ReadErrors))]
 pub async fn list(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<ListQuery>,
+    query: web::Query<KvListParams>,
 ) -> Result<HttpResponse, ApiError> {
-    let ListQuery { prefix, after, limit, stale } = query.into_inner();
+    let KvListParams { prefix, after, limit, stale } = query.into_inner();
     let limit = limit.unwrap_or(DEFAULT_LIST_LIMIT);
     if limit == 0 || limit > MAX_LIST_LIMIT {
         let detail =
@@ -144,13 +146,13 @@ pub async fn list(
     let more = more || page_length < items.len();
     items.truncate(page_length);
     let items = items.into_iter().map(KvItem::from).collect();
-    chunked_body::json(&ListResponse { commit, revision, items, more }, &request)
+    chunked_body::json(&KvListResponse { commit, revision, items, more }, &request)
 }
 
 /// Returns the number of items that fit in [`MAX_PAGE_BYTES`], but at least one.
-fn page_length(items: &[KeyValue]) -> usize {
+fn page_length(items: &[VersionedKeyValue]) -> usize {
     let mut bytes = 0;
-    let fits = |item: &&KeyValue| {
+    let fits = |item: &&VersionedKeyValue| {
         bytes += item.key.len() + item.value.len();
         bytes <= MAX_PAGE_BYTES
     };
@@ -167,22 +169,22 @@ fn page_length(items: &[KeyValue]) -> usize {
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
     responses(
-        (status = 200, description = "Committed on a majority of the nodes", body = WriteResponse),
-        (status = 412, description = "`conflict`: the `If-Match` or `If-None-Match` precondition failed", body = Problem,
+        (status = 200, description = "Committed on a majority of the nodes", body = KvWriteResponse),
+        (status = 412, description = "`conflict`: the `If-Match` or `If-None-Match` precondition failed", body = ProblemDetails,
             content_type = "application/problem+json"),
         WriteErrors,
     ))]
 pub async fn put(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<PutQuery>,
-    value: body_limits::LargeBytes,
+    query: web::Query<KvPutParams>,
+    value: body_limits::LargeRawBody,
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_key(&request, &node.limits)?;
-    let PutQuery { expires_in_ms, if_present, if_mod_revision } = query.into_inner();
+    let KvPutParams { expires_in_ms, if_present, if_mod_revision } = query.into_inner();
     let conditions = [
-        if_present.map(|present| if present { Expectation::Present } else { Expectation::Absent }),
-        if_mod_revision.map(Expectation::ModRevision),
+        if_present.map(|present| if present { KvPrecondition::Present } else { KvPrecondition::Absent }),
+        if_mod_revision.map(KvPrecondition::ModRevision),
     ];
     let mut operations = parse_preconditions(&request, &key)?;
     let precondition_count = operations.len();
@@ -198,8 +200,8 @@ pub async fn put(
         ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries"),
     ),
     responses(
-        (status = 200, description = "Whether the key existed", body = WriteResponse),
-        (status = 412, description = "`conflict`: the `If-Match` or `If-None-Match` precondition failed", body = Problem,
+        (status = 200, description = "Whether the key existed", body = KvWriteResponse),
+        (status = 412, description = "`conflict`: the `If-Match` or `If-None-Match` precondition failed", body = ProblemDetails,
             content_type = "application/problem+json"),
         WriteErrors,
     ))]
@@ -220,18 +222,18 @@ pub async fn delete(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
         ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries"),
     ),
     responses(
-        (status = 200, description = "The new value", body = WriteResponse),
-        (status = 412, description = "`conflict`: the `If-Match` or `If-None-Match` precondition failed", body = Problem,
+        (status = 200, description = "The new value", body = KvWriteResponse),
+        (status = 412, description = "`conflict`: the `If-Match` or `If-None-Match` precondition failed", body = ProblemDetails,
             content_type = "application/problem+json"),
         WriteErrors,
     ))]
 pub async fn add(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<AddQuery>,
+    query: web::Query<KvIncrementParams>,
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_key(&request, &node.limits)?;
-    let AddQuery { add, floor } = query.into_inner();
+    let KvIncrementParams { add, floor } = query.into_inner();
     let mut operations = parse_preconditions(&request, &key)?;
     let precondition_count = operations.len();
     operations.push(KvOperation::Add { key, by: add, floor });
@@ -241,23 +243,23 @@ pub async fn add(
 /// Apply several operations atomically
 #[utoipa::path(post, path = route::KV, operation_id = "kv_batch", tag = "kv",
     params(("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries")),
-    request_body = Batch,
-    responses((status = 200, description = "The result of each operation", body = WriteResponse), WriteErrors))]
+    request_body = KvAtomicBatch,
+    responses((status = 200, description = "The result of each operation", body = KvWriteResponse), WriteErrors))]
 pub async fn batch(
     node: web::Data<Node>,
     request: HttpRequest,
-    batch: LargeJson<Batch>,
+    batch: LargeJsonBody<KvAtomicBatch>,
 ) -> Result<HttpResponse, ApiError> {
     write(&node, &request, parse_operations(batch.0.operations)?, 0).await
 }
 
 /// Converts the operations of a batch to their log representation.
-pub(super) fn parse_operations(operations: Vec<BatchOperation>) -> Result<Vec<KvOperation>, ApiError> {
+pub(super) fn parse_operations(operations: Vec<KvBatchOperation>) -> Result<Vec<KvOperation>, ApiError> {
     if operations.is_empty() || operations.len() > MAX_OPERATIONS {
         let detail = format!("a request must contain 1 to {MAX_OPERATIONS} operations, found {}", operations.len());
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    let operations = operations.into_iter().map(BatchOperation::into_operation).collect::<Result<Vec<_>, _>>();
+    let operations = operations.into_iter().map(KvBatchOperation::into_operation).collect::<Result<Vec<_>, _>>();
     operations.map_err(|detail| ApiError::new(ProblemCode::BadRequest, detail))
 }
 
@@ -265,18 +267,18 @@ pub(super) fn parse_operations(operations: Vec<BatchOperation>) -> Result<Vec<Kv
 ///
 /// The hash is identical on all nodes that have applied the same number of entries.
 #[utoipa::path(get, path = route::HASH, operation_id = "cluster_hash", tag = "cluster",
-    responses((status = 200, description = "The number of applied entries and the BLAKE3-256 hash", body = StateHash), HashErrors))]
+    responses((status = 200, description = "The number of applied entries and the BLAKE3-256 hash", body = StateHashResponse), HashErrors))]
 pub async fn hash(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
     let (commit, hash) = node.state_hash().await?;
     let hash = HEXLOWER.encode(&hash);
-    Ok(HttpResponse::Ok().json(StateHash { commit, hash }))
+    Ok(HttpResponse::Ok().json(StateHashResponse { commit, hash }))
 }
 
 /// Parses RFC 9110 preconditions: `If-None-Match: *` requires the key to be absent, and `If-Match: *` requires it to
 /// exist. Other values are rejected, because keys have no entity tags.
 fn parse_preconditions(request: &HttpRequest, key: &Bytes) -> Result<Vec<KvOperation>, ApiError> {
     let mut operations = Vec::new();
-    for (name, expect) in [(IF_NONE_MATCH, Expectation::Absent), (IF_MATCH, Expectation::Present)] {
+    for (name, expect) in [(IF_NONE_MATCH, KvPrecondition::Absent), (IF_MATCH, KvPrecondition::Present)] {
         match request.headers().get(&name).map(|value| value.as_bytes().trim_ascii()) {
             None => {}
             Some(b"*") => operations.push(KvOperation::Require { key: key.clone(), expect }),
@@ -302,7 +304,7 @@ async fn write(
 ) -> Result<HttpResponse, ApiError> {
     check_operations(&operations, &node.limits)?;
     let id = request_id(node, request)?;
-    let result = node.ledger.write(WriteCommand::kv(id, operations)).await?.answer;
+    let result = node.ledger.write(LedgerWriteCommand::kv(id, operations)).await?.answer;
     to_write_response(&result, id).map(|response| HttpResponse::Ok().json(response)).map_err(|mut problem| {
         let failed = result.kv().err().map_or(usize::MAX, |failed| failed.operation as usize);
         if problem.code == ProblemCode::Conflict && failed < precondition_count {
@@ -313,11 +315,11 @@ async fn write(
 }
 
 /// Converts a command result to the client's response, or to the error that rejected the write.
-pub(super) fn to_write_response(result: &CommandResult, id: RequestId) -> Result<WriteResponse, Problem> {
+pub(super) fn to_write_response(result: &CommandResult, id: RequestId) -> Result<KvWriteResponse, ProblemDetails> {
     let CommandResult { commit, revision, .. } = *result;
     match result.kv() {
-        Ok(results) => Ok(WriteResponse { commit, revision, results: results.to_vec() }),
-        Err(error) => Err(Problem { commit: Some(commit), revision: Some(revision), ..error.why.problem(id) }),
+        Ok(results) => Ok(KvWriteResponse { commit, revision, results: results.to_vec() }),
+        Err(error) => Err(ProblemDetails { commit: Some(commit), revision: Some(revision), ..error.why.problem(id) }),
     }
 }
 

@@ -3,7 +3,7 @@
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::membership::{MemberList, MembershipChangeRequest, MembershipChangeResponse, route};
 
-use super::body_limits::Json;
+use super::body_limits::SmallJsonBody;
 use super::error::ApiError;
 use super::openapi_errors::{CommonErrors, MembershipErrors};
 use crate::services::Node;
@@ -20,6 +20,9 @@ pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
 /// The response is sent once the change is complete and any new member has caught up.
 #[utoipa::path(post, path = route::MEMBERS, operation_id = "change_members", tag = "cluster", security(("admin_token" = [])),
     responses((status = 200, description = "The change is complete", body = MembershipChangeResponse), MembershipErrors))]
-pub async fn change(node: web::Data<Node>, change: Json<MembershipChangeRequest>) -> Result<HttpResponse, ApiError> {
+pub async fn change(
+    node: web::Data<Node>,
+    change: SmallJsonBody<MembershipChangeRequest>,
+) -> Result<HttpResponse, ApiError> {
     Ok(HttpResponse::Ok().json(node.membership.change(change.0).await?))
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::status::{NodeResources, NodeState, NodeStatus, RaftRole, WarningKind};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::status::{NodeResources, NodeState, NodeStatus, RaftRole, ResourceWarningKind};
 use prometheus::core::Collector;
 use prometheus::{Counter, Gauge, GaugeVec, Opts, Registry, TEXT_FORMAT, TextEncoder};
 
@@ -22,7 +22,8 @@ pub async fn metrics(
     request_metrics: web::Data<RequestMetrics>,
 ) -> Result<HttpResponse, ApiError> {
     let text = encode_metrics(&node.status().await?, &request_metrics, node.ledger.raft.sync_stats());
-    let text = text.map_err(|error| Problem::new(ProblemCode::Internal, format!("cannot encode metrics: {error}")))?;
+    let text =
+        text.map_err(|error| ProblemDetails::new(ProblemCode::Internal, format!("cannot encode metrics: {error}")))?;
     Ok(HttpResponse::Ok().content_type(TEXT_FORMAT).body(text))
 }
 
@@ -100,9 +101,11 @@ fn encode_metrics(
     gauge("image_cloud_certificate_end_seconds", expiry_help, seconds(certificate_ends_unix_ms))?;
     let warnings =
         GaugeVec::new(Opts::new("image_cloud_warning", "1 for each warning in `client status`."), &["about"])?;
-    for (topic, name) in
-        [(WarningKind::Ledger, "ledger"), (WarningKind::Disk, "disk"), (WarningKind::Certificate, "certificate")]
-    {
+    for (topic, name) in [
+        (ResourceWarningKind::Ledger, "ledger"),
+        (ResourceWarningKind::Disk, "disk"),
+        (ResourceWarningKind::Certificate, "certificate"),
+    ] {
         let is_active = status.warnings.iter().any(|warning| warning.about == topic);
         warnings.with_label_values(&[name]).set(f64::from(is_active));
     }

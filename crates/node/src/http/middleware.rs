@@ -1,6 +1,6 @@
 //! Middleware that runs on every request before routing.
 //!
-//! In order: fair scheduling, simulated failure, `HostInfo` and `RecoverySource` checks, the `x-leader` header, and the connection
+//! In order: fair scheduling, simulated failure, `HostMachineSpecs` and `DisasterRecoverySource` checks, the `x-leader` header, and the connection
 //! age limit. Authorization (`authorization.rs`) and load shedding run after routing.
 
 use std::net::{IpAddr, SocketAddr};
@@ -16,23 +16,23 @@ use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::now;
 
-use super::authorization::AccessPolicy;
+use super::authorization::HttpAccessPolicy;
 use super::error::{self, ApiError};
-use super::fairness::FairScheduler;
-use super::request_metrics::{RequestKind, RequestMetrics};
+use super::fairness::ConnectionYieldBudget;
+use super::request_metrics::{RequestMetricLabel, RequestMetrics};
 use super::{addresses, body_limits, server};
 use crate::services::Node;
 
 /// Runs all pre-routing steps in one middleware, because each actix-web middleware adds 1 to 2 µs per request.
 pub async fn pre_routing(
     node: web::Data<Node>,
-    access: web::Data<AccessPolicy>,
-    scheduler: web::Data<FairScheduler>,
+    access: web::Data<HttpAccessPolicy>,
+    scheduler: web::Data<ConnectionYieldBudget>,
     metrics: web::Data<RequestMetrics>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
-    let measurement = RequestKind::classify(&request).map(|kind| (kind, now(), metrics));
+    let measurement = RequestMetricLabel::classify(&request).map(|kind| (kind, now(), metrics));
     scheduler.maybe_yield(request.peer_addr()).await;
     let mut response = serve_unless_failed(&node, &access, request, next).await?;
     let leader = node.ledger.remote_leader_url().map(|leader| addresses::url_for_client(response.request(), leader));
@@ -56,7 +56,7 @@ pub async fn pre_routing(
 /// dropped. By then, the client has failed over to another node.
 async fn serve_unless_failed<B: MessageBody + 'static>(
     node: &web::Data<Node>,
-    access: &web::Data<AccessPolicy>,
+    access: &web::Data<HttpAccessPolicy>,
     request: ServiceRequest,
     next: Next<B>,
 ) -> Result<ServiceResponse<EitherBody<B>>, Error> {
@@ -91,12 +91,12 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
     }
 }
 
-/// Rejects requests addressed to another cluster, requests with an unknown `HostInfo` (DNS rebinding), and cross-origin
+/// Rejects requests addressed to another cluster, requests with an unknown `HostMachineSpecs` (DNS rebinding), and cross-origin
 /// requests with an unsafe method (CSRF).
 pub(super) fn check_host_and_origin(
     local_addr: SocketAddr,
     is_known_name: impl Fn(&str) -> bool,
-    access: &AccessPolicy,
+    access: &HttpAccessPolicy,
     request: &HttpRequest,
 ) -> Result<(), ApiError> {
     let header = |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok());
@@ -108,7 +108,7 @@ pub(super) fn check_host_and_origin(
         return Err(ApiError::new(ProblemCode::WrongCluster, detail));
     }
     let host = header(HOST).unwrap_or_default();
-    // HTTP/1.0 requests may omit `HostInfo`. DNS rebinding requires a browser, which always sends it.
+    // HTTP/1.0 requests may omit `HostMachineSpecs`. DNS rebinding requires a browser, which always sends it.
     let is_known_name =
         |name: &str| is_known_name(name) || access.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
     if request.headers().contains_key(HOST) && !is_allowed_host(host, local_addr.ip(), is_known_name) {
@@ -143,7 +143,7 @@ pub async fn shed_writes(
     Ok(request.error_response(ApiError::from(problem)))
 }
 
-/// Whether a `HostInfo` header, ignoring its port, is this node's IP address, loopback or a known name. A node bound to the
+/// Whether a `HostMachineSpecs` header, ignoring its port, is this node's IP address, loopback or a known name. A node bound to the
 /// wildcard address accepts any IP address, because only names can be rebound.
 fn is_allowed_host(host: &str, local_ip: IpAddr, is_known_name: impl Fn(&str) -> bool) -> bool {
     let name = strip_port(host);

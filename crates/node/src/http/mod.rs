@@ -43,11 +43,11 @@ use std::time::Duration;
 use actix_web::middleware::from_fn;
 use actix_web::{App, web};
 
-pub use admin_token::TokenFile;
-pub use authorization::AccessPolicy;
-pub use chunked_body::MemoryGuard;
+pub use admin_token::AdminTokenFile;
+pub use authorization::HttpAccessPolicy;
+pub use chunked_body::MemoryReservationGuard;
 pub use openapi::openapi_json;
-pub use server::Server;
+pub use server::RunningHttpServer;
 pub use share_page::serve_share_links;
 pub use standby::{StandbyState, serve_standby};
 pub use tls::{ServerCertificate, server_config};
@@ -59,13 +59,13 @@ use crate::services::Node;
 /// A bound socket and its server settings.
 pub struct HttpListener {
     pub listener: TcpListener,
-    pub settings: ServerSettings,
+    pub settings: HttpServerSettings,
 }
 
 /// Settings of the HTTP server.
 #[derive(Clone, Debug)]
-pub struct ServerSettings {
-    pub access: AccessPolicy,
+pub struct HttpServerSettings {
+    pub access: HttpAccessPolicy,
     /// TLS configuration. `None` serves plain HTTP.
     pub tls: Option<rustls::ServerConfig>,
     /// Maximum number of concurrent connections. Further connections wait in the accept queue.
@@ -75,19 +75,19 @@ pub struct ServerSettings {
 }
 
 /// Starts one HTTP server per listener. Each runs until it is stopped. Must be called inside an actor system.
-pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> std::io::Result<Vec<Server>> {
+pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> std::io::Result<Vec<RunningHttpServer>> {
     let node_data = web::Data::from(node);
-    let watch_slots = web::Data::new(watch::WatchSlots::default());
-    let body_budget = web::Data::new(body_limits::BodyBudget::default());
+    let watch_slots = web::Data::new(watch::WatcherLimiter::default());
+    let body_budget = web::Data::new(body_limits::BodyMemoryBudget::default());
     let backup_limiter = web::Data::new(backup::BackupLimiter::default());
-    let relays = web::Data::new(relay::Relays::default());
+    let relays = web::Data::new(relay::RelayState::default());
     let request_metrics = web::Data::new(request_metrics::RequestMetrics::new().map_err(std::io::Error::other)?);
     let limits = node_data.limits;
     // The content type of a body is ignored here and in `body::Json`.
     let json_config = web::JsonConfig::default().limit(limits.json_bytes()).content_type_required(false);
     let json_config = json_config.error_handler(error::json_error);
     let start_server = |HttpListener { listener, settings }: HttpListener| {
-        let ServerSettings { access, tls, connections, connection_time } = settings;
+        let HttpServerSettings { access, tls, connections, connection_time } = settings;
         let access = web::Data::new(access);
         let (node_data, watch_slots, body_budget) = (node_data.clone(), watch_slots.clone(), body_budget.clone());
         let (backup_limiter, relays, json_config) = (backup_limiter.clone(), relays.clone(), json_config.clone());
@@ -96,7 +96,7 @@ pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> s
             // Runs once per server thread.
             scheduling::set_batch_scheduling();
             App::new()
-                .app_data(web::Data::new(fairness::FairScheduler::default()))
+                .app_data(web::Data::new(fairness::ConnectionYieldBudget::default()))
                 .app_data(node_data.clone())
                 .app_data(access.clone())
                 .app_data(watch_slots.clone())
@@ -110,7 +110,12 @@ pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> s
                 .wrap(from_fn(middleware::pre_routing))
                 .configure(|config| routes::register(config, &access))
         };
-        Server::start(listener, tls, &server::ServerLimits { threads, connections, connection_time }, app)
+        RunningHttpServer::start(
+            listener,
+            tls,
+            &server::HttpServerLimits { threads, connections, connection_time },
+            app,
+        )
     };
     listeners.into_iter().map(start_server).collect()
 }

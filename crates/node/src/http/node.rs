@@ -5,43 +5,43 @@ use std::time::Duration;
 use actix_web::http::header::{ACCEPT, USER_AGENT};
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::{Event, EventKind};
-use image_cloud_base::protocol::job::{Announcement, EncryptionResponse, route};
-use image_cloud_base::protocol::network_faults::LinkFault;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::state_sync::FailCommand;
-use image_cloud_base::protocol::status::{NodeState, NodeStatus, StandbyResponse};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
+use image_cloud_base::protocol::status::{NodeControlResponse, NodeState, NodeStatus};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::body_limits::{Json, SmallBytes};
+use super::body_limits::{SmallJsonBody, SmallRawBody};
 use super::error::ApiError;
 use super::openapi_errors::{CommandErrors, CommonErrors, QueryErrors, ReadinessErrors};
 use super::{addresses, auth};
 use crate::services::{Node, ReadinessKind};
-use crate::state::SharedState;
+use crate::state::SharedNodeState;
 
 /// Announce image jobs
 ///
 /// Every node responds with its load. The coordinator also names the node assigned to each job. An announcement can
 /// contain up to 256 jobs.
 #[utoipa::path(post, path = route::ANNOUNCEMENTS, operation_id = "announce", tag = "images",
-    request_body = Announcement,
+    request_body = JobAnnouncementBatch,
     responses((status = 200, description = "One response per job, in request order", body = [EncryptionResponse]), CommandErrors))]
 pub async fn announcements(
     node: web::Data<Node>,
     request: HttpRequest,
-    body: SmallBytes,
+    body: SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
     if let Some(claim) = auth::parse_claim(&request)? {
         auth::check_body(&claim, &body.0)?;
     }
-    let announcement: Announcement = auth::parse_json(&body.0)?;
-    if announcement.requests.len() > Announcement::MAX_REQUESTS {
+    let announcement: JobAnnouncementBatch = auth::parse_json(&body.0)?;
+    if announcement.requests.len() > JobAnnouncementBatch::MAX_REQUESTS {
         let detail = format!(
             "the announcement contains {} requests, which exceeds the limit of {}",
             announcement.requests.len(),
-            Announcement::MAX_REQUESTS
+            JobAnnouncementBatch::MAX_REQUESTS
         );
         return Err(ApiError::new(ProblemCode::TooLarge, detail));
     }
@@ -64,7 +64,7 @@ pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct EventsQuery {
+pub struct NodeEventsParams {
     /// Return events starting at this sequence number.
     #[serde(default)]
     pub since: u64,
@@ -72,12 +72,12 @@ pub struct EventsQuery {
 
 /// List the node's recent events
 #[utoipa::path(get, path = route::EVENTS, operation_id = "events", tag = "node",
-    responses((status = 200, description = "Up to 1,024 recent events, oldest first", body = [Event]), QueryErrors))]
-pub async fn events(node: web::Data<Node>, request: HttpRequest, query: web::Query<EventsQuery>) -> HttpResponse {
+    responses((status = 200, description = "Up to 1,024 recent events, oldest first", body = [NodeEvent]), QueryErrors))]
+pub async fn events(node: web::Data<Node>, request: HttpRequest, query: web::Query<NodeEventsParams>) -> HttpResponse {
     events_response(&node.shared, &request, &query)
 }
 
-pub fn events_response(shared: &SharedState, request: &HttpRequest, query: &EventsQuery) -> HttpResponse {
+pub fn events_response(shared: &SharedNodeState, request: &HttpRequest, query: &NodeEventsParams) -> HttpResponse {
     let mut events = shared.events.since(query.since);
     if is_legacy_client(request) {
         events.retain(|event| is_legacy_event(&event.what));
@@ -95,19 +95,19 @@ fn is_legacy_client(request: &HttpRequest) -> bool {
         && headers.get(ACCEPT).is_some_and(|accept| accept == "*/*")
 }
 
-fn is_legacy_event(kind: &EventKind) -> bool {
+fn is_legacy_event(kind: &NodeEventKind) -> bool {
     matches!(
         kind,
-        EventKind::StateChanged { .. }
-            | EventKind::Suspected { .. }
-            | EventKind::Elected(_)
-            | EventKind::CoordinatorKnown { .. }
-            | EventKind::HandedOver { .. }
-            | EventKind::CampaignRefused { .. }
-            | EventKind::HandOverRefused { .. }
-            | EventKind::Recovered { .. }
-            | EventKind::LinkFaults { .. }
-            | EventKind::Alarm { .. }
+        NodeEventKind::StateChanged { .. }
+            | NodeEventKind::Suspected { .. }
+            | NodeEventKind::Elected(_)
+            | NodeEventKind::CoordinatorKnown { .. }
+            | NodeEventKind::HandedOver { .. }
+            | NodeEventKind::CampaignRefused { .. }
+            | NodeEventKind::HandOverRefused { .. }
+            | NodeEventKind::Recovered { .. }
+            | NodeEventKind::LinkFaults { .. }
+            | NodeEventKind::Alarm { .. }
     )
 }
 
@@ -122,11 +122,14 @@ pub async fn elections(node: web::Data<Node>) -> HttpResponse {
 ///
 /// The node ignores all communication for the given duration and then recovers.
 #[utoipa::path(post, path = route::FAIL, operation_id = "node_fail", tag = "node", security(("admin_token" = [])),
-    responses((status = 202, description = "The failure has started", body = FailCommand), CommandErrors))]
-pub async fn fail(node: web::Data<Node>, command: Json<FailCommand>) -> Result<HttpResponse, ApiError> {
+    responses((status = 202, description = "The failure has started", body = SimulateFailureRequest), CommandErrors))]
+pub async fn fail(
+    node: web::Data<Node>,
+    command: SmallJsonBody<SimulateFailureRequest>,
+) -> Result<HttpResponse, ApiError> {
     let command = command.0;
     let duration_ms = command.duration_ms;
-    let max_ms = FailCommand::MAX_DURATION.as_millis() as u64;
+    let max_ms = SimulateFailureRequest::MAX_DURATION.as_millis() as u64;
     if duration_ms == 0 || duration_ms > max_ms {
         let detail = format!("duration_ms must be between 1 and {max_ms}, found {duration_ms}");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
@@ -140,29 +143,29 @@ pub async fn fail(node: web::Data<Node>, command: Json<FailCommand>) -> Result<H
 /// The node transfers leadership if it is the leader, finishes its jobs and enters standby. The process keeps running,
 /// but stays out of the cluster until it is restarted.
 #[utoipa::path(post, path = route::SHUTDOWN, operation_id = "node_shutdown", tag = "node", security(("admin_token" = [])),
-    responses((status = 202, description = "Shutdown has started, or the node is already in standby", body = StandbyResponse), CommonErrors))]
+    responses((status = 202, description = "Shutdown has started, or the node is already in standby", body = NodeControlResponse), CommonErrors))]
 pub async fn shutdown(node: web::Data<Node>) -> HttpResponse {
     node.stand_by.notify_one();
-    HttpResponse::Accepted().json(StandbyResponse { node: node.shared.node(), stood_by: false })
+    HttpResponse::Accepted().json(NodeControlResponse { node: node.shared.node(), stood_by: false })
 }
 
 /// Restart a node that is in standby
 ///
 /// The node catches up with its peers and becomes Active. Has no effect on a node that is already running.
 #[utoipa::path(post, path = route::RESTART, operation_id = "node_restart", tag = "node", security(("admin_token" = [])),
-    responses((status = 202, description = "The node is running or about to start", body = StandbyResponse), ReadinessErrors))]
+    responses((status = 202, description = "The node is running or about to start", body = NodeControlResponse), ReadinessErrors))]
 pub async fn restart(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
     let id = node.shared.node();
     if node.status().await?.state == NodeState::Stopping {
         let detail = format!("node {id} is still shutting down; hint: retry once it is in standby");
-        return Err(Problem::new(ProblemCode::NotActive, detail).retry_after(1000).into());
+        return Err(ProblemDetails::new(ProblemCode::NotActive, detail).retry_after(1000).into());
     }
-    Ok(HttpResponse::Accepted().json(StandbyResponse { node: id, stood_by: false }))
+    Ok(HttpResponse::Accepted().json(NodeControlResponse { node: id, stood_by: false }))
 }
 
 /// List the node's injected link faults
 #[utoipa::path(get, path = route::FAULTS, operation_id = "faults", tag = "node",
-    responses((status = 200, description = "The active link faults", body = [LinkFault]), CommonErrors))]
+    responses((status = 200, description = "The active link faults", body = [NetworkLinkFault]), CommonErrors))]
 pub async fn faults(node: web::Data<Node>) -> HttpResponse {
     HttpResponse::Ok().json(node.faults.active_faults())
 }
@@ -171,8 +174,11 @@ pub async fn faults(node: web::Data<Node>) -> HttpResponse {
 ///
 /// Replaces the current list. An empty list clears all faults.
 #[utoipa::path(post, path = route::FAULTS, operation_id = "set_faults", tag = "node", security(("admin_token" = [])),
-    responses((status = 200, description = "The link faults now active", body = [LinkFault]), CommandErrors))]
-pub async fn set_faults(node: web::Data<Node>, faults: Json<Vec<LinkFault>>) -> Result<HttpResponse, ApiError> {
+    responses((status = 200, description = "The link faults now active", body = [NetworkLinkFault]), CommandErrors))]
+pub async fn set_faults(
+    node: web::Data<Node>,
+    faults: SmallJsonBody<Vec<NetworkLinkFault>>,
+) -> Result<HttpResponse, ApiError> {
     node.set_faults(&faults.0)?;
     Ok(HttpResponse::Ok().json(node.faults.active_faults()))
 }
@@ -188,7 +194,7 @@ pub async fn livez() -> &'static str {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct ReadinessQuery {
+pub struct ReadinessParams {
     /// With `store`, also checks that the node can serve reads, writes and image views.
     #[serde(rename = "for", default)]
     #[param(inline)]
@@ -199,9 +205,9 @@ pub struct ReadinessQuery {
 ///
 /// Succeeds if the node accepts jobs. With `for=store`, the node must also be able to serve reads, writes and views,
 /// all of which require contact with a coordinator.
-#[utoipa::path(get, path = route::READYZ, operation_id = "readyz", tag = "health", security(()), params(ReadinessQuery),
+#[utoipa::path(get, path = route::READYZ, operation_id = "readyz", tag = "health", security(()), params(ReadinessParams),
     responses((status = 200, description = "The node is ready", body = String, content_type = "text/plain; charset=utf-8"), ReadinessErrors))]
-pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessQuery>) -> Result<&'static str, ApiError> {
+pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessParams>) -> Result<&'static str, ApiError> {
     node.check_ready(query.need)?;
     Ok("ready\n")
 }

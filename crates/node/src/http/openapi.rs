@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 use actix_web::http::header::{CACHE_CONTROL, ETag, EntityTag, Header as _, IfNoneMatch};
 use actix_web::{HttpRequest, HttpResponse};
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::WatchEvent;
-use image_cloud_base::protocol::problem::Problem;
+use image_cloud_base::protocol::kv::KvWatchEvent;
+use image_cloud_base::protocol::problem::ProblemDetails;
 use utoipa::openapi::OpenApi as Description;
 use utoipa::openapi::security::{ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::{Modify, OpenApi};
@@ -36,7 +36,7 @@ use super::{
         node::elections, node::status, node::events, node::faults, node::set_faults, node::fail,
         node::shutdown, node::restart, document, metrics::metrics, node::livez, node::readyz,
     ),
-    components(schemas(Problem, WatchEvent)),
+    components(schemas(ProblemDetails, KvWatchEvent)),
     security((), ("admin_token" = [])),
     tags(
         (name = "kv", description = "The key-value store"),
@@ -76,15 +76,15 @@ pub fn openapi_json() -> String {
     ApiDoc::openapi().to_pretty_json().expect("the OpenAPI document is serializable")
 }
 
-struct RenderedDocument {
+struct RenderedOpenApiSpec {
     json: String,
     etag: EntityTag,
 }
 
-static RENDERED: LazyLock<RenderedDocument> = LazyLock::new(|| {
+static RENDERED: LazyLock<RenderedOpenApiSpec> = LazyLock::new(|| {
     let json = openapi_json();
     let etag = EntityTag::new_strong(blake3::hash(json.as_bytes()).to_hex()[..32].to_owned());
-    RenderedDocument { json, etag }
+    RenderedOpenApiSpec { json, etag }
 });
 
 /// Get this OpenAPI document
@@ -99,7 +99,7 @@ static RENDERED: LazyLock<RenderedDocument> = LazyLock::new(|| {
         CommonErrors,
     ))]
 pub async fn document(request: HttpRequest) -> HttpResponse {
-    let RenderedDocument { json, etag } = &*RENDERED;
+    let RenderedOpenApiSpec { json, etag } = &*RENDERED;
     let is_cached = match IfNoneMatch::parse(&request) {
         Ok(IfNoneMatch::Any) => true,
         Ok(IfNoneMatch::Items(etags)) => etags.iter().any(|etags| etags.weak_eq(etag)),

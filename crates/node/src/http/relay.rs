@@ -19,7 +19,7 @@ use futures::{Stream, StreamExt, stream};
 use image_cloud_base::id::{RequestId, UserId};
 use image_cloud_base::protocol::inbox::{InboxItemKind, InboxItemState, RELAY_WAIT_TIMEOUT_MS, route};
 use image_cloud_base::protocol::job;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
@@ -52,39 +52,39 @@ const CHANNEL_CAPACITY: usize = 8;
 
 /// The relay state of this node.
 #[derive(Default)]
-pub struct Relays {
-    table: Mutex<RelayTable>,
+pub struct RelayState {
+    table: Mutex<RelayConnectionTable>,
     /// Notified when an owner connection is registered.
     owner_connected: Notify,
 }
 
 #[derive(Default)]
-struct RelayTable {
-    waiting: HashMap<UserId, WaitingOwner>,
+struct RelayConnectionTable {
+    waiting: HashMap<UserId, WaitingRelayConnection>,
     /// Number of active relays per recipient.
     active: HashMap<UserId, usize>,
 }
 
 /// An owner connection that is waiting for a recipient. One of the channels closes when the owner disconnects.
-struct WaitingOwner {
+struct WaitingRelayConnection {
     since: MonotonicTime,
     from_owner: mpsc::Receiver<Bytes>,
     to_owner: mpsc::Sender<Bytes>,
 }
 
-impl WaitingOwner {
+impl WaitingRelayConnection {
     fn is_open(&self) -> bool {
         !self.to_owner.is_closed() && !self.from_owner.is_closed()
     }
 }
 
-impl Relays {
-    fn table(&self) -> MutexGuard<'_, RelayTable> {
+impl RelayState {
+    fn table(&self) -> MutexGuard<'_, RelayConnectionTable> {
         self.table.lock()
     }
 
     /// Registers a waiting owner connection, replacing any earlier one of the same user.
-    fn register_owner(&self, user: UserId, connection: WaitingOwner) -> Result<(), ApiError> {
+    fn register_owner(&self, user: UserId, connection: WaitingRelayConnection) -> Result<(), ApiError> {
         let waiting = &mut self.table().waiting;
         let max_age = 2 * Duration::from_millis(RELAY_WAIT_TIMEOUT_MS);
         waiting.retain(|_, connection| connection.is_open() && now().since(connection.since) < max_age);
@@ -97,12 +97,12 @@ impl Relays {
     }
 
     /// Takes the waiting connection of `user`, waiting up to [`OWNER_WAIT_TIMEOUT`] for one.
-    async fn take_owner(&self, user: UserId) -> Option<WaitingOwner> {
+    async fn take_owner(&self, user: UserId) -> Option<WaitingRelayConnection> {
         let acquire = async {
             loop {
                 let owner_connected = self.owner_connected.notified();
                 let connection = self.table().waiting.remove(&user);
-                match connection.filter(WaitingOwner::is_open) {
+                match connection.filter(WaitingRelayConnection::is_open) {
                     Some(connection) => return connection,
                     None => owner_connected.await,
                 }
@@ -125,12 +125,12 @@ impl Relays {
 
 fn overloaded_error() -> ApiError {
     let detail = "too many relay connections on this node; hint: retry later";
-    Problem::new(ProblemCode::Overloaded, detail).retry_after(1000).into()
+    ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(1000).into()
 }
 
 /// A recipient's relay slot, released on drop.
 struct RelaySlot {
-    relays: Arc<Relays>,
+    relays: Arc<RelayState>,
     user: UserId,
 }
 
@@ -147,7 +147,7 @@ impl Drop for RelaySlot {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct RelayQuery {
+pub struct RelayParams {
     /// Number of the offer whose owner to connect to. If omitted, the caller waits for an incoming connection.
     letter: Option<u64>,
 }
@@ -160,7 +160,7 @@ pub struct RelayQuery {
     params(
         ("idempotency-key" = RequestId, Header, description = "Unique ID of this request"),
         ("upgrade" = String, Header, description = "Must be `websocket`, although no WebSocket frames are used"),
-        RelayQuery,
+        RelayParams,
     ),
     security(("signature" = [])),
     responses((status = 101, description = "Upgraded: data sent by either side is forwarded to the other", headers(
@@ -168,9 +168,9 @@ pub struct RelayQuery {
     )), RelayErrors))]
 pub async fn joint(
     node: web::Data<Node>,
-    relays: web::Data<Relays>,
+    relays: web::Data<RelayState>,
     request: HttpRequest,
-    query: web::Query<RelayQuery>,
+    query: web::Query<RelayParams>,
     payload: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
     let relays = relays.into_inner();
@@ -181,7 +181,7 @@ pub async fn joint(
 
 async fn open_relay(
     node: &web::Data<Node>,
-    relays: &Arc<Relays>,
+    relays: &Arc<RelayState>,
     request: &HttpRequest,
     offer_number: Option<u64>,
     payload: web::Payload,
@@ -200,7 +200,7 @@ async fn open_relay(
     let Some(number) = offer_number else {
         let (to_recipient, from_owner) = mpsc::channel(CHANNEL_CAPACITY);
         let (to_owner, from_recipient) = mpsc::channel(CHANNEL_CAPACITY);
-        relays.register_owner(signer.user, WaitingOwner { since: now(), from_owner, to_owner })?;
+        relays.register_owner(signer.user, WaitingRelayConnection { since: now(), from_owner, to_owner })?;
         rt::spawn(forward(payload, to_recipient));
         let body = stream::unfold(from_recipient, |mut receiver: mpsc::Receiver<Bytes>| async {
             receiver.recv().await.map(|chunk| (Ok::<_, Infallible>(chunk), receiver))

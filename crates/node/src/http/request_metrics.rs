@@ -13,7 +13,7 @@ const LATENCY_BUCKETS: [f64; 11] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0
 
 /// The value of the `kind` metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestKind {
+pub enum RequestMetricLabel {
     Read,
     Write,
     /// A view, or another change to an image's rights.
@@ -22,25 +22,29 @@ pub enum RequestKind {
     Image,
 }
 
-const KIND_LABELS: [(RequestKind, &str); 4] = [
-    (RequestKind::Read, "read"),
-    (RequestKind::Write, "write"),
-    (RequestKind::Rights, "rights"),
-    (RequestKind::Image, "image"),
+const KIND_LABELS: [(RequestMetricLabel, &str); 4] = [
+    (RequestMetricLabel::Read, "read"),
+    (RequestMetricLabel::Write, "write"),
+    (RequestMetricLabel::Rights, "rights"),
+    (RequestMetricLabel::Image, "image"),
 ];
 
 const RESULT_LABELS: [&str; 3] = ["done", "refused", "failed"];
 
-impl RequestKind {
+impl RequestMetricLabel {
     /// Returns the kind of a request, or `None` if it is not measured.
-    pub fn classify(request: &ServiceRequest) -> Option<RequestKind> {
+    pub fn classify(request: &ServiceRequest) -> Option<RequestMetricLabel> {
         let path = request.match_info().as_str();
         if path.starts_with(kv::route::KV) {
-            return Some(if request.method() == Method::GET { RequestKind::Read } else { RequestKind::Write });
+            return Some(if request.method() == Method::GET {
+                RequestMetricLabel::Read
+            } else {
+                RequestMetricLabel::Write
+            });
         }
         match path {
-            sharing::route::RIGHTS => Some(RequestKind::Rights),
-            job::route::SEAL | job::route::LABEL => Some(RequestKind::Image),
+            sharing::route::RIGHTS => Some(RequestMetricLabel::Rights),
+            job::route::SEAL | job::route::LABEL => Some(RequestMetricLabel::Image),
             _ => None,
         }
     }
@@ -63,7 +67,7 @@ impl RequestMetrics {
         let latency = HistogramVec::new(latency.buckets(LATENCY_BUCKETS.to_vec()), &["kind"])?;
         let results = Opts::new("image_cloud_requests_total", "Number of requests by result: 2xx, 4xx or 5xx.");
         let results = IntCounterVec::new(results, &["kind", "result"])?;
-        let handles_for = |(_, kind): &(RequestKind, &str)| {
+        let handles_for = |(_, kind): &(RequestMetricLabel, &str)| {
             let counters = RESULT_LABELS.map(|result| results.with_label_values(&[*kind, result]));
             (latency.with_label_values(&[*kind]), counters)
         };
@@ -71,7 +75,7 @@ impl RequestMetrics {
         Ok(RequestMetrics { latency, results, by_kind })
     }
 
-    pub fn record(&self, kind: RequestKind, elapsed: Duration, status: StatusCode) {
+    pub fn record(&self, kind: RequestMetricLabel, elapsed: Duration, status: StatusCode) {
         let Some((latency, results)) = self.by_kind.get(kind as usize) else { return };
         latency.observe(elapsed.as_secs_f64());
         results[if status.is_server_error() { 2 } else { usize::from(status.is_client_error()) }].inc();

@@ -4,7 +4,8 @@
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::protocol::sharing::{
-    HeaderRequest, HeaderResponse, ImageList, RightsInfo, RightsInfoRequest, RightsRequest, RightsResponse, route,
+    ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest, OwnedImageList, RightsInfo,
+    SealedImageHeaderRequest, SealedImageHeaderResponse, route,
 };
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -18,7 +19,7 @@ use crate::services::Node;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct ImagesQuery {
+pub struct ListImagesParams {
     /// Return only images after this ID.
     after: Option<ImageId>,
 }
@@ -29,14 +30,15 @@ pub struct ImagesQuery {
 /// record of the image, repeating a request ID returns the same response without using another view.
 #[utoipa::path(post, path = route::RIGHTS, operation_id = "images_rights", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
-    request_body = RightsRequest, security(("signature" = [])),
-    responses((status = 200, description = "Committed on a majority of the nodes", body = RightsResponse), SignedWriteErrors))]
+    request_body = ImageRightsActionRequest, security(("signature" = [])),
+    responses((status = 200, description = "Committed on a majority of the nodes", body = ImageRightsActionResponse), SignedWriteErrors))]
 pub async fn rights(
     node: web::Data<Node>,
     request: HttpRequest,
-    body: body_limits::SmallBytes,
+    body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let (signer, RightsRequest { header, action }) = auth::parse_signed_command(&node, &request, &body).await?;
+    let (signer, ImageRightsActionRequest { header, action }) =
+        auth::parse_signed_command(&node, &request, &body).await?;
     json(&node.rights.apply_action(auth::decode_signed_header(signer, &header)?, action).await?, &request)
 }
 
@@ -45,14 +47,14 @@ pub async fn rights(
 /// Does not use a view. The owner also sees every user's permissions and the audit chain.
 #[utoipa::path(post, path = route::RIGHTS_INFO, operation_id = "images_look", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
-    request_body = RightsInfoRequest, security(("signature" = [])),
+    request_body = ImageRightsLookupRequest, security(("signature" = [])),
     responses((status = 200, description = "The caller's permissions", body = RightsInfo), SignedReadErrors))]
 pub async fn look(
     node: web::Data<Node>,
     request: HttpRequest,
-    body: body_limits::SmallBytes,
+    body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let (signer, RightsInfoRequest { header, after }) = auth::parse_signed_query(&node, &request, &body).await?;
+    let (signer, ImageRightsLookupRequest { header, after }) = auth::parse_signed_query(&node, &request, &body).await?;
     json(&node.rights.rights_info(auth::decode_signed_header(signer, &header)?, after).await?, &request)
 }
 
@@ -62,11 +64,11 @@ pub async fn look(
 #[utoipa::path(get, path = route::IMAGES, operation_id = "images_list", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
     security(("signature" = [])),
-    responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = ImageList), SignedReadErrors))]
+    responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = OwnedImageList), SignedReadErrors))]
 pub async fn images(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<ImagesQuery>,
+    query: web::Query<ListImagesParams>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = auth::authenticate_read(&node, &request).await?;
     json(&node.rights.images(signer, query.after).await?, &request)
@@ -78,13 +80,13 @@ pub async fn images(
 /// the node generates the nonce.
 #[utoipa::path(post, path = route::HEADER, operation_id = "images_header", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
-    request_body = HeaderRequest, security(("signature" = [])),
-    responses((status = 200, description = "The image header", body = HeaderResponse), SignedReadErrors))]
+    request_body = SealedImageHeaderRequest, security(("signature" = [])),
+    responses((status = 200, description = "The image header", body = SealedImageHeaderResponse), SignedReadErrors))]
 pub async fn header(
     node: web::Data<Node>,
     request: HttpRequest,
-    body: body_limits::SmallBytes,
+    body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let (signer, header_request) = auth::parse_signed_query::<HeaderRequest>(&node, &request, &body).await?;
+    let (signer, header_request) = auth::parse_signed_query::<SealedImageHeaderRequest>(&node, &request, &body).await?;
     json(&node.rights.create_header(signer, header_request)?, &request)
 }

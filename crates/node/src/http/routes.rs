@@ -11,7 +11,7 @@ use actix_web::{FromRequest, Handler, HttpRequest, Responder, Route, web};
 use image_cloud_base::protocol::kv::route::KV;
 use utoipa::openapi::HttpMethod;
 
-use super::authorization::{AccessPolicy, RequiredAuth, Verifier};
+use super::authorization::{HttpAccessPolicy, RequiredAuth, SignatureCheckStage};
 use super::{
     backup, blobs, bulk, error, images, inbox, kv, log_tail, members, metrics, middleware, node, openapi, relay,
     rights, share_links, upgrade, users, watch,
@@ -23,7 +23,7 @@ pub struct ApiRoute {
     pub path: String,
     pub method: HttpMethod,
     pub auth: RequiredAuth,
-    verifier: Verifier,
+    verifier: SignatureCheckStage,
     route: Route,
 }
 
@@ -41,13 +41,13 @@ pub fn all() -> Vec<ApiRoute> {
         user_or_admin(endpoint::<node::__path_announcements, _, _>(node::announcements)),
         public(endpoint::<users::__path_identity, _, _>(users::identity)),
         user_or_admin(endpoint::<users::__path_list, _, _>(users::list)),
-        signed(endpoint::<users::__path_register, _, _>(users::register)).verified_by(Verifier::Handler),
-        signed(endpoint::<users::__path_rotate, _, _>(users::rotate)).verified_by(Verifier::Ledger),
+        signed(endpoint::<users::__path_register, _, _>(users::register)).verified_by(SignatureCheckStage::Handler),
+        signed(endpoint::<users::__path_rotate, _, _>(users::rotate)).verified_by(SignatureCheckStage::Ledger),
         admin_only(endpoint::<users::__path_invite, _, _>(users::invite)),
         admin_only(endpoint::<users::__path_expel, _, _>(users::expel)),
         admin_only(endpoint::<users::__path_reset, _, _>(users::reset)),
         signed(endpoint::<rights::__path_images, _, _>(rights::images)),
-        signed(endpoint::<rights::__path_rights, _, _>(rights::rights)).verified_by(Verifier::Ledger),
+        signed(endpoint::<rights::__path_rights, _, _>(rights::rights)).verified_by(SignatureCheckStage::Ledger),
         signed(endpoint::<rights::__path_look, _, _>(rights::look)),
         signed(endpoint::<rights::__path_header, _, _>(rights::header)),
         signed(endpoint::<inbox::__path_list, _, _>(inbox::list)),
@@ -94,7 +94,7 @@ where
         path: D::path(),
         method,
         auth: RequiredAuth::TokenIfRemote,
-        verifier: Verifier::Middleware,
+        verifier: SignatureCheckStage::Middleware,
         route: Route::new().to(handler),
     }
 }
@@ -120,7 +120,7 @@ fn signed(route: ApiRoute) -> ApiRoute {
 }
 
 impl ApiRoute {
-    fn verified_by(self, verifier: Verifier) -> ApiRoute {
+    fn verified_by(self, verifier: SignatureCheckStage) -> ApiRoute {
         ApiRoute { verifier, ..self }
     }
 
@@ -132,7 +132,7 @@ impl ApiRoute {
         }
     }
 
-    fn into_route(self, access: &AccessPolicy) -> Route {
+    fn into_route(self, access: &HttpAccessPolicy) -> Route {
         let methods = self.methods();
         let is_kv_write = self.path.starts_with(KV) && !to_actix_method(&self.method).is_safe();
         let route = self.route.guard(move |context: &GuardContext<'_>| methods.contains(&context.head().method));
@@ -142,11 +142,11 @@ impl ApiRoute {
 }
 
 /// Registers all routes and the fallback for unknown paths. An unsupported method is rejected with an `Allow` header.
-pub fn register(config: &mut web::ServiceConfig, access: &AccessPolicy) {
+pub fn register(config: &mut web::ServiceConfig, access: &HttpAccessPolicy) {
     config.default_service(access.protect(
         web::to(error::not_found),
         RequiredAuth::TokenIfRemote,
-        Verifier::Middleware,
+        SignatureCheckStage::Middleware,
     ));
     let mut routes = all().into_iter().peekable();
     while let Some(first) = routes.next() {
@@ -160,7 +160,7 @@ pub fn register(config: &mut web::ServiceConfig, access: &AccessPolicy) {
             let allowed = allowed.clone();
             async { error::method_not_allowed(request).await.customize().insert_header(allowed) }
         };
-        let fallback = access.protect(web::to(fallback), auth, Verifier::Middleware);
+        let fallback = access.protect(web::to(fallback), auth, SignatureCheckStage::Middleware);
         // Keys may contain slashes.
         let resource = web::resource(path.replace("{key}", "{key:.*}")).default_service(fallback);
         config.service(

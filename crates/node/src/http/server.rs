@@ -38,27 +38,27 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running server. Shut it down with [`stop`](Self::stop).
-pub struct Server {
+pub struct RunningHttpServer {
     handle: ServerHandle,
     /// Cloned by each connection, so the reference count tracks the open connections.
     tracker: Arc<()>,
 }
 
-/// Resource limits of a server. See [`ServerSettings`](super::ServerSettings).
-pub struct ServerLimits {
+/// Resource limits of a server. See [`HttpServerSettings`](super::HttpServerSettings).
+pub struct HttpServerLimits {
     pub threads: usize,
     pub connections: u32,
     pub connection_time: Duration,
 }
 
-impl Server {
+impl RunningHttpServer {
     /// Starts a server that calls `app` once per worker thread. Must be called inside an actor system.
     pub fn start<F, T, B>(
         listener: TcpListener,
         tls: Option<ServerConfig>,
-        limits: &ServerLimits,
+        limits: &HttpServerLimits,
         app: F,
-    ) -> io::Result<Server>
+    ) -> io::Result<RunningHttpServer>
     where
         F: Fn() -> App<T> + Clone + Send + 'static,
         T: ServiceFactory<ServiceRequest, Config = (), Response = ServiceResponse<B>, Error = Error, InitError = ()>
@@ -89,7 +89,7 @@ impl Server {
         let server = server.run();
         let handle = server.handle();
         rt::spawn(server);
-        Ok(Server { handle, tracker })
+        Ok(RunningHttpServer { handle, tracker })
     }
 
     /// Closes the listener and waits up to `SHUTDOWN_TIMEOUT` for in-flight responses.
@@ -103,7 +103,7 @@ impl Server {
     }
 }
 
-/// References to the connection tracker that belong to no connection: one in [`Server`] and one in the `on_connect`
+/// References to the connection tracker that belong to no connection: one in [`RunningHttpServer`] and one in the `on_connect`
 /// callback.
 const BASE_REF_COUNT: usize = 2;
 

@@ -37,7 +37,7 @@ pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpRes
 pub async fn make(
     node: web::Data<Node>,
     request: HttpRequest,
-    body: body_limits::SmallBytes,
+    body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
     let (signer, link_request) = auth::parse_signed_command::<CreateShareLinkRequest>(&node, &request, &body).await?;
     let created = node.rights.create_link(signer, link_request).await?;
@@ -47,7 +47,7 @@ pub async fn make(
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct ShareLinkQuery {
+pub struct ShareLinkParams {
     /// Number of the share link.
     number: u64,
 }
@@ -56,13 +56,13 @@ pub struct ShareLinkQuery {
 ///
 /// A revoked link no longer opens any image, including images for which a view was already used.
 #[utoipa::path(delete, path = route::SHARE_LINKS, operation_id = "links_close", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries"), ShareLinkQuery),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries"), ShareLinkParams),
     security(("signature" = [])),
     responses((status = 200, description = "Committed on a majority of the nodes", body = InboxResponse), SignedWriteErrors))]
 pub async fn close(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<ShareLinkQuery>,
+    query: web::Query<ShareLinkParams>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = auth::authenticate_read(&node, &request).await?;
     json(&node.rights.close_link(signer, query.number).await?, &request)

@@ -12,14 +12,14 @@ use actix_web::middleware::{Next, from_fn};
 use actix_web::{App, Error, HttpRequest, HttpResponse, Route, web};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::status::{NodeStatus, StandbyResponse};
+use image_cloud_base::protocol::status::{NodeControlResponse, NodeStatus};
 use tokio::sync::Notify;
 
-use super::authorization::{AccessPolicy, RequiredAuth, Verifier};
+use super::authorization::{HttpAccessPolicy, RequiredAuth, SignatureCheckStage};
 use super::error::{self, ApiError};
-use super::server::{Server, ServerLimits};
-use super::{ServerSettings, middleware, node};
-use crate::state::SharedState;
+use super::server::{HttpServerLimits, RunningHttpServer};
+use super::{HttpServerSettings, middleware, node};
+use crate::state::SharedNodeState;
 
 /// The state of a node in standby.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub struct StandbyState {
     /// The status reported while in standby.
     pub status: NodeStatus,
     /// Shared node state, including the event log.
-    pub shared: Arc<SharedState>,
+    pub shared: Arc<SharedNodeState>,
     /// The node's HTTP address.
     pub address: SocketAddr,
     /// The node's host names in the cluster.
@@ -39,14 +39,14 @@ pub struct StandbyState {
 /// Starts the standby HTTP server, the counterpart of [`serve`](super::serve) for an active node.
 pub fn serve_standby(
     listener: TcpListener,
-    settings: ServerSettings,
+    settings: HttpServerSettings,
     standby: Arc<StandbyState>,
-) -> io::Result<Server> {
-    let ServerSettings { access, tls, connections, connection_time } = settings;
+) -> io::Result<RunningHttpServer> {
+    let HttpServerSettings { access, tls, connections, connection_time } = settings;
     let (access, standby) = (web::Data::new(access), web::Data::from(standby));
     let app = move || {
         let get_or_head = || web::route().guard(Any(Get()).or(Head()));
-        let protect = |route: Route, auth| access.protect(route, auth, Verifier::Middleware);
+        let protect = |route: Route, auth| access.protect(route, auth, SignatureCheckStage::Middleware);
         App::new()
             .app_data(access.clone())
             .app_data(standby.clone())
@@ -59,11 +59,11 @@ pub fn serve_standby(
             .route(route::RESTART, protect(web::post().to(restart), RequiredAuth::Token))
             .default_service(web::to(not_active))
     };
-    Server::start(listener, tls, &ServerLimits { threads: 1, connections, connection_time }, app)
+    RunningHttpServer::start(listener, tls, &HttpServerLimits { threads: 1, connections, connection_time }, app)
 }
 
 async fn require_known_host(
-    access: web::Data<AccessPolicy>,
+    access: web::Data<HttpAccessPolicy>,
     standby: web::Data<StandbyState>,
     request: ServiceRequest,
     next: Next<BoxBody>,
@@ -80,13 +80,13 @@ async fn status(standby: web::Data<StandbyState>) -> HttpResponse {
 async fn events(
     standby: web::Data<StandbyState>,
     request: HttpRequest,
-    query: web::Query<node::EventsQuery>,
+    query: web::Query<node::NodeEventsParams>,
 ) -> HttpResponse {
     node::events_response(&standby.shared, &request, &query)
 }
 
 async fn shutdown(standby: web::Data<StandbyState>) -> HttpResponse {
-    HttpResponse::Accepted().json(StandbyResponse { node: standby.status.node, stood_by: true })
+    HttpResponse::Accepted().json(NodeControlResponse { node: standby.status.node, stood_by: true })
 }
 
 async fn restart(standby: web::Data<StandbyState>) -> HttpResponse {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use image_cloud_base::config::secrets::Credentials;
+use image_cloud_base::config::secrets::NodeTlsCredentials;
 use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs;
@@ -18,7 +18,7 @@ impl ServerCertificate {
     ///
     /// # Errors
     /// Fails if the private key does not match the certificate.
-    pub fn new(credentials: &Credentials) -> Result<ServerCertificate, rustls::Error> {
+    pub fn new(credentials: &NodeTlsCredentials) -> Result<ServerCertificate, rustls::Error> {
         Ok(ServerCertificate(RwLock::new(certified_key(credentials)?)))
     }
 
@@ -26,13 +26,13 @@ impl ServerCertificate {
     ///
     /// # Errors
     /// See [`new`](Self::new).
-    pub fn renew(&self, credentials: &Credentials) -> Result<(), rustls::Error> {
+    pub fn renew(&self, credentials: &NodeTlsCredentials) -> Result<(), rustls::Error> {
         *self.0.write() = certified_key(credentials)?;
         Ok(())
     }
 }
 
-fn certified_key(credentials: &Credentials) -> Result<Arc<CertifiedKey>, rustls::Error> {
+fn certified_key(credentials: &NodeTlsCredentials) -> Result<Arc<CertifiedKey>, rustls::Error> {
     // Include the CA certificate in the chain, because a joining client knows only its fingerprint.
     let chain = vec![credentials.certificate.clone(), credentials.authority.clone()];
     let key = CertifiedKey::from_der(chain, credentials.key.clone_key(), &aws_lc_rs::default_provider())?;
@@ -60,7 +60,7 @@ pub fn server_config(certificate: Arc<ServerCertificate>) -> Result<ServerConfig
 mod tests {
     use std::net::IpAddr;
 
-    use image_cloud_base::config::secrets::{CertificateAuthority, Validity};
+    use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity};
     use image_cloud_base::id::NodeId;
     use rustls::pki_types::ServerName;
     use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection};
@@ -70,12 +70,12 @@ mod tests {
     /// A client or proxy that offers several protocols must not have to guess which one the server uses.
     #[test]
     fn alpn_negotiates_http_1_1() {
-        let validity = Validity::for_node(image_cloud_base::time::unix_millis() / 1000);
+        let validity = CertificateValidity::for_node(image_cloud_base::time::unix_millis() / 1000);
         let ca = CertificateAuthority::generate(validity).unwrap();
         let address = IpAddr::from([127, 0, 0, 1]);
         let issued = ca.issue(NodeId(1), &[], validity).unwrap();
         let pem = (ca.certificate_pem(), &issued.certificate_pem, &issued.key_pem);
-        let credentials = Credentials::new(NodeId(1), pem.0, pem.1, pem.2, validity.from_s + 1).unwrap();
+        let credentials = NodeTlsCredentials::new(NodeId(1), pem.0, pem.1, pem.2, validity.from_s + 1).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(credentials.authority.clone()).unwrap();
         let mut client = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))

@@ -7,7 +7,8 @@ use image_cloud_base::id::{RequestId, UserId};
 use image_cloud_base::protocol::invitation::{InvitationCode, encode_secret};
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::sharing::{
-    ClusterIdentity, Invitation, InvitationRequest, KeyRotation, Registration, UserChangeResponse, UserList, route,
+    ClusterIdentityResponse, InvitationRequest, InvitationResponse, RegisterUserRequest, RotateUserKeysRequest,
+    UserChangeResponse, UserList, route,
 };
 use image_cloud_base::protocol::user::check_name;
 use image_cloud_base::units::format::format_duration;
@@ -15,7 +16,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::auth::{self, request_id};
-use super::authorization::AccessPolicy;
+use super::authorization::HttpAccessPolicy;
 use super::chunked_body::json;
 use super::error::ApiError;
 use super::openapi_errors::{InvitationErrors, ReadErrors, SignedWriteErrors};
@@ -28,7 +29,7 @@ const MAX_INVITATION_TTL_MS: u64 = 365 * 24 * 3_600_000;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct UsersQuery {
+pub struct ListUsersParams {
     /// Find the user with this name (case-insensitive).
     name: Option<String>,
     /// Find the user with this ID.
@@ -39,11 +40,11 @@ pub struct UsersQuery {
 
 /// Get the cluster identity needed to sign requests
 #[utoipa::path(get, path = route::IDENTITY, operation_id = "cluster_identity", tag = "users", security(()),
-    responses((status = 200, description = "The cluster's name and public key", body = ClusterIdentity),
+    responses((status = 200, description = "The cluster's name and public key", body = ClusterIdentityResponse),
         super::openapi_errors::IdentityErrors))]
 pub async fn identity(
     node: web::Data<Node>,
-    access: web::Data<AccessPolicy>,
+    access: web::Data<HttpAccessPolicy>,
     request: HttpRequest,
 ) -> Result<HttpResponse, ApiError> {
     let urls = node.ledger.addresses().into_iter().map(|address| node.ledger.rules.url(&address));
@@ -57,12 +58,12 @@ pub async fn identity(
 pub async fn list(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<UsersQuery>,
+    query: web::Query<ListUsersParams>,
 ) -> Result<HttpResponse, ApiError> {
     let filter = match query.into_inner() {
-        UsersQuery { name: Some(name), id: None, after: None } => UserFilter::Named(name),
-        UsersQuery { name: None, id: Some(id), after: None } => UserFilter::Id(id),
-        UsersQuery { name: None, id: None, after } => UserFilter::After(after),
+        ListUsersParams { name: Some(name), id: None, after: None } => UserFilter::Named(name),
+        ListUsersParams { name: None, id: Some(id), after: None } => UserFilter::Id(id),
+        ListUsersParams { name: None, id: None, after } => UserFilter::After(after),
         _ => return Err(ApiError::new(ProblemCode::BadRequest, "name=, id= and after= are mutually exclusive")),
     };
     json(&node.rights.users(filter).await?, &request)
@@ -73,17 +74,17 @@ pub async fn list(
 /// The request must be signed with the keys in its body. On non-loopback addresses, it requires an invitation.
 #[utoipa::path(post, path = route::USERS, operation_id = "users_register", tag = "users",
     params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
-    request_body = Registration, security(("signature" = [])),
+    request_body = RegisterUserRequest, security(("signature" = [])),
     responses((status = 200, description = "Committed on a majority of the nodes", body = UserChangeResponse), SignedWriteErrors))]
 pub async fn register(
     node: web::Data<Node>,
-    access: web::Data<AccessPolicy>,
+    access: web::Data<HttpAccessPolicy>,
     request: HttpRequest,
-    body: body_limits::SmallBytes,
+    body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
     let claim = auth::require_claim(&request)?;
     auth::check_body(&claim, &body.0)?;
-    let registration: Registration = auth::parse_json(&body.0)?;
+    let registration: RegisterUserRequest = auth::parse_json(&body.0)?;
     check_name(&registration.name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
     // If the listener is reachable from other machines, directly or through a proxy, registration requires an
     // invitation.
@@ -95,14 +96,14 @@ pub async fn register(
 /// The request must be signed with the old keys.
 #[utoipa::path(post, path = route::KEYS, operation_id = "users_rotate", tag = "users",
     params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
-    request_body = KeyRotation, security(("signature" = [])),
+    request_body = RotateUserKeysRequest, security(("signature" = [])),
     responses((status = 200, description = "Committed on a majority of the nodes", body = UserChangeResponse), SignedWriteErrors))]
 pub async fn rotate(
     node: web::Data<Node>,
     request: HttpRequest,
-    body: body_limits::SmallBytes,
+    body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let (signer, KeyRotation { to }) = auth::parse_signed_command(&node, &request, &body).await?;
+    let (signer, RotateUserKeysRequest { to }) = auth::parse_signed_command(&node, &request, &body).await?;
     json(&node.rights.rotate(signer, to).await?, &request)
 }
 
@@ -113,12 +114,12 @@ pub async fn rotate(
 #[utoipa::path(post, path = route::INVITATIONS, operation_id = "users_invite", tag = "users",
     params(("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries")),
     request_body = InvitationRequest, security(("admin_token" = [])),
-    responses((status = 200, description = "The secret to pass to the invited user", body = Invitation), InvitationErrors))]
+    responses((status = 200, description = "The secret to pass to the invited user", body = InvitationResponse), InvitationErrors))]
 pub async fn invite(
     node: web::Data<Node>,
-    access: web::Data<AccessPolicy>,
+    access: web::Data<HttpAccessPolicy>,
     request: HttpRequest,
-    invitation_request: body_limits::Json<InvitationRequest>,
+    invitation_request: body_limits::SmallJsonBody<InvitationRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let InvitationRequest { for_ms, name } = invitation_request.0;
     if for_ms == 0 || for_ms > MAX_INVITATION_TTL_MS {
@@ -140,7 +141,7 @@ pub async fn invite(
     let (secret, until) = node.rights.invite(id, for_ms, name.as_deref()).await?;
     let authority = access.authority;
     let line = name.map(|name| InvitationCode { name, secret, until, authority, nodes }.to_string());
-    json(&Invitation { invitation: encode_secret(&secret), until, line }, &request)
+    json(&InvitationResponse { invitation: encode_secret(&secret), until, line }, &request)
 }
 
 /// Remove a user

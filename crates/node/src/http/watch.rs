@@ -7,9 +7,9 @@ use std::time::Duration;
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use futures::{Stream, stream};
-use image_cloud_base::protocol::kv::{KvItem, WatchEvent, route};
+use image_cloud_base::protocol::kv::{KvItem, KvWatchEvent, route};
 use image_cloud_base::protocol::ledger::KvChange;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use utoipa::IntoParams;
@@ -39,18 +39,18 @@ const RETRY_AFTER_MS: u64 = 1000;
 const LAST_EVENT_ID: &str = "last-event-id";
 
 /// Limits the number of concurrent watchers.
-pub struct WatchSlots(Arc<Semaphore>);
+pub struct WatcherLimiter(Arc<Semaphore>);
 
-impl Default for WatchSlots {
+impl Default for WatcherLimiter {
     fn default() -> Self {
-        WatchSlots(Arc::new(Semaphore::new(MAX_WATCHERS)))
+        WatcherLimiter(Arc::new(Semaphore::new(MAX_WATCHERS)))
     }
 }
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct WatchQuery {
+pub struct KvWatchParams {
     /// Key prefix. Default: all keys.
     #[serde(default)]
     prefix: String,
@@ -58,7 +58,7 @@ pub struct WatchQuery {
     after: Option<u64>,
 }
 
-struct Watcher {
+struct KvWatcher {
     node: Arc<Node>,
     prefix: Bytes,
     cursor: u64,
@@ -70,7 +70,7 @@ struct Watcher {
 
 /// Watch for changes
 ///
-/// Streams server-sent events. `data` is a `WatchEvent` object in JSON. `id` is the revision up to which all changes have
+/// Streams server-sent events. `data` is a `KvWatchEvent` object in JSON. `id` is the revision up to which all changes have
 /// been delivered; it is sent at the start, with the last change of each revision, and periodically. While nothing
 /// changes, the server sends keep-alive comment lines, which start with a colon.
 #[utoipa::path(get, path = route::WATCH, operation_id = "kv_watch", tag = "kv",
@@ -80,21 +80,21 @@ struct Watcher {
     responses((status = 200, description = "An unbounded event stream", body = String, content_type = "text/event-stream"), WatchErrors))]
 pub async fn watch(
     node: web::Data<Node>,
-    slots: web::Data<WatchSlots>,
+    slots: web::Data<WatcherLimiter>,
     request: HttpRequest,
-    query: web::Query<WatchQuery>,
+    query: web::Query<KvWatchParams>,
 ) -> Result<HttpResponse, ApiError> {
-    let WatchQuery { prefix, after } = query.into_inner();
+    let KvWatchParams { prefix, after } = query.into_inner();
     let cursor = last_event_id(&request)?.or(after).unwrap_or_else(|| node.ledger.revision());
     node.ledger.changes_after(cursor, prefix.as_bytes(), 1)?;
     let Ok(permit) = slots.0.clone().try_acquire_owned() else {
         let detail = format!(
             "this node has reached its limit of {MAX_WATCHERS} watchers; hint: use another node or retry later"
         );
-        return Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
+        return Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
     let failures = node.shared.failures();
-    let watcher = Watcher { node: node.into_inner(), prefix: prefix.into(), cursor, failures, _permit: permit };
+    let watcher = KvWatcher { node: node.into_inner(), prefix: prefix.into(), cursor, failures, _permit: permit };
     Ok(chunked_body::stream("text/event-stream", event_stream(watcher), &request))
 }
 
@@ -108,7 +108,7 @@ fn last_event_id(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
     })
 }
 
-fn event_stream(watcher: Watcher) -> impl Stream<Item = Result<Bytes, Infallible>> {
+fn event_stream(watcher: KvWatcher) -> impl Stream<Item = Result<Bytes, Infallible>> {
     let preamble = stream::iter([Ok(Bytes::from(format!("id: {}\n: watching\n\n", watcher.cursor)))]);
     let updates = stream::unfold(watcher, |mut watcher| async {
         let chunk = watcher.next_chunk().await?;
@@ -117,7 +117,7 @@ fn event_stream(watcher: Watcher) -> impl Stream<Item = Result<Bytes, Infallible
     futures::StreamExt::chain(preamble, updates)
 }
 
-impl Watcher {
+impl KvWatcher {
     /// Returns the next chunk of changes or a keep-alive, or `None` at the end of the stream.
     async fn next_chunk(&mut self) -> Option<Bytes> {
         loop {
@@ -161,7 +161,7 @@ fn encode_chunk(changes: Vec<KvChange>) -> Option<(String, Option<u64>)> {
             KvChange::Written(entry) => Some(KvItem::from(entry)),
             KvChange::Gone { .. } => None,
         };
-        let changed = WatchEvent { revision, key, item };
+        let changed = KvWatchEvent { revision, key, item };
         let is_last = changes.peek().is_none_or(|next| next.revision() != revision);
         if is_last {
             chunk += &format!("id: {revision}\n");
@@ -176,13 +176,13 @@ fn encode_chunk(changes: Vec<KvChange>) -> Option<(String, Option<u64>)> {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::ledger::KeyValue;
+    use image_cloud_base::protocol::ledger::VersionedKeyValue;
 
     use super::*;
 
     fn change(revision: u64, key: &str, bytes: usize) -> KvChange {
         let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::from(vec![b'x'; bytes]));
-        KvChange::Written(KeyValue {
+        KvChange::Written(VersionedKeyValue {
             key,
             value,
             create_revision: 1,

@@ -3,7 +3,7 @@
 mod queue;
 mod workers;
 
-pub(crate) use queue::ResponseGuard;
-pub use queue::{JobQueue, JobRequest, Reservation};
+pub(crate) use queue::ResponseMemoryGuard;
+pub use queue::{JobAdmissionRequest, JobAdmissionResult, JobQueue};
 pub(crate) use workers::random_bytes;
 pub use workers::{WorkerContext, start_workers};

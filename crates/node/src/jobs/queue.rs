@@ -9,13 +9,14 @@ use std::sync::Arc;
 use actix::{Message, Recipient};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use image_cloud_base::id::{Load, RequestId};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::id::{NodeLoad, RequestId};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::admission::{
-    Admission, AdmissionController, Busy, CompletedJob, JobCounters, JobPhase, Settings,
+    AdmissionController, CompletedJob, JobAdmissionDecision, JobAdmissionSettings, JobCounters, JobPhase,
+    OverloadRejection,
 };
-use image_cloud_image::{ImageTask, Limits};
+use image_cloud_image::{ImageSizeLimits, ImageTask};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -24,7 +25,7 @@ const BYTES_PER_PERMIT: u64 = 1024;
 
 /// The metadata of a job, known before its image is read.
 #[derive(Clone, Debug)]
-pub struct JobRequest {
+pub struct JobAdmissionRequest {
     /// The request ID, which retries reuse.
     pub id: RequestId,
     pub work: ImageTask,
@@ -32,10 +33,10 @@ pub struct JobRequest {
     pub bytes: u64,
 }
 
-/// The admission result for a [`JobRequest`].
-pub enum Reservation {
+/// The admission result for a [`JobAdmissionRequest`].
+pub enum JobAdmissionResult {
     /// The job is admitted and its image may be read. Dropping the callback unused releases the job's slot.
-    Admitted(SubmitJob),
+    Admitted(SubmitJobCallback),
     /// A response for this request ID is cached. It is valid only if the new image has the same checksum.
     Repeated {
         done: CompletedJob,
@@ -45,12 +46,12 @@ pub enum Reservation {
 }
 
 /// Callback that runs an admitted job on its image.
-pub type SubmitJob = Box<dyn FnOnce(Bytes) -> BoxFuture<'static, Result<CompletedJob, Problem>> + Send>;
+pub type SubmitJobCallback = Box<dyn FnOnce(Bytes) -> BoxFuture<'static, Result<CompletedJob, ProblemDetails>> + Send>;
 
 /// A job with its image, ready for a worker.
 #[derive(Message)]
-#[rtype(result = "Result<CompletedJob, Problem>")]
-pub struct WorkItem {
+#[rtype(result = "Result<CompletedJob, ProblemDetails>")]
+pub struct QueuedImageJob {
     /// The job's queue slot, released on drop.
     pub ticket: JobPermit,
     pub work: ImageTask,
@@ -62,18 +63,23 @@ pub struct WorkItem {
 /// A node's job queue. Clones share the same state.
 #[derive(Clone)]
 pub struct JobQueue {
-    jobs: Arc<Mutex<AdmissionController<CachedResponse>>>,
+    jobs: Arc<Mutex<AdmissionController<CachedJobResponse>>>,
     finished: Arc<Notify>,
     decode_memory: Arc<Semaphore>,
     decode_bytes: u64,
-    workers: Recipient<WorkItem>,
-    limits: Limits,
+    workers: Recipient<QueuedImageJob>,
+    limits: ImageSizeLimits,
 }
 
 impl JobQueue {
     /// Creates a queue for the already running `workers`. `decode_bytes` limits the total memory of concurrently
     /// decoded images.
-    pub fn new(settings: Settings, decode_bytes: u64, limits: Limits, workers: Recipient<WorkItem>) -> Self {
+    pub fn new(
+        settings: JobAdmissionSettings,
+        decode_bytes: u64,
+        limits: ImageSizeLimits,
+        workers: Recipient<QueuedImageJob>,
+    ) -> Self {
         JobQueue {
             jobs: Arc::new(Mutex::new(AdmissionController::new(settings, time::now()))),
             finished: Arc::new(Notify::new()),
@@ -85,7 +91,7 @@ impl JobQueue {
     }
 
     /// Returns the smoothed load, the instantaneous load and the counters.
-    pub fn load(&self) -> (Load, Load, JobCounters) {
+    pub fn load(&self) -> (NodeLoad, NodeLoad, JobCounters) {
         let mut jobs = self.jobs();
         (jobs.load(time::now()), jobs.pressure(), jobs.counters())
     }
@@ -94,29 +100,34 @@ impl JobQueue {
     ///
     /// # Errors
     /// Returns `Busy` with a retry delay if a limit is reached.
-    pub async fn reserve(&self, request: JobRequest) -> Result<Reservation, Problem> {
+    pub async fn reserve(&self, request: JobAdmissionRequest) -> Result<JobAdmissionResult, ProblemDetails> {
         loop {
             // Subscribe before checking, to avoid a lost wakeup.
             let finished = self.finished.notified();
             let admission = self.jobs().try_admit(time::now(), request.id, request.bytes);
             match admission {
-                Admission::Admitted => break,
-                Admission::Repeated(CachedResponse { output: done, task: work, bytes, checksum })
+                JobAdmissionDecision::Admitted => break,
+                JobAdmissionDecision::Repeated(CachedJobResponse { output: done, task: work, bytes, checksum })
                     if work == request.work && bytes == request.bytes =>
                 {
-                    return Ok(Reservation::Repeated { done, checksum });
+                    return Ok(JobAdmissionResult::Repeated { done, checksum });
                 }
-                Admission::Repeated(_) => return Err(Problem::reused_id(request.id)),
-                Admission::Busy(busy) => return Err(busy_error(busy)),
-                Admission::InProgress => finished.await,
+                JobAdmissionDecision::Repeated(_) => return Err(ProblemDetails::reused_id(request.id)),
+                JobAdmissionDecision::Busy(busy) => return Err(busy_error(busy)),
+                JobAdmissionDecision::InProgress => finished.await,
             }
         }
         let job_permit = JobPermit::new(self.clone(), &request);
         let queue = self.clone();
-        Ok(Reservation::Admitted(Box::new(move |image| Box::pin(queue.execute(job_permit, request, image)))))
+        Ok(JobAdmissionResult::Admitted(Box::new(move |image| Box::pin(queue.execute(job_permit, request, image)))))
     }
 
-    async fn execute(self, job_permit: JobPermit, request: JobRequest, image: Bytes) -> Result<CompletedJob, Problem> {
+    async fn execute(
+        self,
+        job_permit: JobPermit,
+        request: JobAdmissionRequest,
+        image: Bytes,
+    ) -> Result<CompletedJob, ProblemDetails> {
         let required_bytes = match request.work {
             ImageTask::Seal { .. } => image_cloud_image::estimate_seal_memory(image.len() as u64),
             ImageTask::Label { .. } => {
@@ -127,12 +138,13 @@ impl JobQueue {
         // eventually processed, and memory use is bounded by `decode_bytes` or the largest image.
         let permits = required_bytes.min(self.decode_bytes).div_ceil(BYTES_PER_PERMIT) as u32;
         let memory_permit = self.decode_memory.clone().acquire_many_owned(permits).await;
-        let memory_permit = memory_permit.map_err(|_| Problem::new(ProblemCode::Dropped, "the node is stopping"))?;
-        let item = WorkItem { ticket: job_permit, work: request.work, image, permit: memory_permit };
+        let memory_permit =
+            memory_permit.map_err(|_| ProblemDetails::new(ProblemCode::Dropped, "the node is stopping"))?;
+        let item = QueuedImageJob { ticket: job_permit, work: request.work, image, permit: memory_permit };
         match self.workers.send(item).await {
             Ok(result) => result,
             Err(error) => {
-                Err(Problem::new(ProblemCode::Dropped, format!("cannot dispatch the job to a worker: {error}")))
+                Err(ProblemDetails::new(ProblemCode::Dropped, format!("cannot dispatch the job to a worker: {error}")))
             }
         }
     }
@@ -151,23 +163,23 @@ impl JobQueue {
     }
 
     /// Accounts for a response's memory until the returned guard is dropped.
-    pub fn track_response(&self, bytes: u64) -> ResponseGuard {
+    pub fn track_response(&self, bytes: u64) -> ResponseMemoryGuard {
         self.jobs().begin_sending(bytes);
-        ResponseGuard { queue: self.clone(), bytes }
+        ResponseMemoryGuard { queue: self.clone(), bytes }
     }
 
-    fn jobs(&self) -> MutexGuard<'_, AdmissionController<CachedResponse>> {
+    fn jobs(&self) -> MutexGuard<'_, AdmissionController<CachedJobResponse>> {
         self.jobs.lock()
     }
 }
 
 /// Holds the memory reservation of an in-flight response.
-pub struct ResponseGuard {
+pub struct ResponseMemoryGuard {
     queue: JobQueue,
     bytes: u64,
 }
 
-impl Drop for ResponseGuard {
+impl Drop for ResponseMemoryGuard {
     fn drop(&mut self) {
         self.queue.jobs().end_sending(self.bytes);
     }
@@ -181,11 +193,11 @@ pub struct JobPermit {
     bytes: u64,
     admitted_at: MonotonicTime,
     started_at: Option<MonotonicTime>,
-    cached: Option<CachedResponse>,
+    cached: Option<CachedJobResponse>,
 }
 
 impl JobPermit {
-    fn new(queue: JobQueue, request: &JobRequest) -> Self {
+    fn new(queue: JobQueue, request: &JobAdmissionRequest) -> Self {
         JobPermit {
             queue,
             id: request.id,
@@ -207,7 +219,7 @@ impl JobPermit {
     pub fn finish(mut self, image: Bytes, task: ImageTask, original: &[u8]) -> CompletedJob {
         let output = CompletedJob { image, took: time::now().since(self.admitted_at) };
         let checksum = crc32fast::hash(original);
-        self.cached = Some(CachedResponse { output: output.clone(), task, bytes: self.bytes, checksum });
+        self.cached = Some(CachedJobResponse { output: output.clone(), task, bytes: self.bytes, checksum });
         output
     }
 }
@@ -228,18 +240,18 @@ impl Drop for JobPermit {
 
 /// A job's output and the request that produced it, so that a different request that reuses the ID can be detected.
 #[derive(Clone)]
-struct CachedResponse {
+struct CachedJobResponse {
     output: CompletedJob,
     task: ImageTask,
     bytes: u64,
     checksum: u32,
 }
 
-fn busy_error(busy: Busy) -> Problem {
+fn busy_error(busy: OverloadRejection) -> ProblemDetails {
     let retry_after_ms = busy.retry_after.as_millis() as u64;
     let detail = format!(
         "the node is busy: reached the limit on {}; hint: retry in {retry_after_ms} ms or use another node",
         busy.bound
     );
-    Problem::new(ProblemCode::Busy, detail).retry_after(retry_after_ms)
+    ProblemDetails::new(ProblemCode::Busy, detail).retry_after(retry_after_ms)
 }

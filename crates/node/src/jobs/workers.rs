@@ -7,45 +7,46 @@ use std::time::Duration;
 use actix::{Actor, Addr, Handler, SyncArbiter, SyncContext};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use bytes::Bytes;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::{scheduling, time};
 use image_cloud_core::admission::CompletedJob;
 use image_cloud_image::{
-    BufferPool, ClusterId, Cover, DataKey, ImageError, ImageNonce, ImageTask, Limits, SealKeys, SealOptions,
+    BufferPool, ClusterId, CoverImage, DataKey, ImageError, ImageNonce, ImageSizeLimits, ImageTask, SealKeys,
+    SealOptions,
 };
 
-use super::queue::WorkItem;
-use crate::state::KeyCache;
+use super::queue::QueuedImageJob;
+use crate::state::ClusterKeyCache;
 
 /// Keys, limits and settings shared by all workers.
 pub struct WorkerContext {
     /// The cluster keys that wrap headers.
-    pub keys: Arc<KeyCache>,
+    pub keys: Arc<ClusterKeyCache>,
     /// Unset until the node learns the cluster ID. Seal jobs fail until then.
     pub cluster_id: OnceLock<ClusterId>,
     /// The image that a sealed file displays, e.g. *Access Denied*.
-    pub cover: Cover,
-    pub limits: Limits,
+    pub cover: CoverImage,
+    pub limits: ImageSizeLimits,
     /// Minimum duration of a job. Faster jobs sleep to simulate heavier work.
     pub simulated_delay: Duration,
 }
 
 /// An actor that processes image jobs on its own thread.
-pub struct Worker {
+pub struct ImageWorker {
     worker_context: Arc<WorkerContext>,
     scratch: BufferPool,
 }
 
 /// Starts a pool of `count` workers. Their mailbox is unbounded, so the job queue limits its length.
-pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<Worker> {
+pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<ImageWorker> {
     let worker_context = Arc::clone(worker_context);
-    SyncArbiter::start(count as usize, move || Worker {
+    SyncArbiter::start(count as usize, move || ImageWorker {
         worker_context: Arc::clone(&worker_context),
         scratch: BufferPool::default(),
     })
 }
 
-impl Actor for Worker {
+impl Actor for ImageWorker {
     type Context = SyncContext<Self>;
 
     fn started(&mut self, _context: &mut Self::Context) {
@@ -53,11 +54,11 @@ impl Actor for Worker {
     }
 }
 
-impl Handler<WorkItem> for Worker {
-    type Result = Result<CompletedJob, Problem>;
+impl Handler<QueuedImageJob> for ImageWorker {
+    type Result = Result<CompletedJob, ProblemDetails>;
 
-    fn handle(&mut self, item: WorkItem, _context: &mut Self::Context) -> Self::Result {
-        let WorkItem { ticket: mut job_permit, work: task, image, permit } = item;
+    fn handle(&mut self, item: QueuedImageJob, _context: &mut Self::Context) -> Self::Result {
+        let QueuedImageJob { ticket: mut job_permit, work: task, image, permit } = item;
         job_permit.start();
         let started = time::now();
         // If a decoder panics on a malicious file, only that request fails.
@@ -65,7 +66,7 @@ impl Handler<WorkItem> for Worker {
         drop(permit);
         let output = result.unwrap_or_else(|_| {
             self.scratch = BufferPool::default();
-            Err(Problem::new(ProblemCode::BadImage, "cannot decode the file: it is corrupt or malicious"))
+            Err(ProblemDetails::new(ProblemCode::BadImage, "cannot decode the file: it is corrupt or malicious"))
         })?;
         let remaining_delay = self.worker_context.simulated_delay.saturating_sub(time::now().since(started));
         if !remaining_delay.is_zero() {
@@ -75,8 +76,8 @@ impl Handler<WorkItem> for Worker {
     }
 }
 
-impl Worker {
-    fn process(&mut self, task: &ImageTask, file: &[u8]) -> Result<Vec<u8>, Problem> {
+impl ImageWorker {
+    fn process(&mut self, task: &ImageTask, file: &[u8]) -> Result<Vec<u8>, ProblemDetails> {
         let worker_context = &self.worker_context;
         let image_error = |error: ImageError| error.problem();
         match task {
@@ -87,7 +88,7 @@ impl Worker {
             ImageTask::Seal { form, name, terms } => {
                 let Some(cluster_id) = worker_context.cluster_id.get() else {
                     let detail = "this node has no cluster ID yet; it can encrypt images only after the first election";
-                    return Err(Problem::new(ProblemCode::NoClusterId, detail));
+                    return Err(ProblemDetails::new(ProblemCode::NoClusterId, detail));
                 };
                 let keys = SealKeys {
                     cluster_key: worker_context.keys.current(),
@@ -104,9 +105,9 @@ impl Worker {
 }
 
 /// Returns cryptographically secure random bytes.
-pub fn random_bytes<const N: usize>() -> Result<[u8; N], Problem> {
+pub fn random_bytes<const N: usize>() -> Result<[u8; N], ProblemDetails> {
     let mut bytes = [0; N];
     let result = SystemRandom::new().fill(&mut bytes);
-    result.map_err(|_| Problem::new(ProblemCode::Internal, "the system random number generator failed"))?;
+    result.map_err(|_| ProblemDetails::new(ProblemCode::Internal, "the system random number generator failed"))?;
     Ok(bytes)
 }

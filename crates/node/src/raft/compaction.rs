@@ -8,22 +8,22 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-pub(crate) use image_cloud_core::compaction::CompactionLimits;
+pub(crate) use image_cloud_core::compaction::SnapshotThresholds;
 
 use image_cloud_base::time;
-use image_cloud_core::compaction::{Compaction, LogStats};
+use image_cloud_core::compaction::{RaftLogSizes, SnapshotScheduler};
 
 use crate::raft::RaftConfig;
 use crate::raft::group::RaftGroup;
-use crate::raft::log_store::{LogSize, WeakLogStore};
+use crate::raft::log_store::{LogDiskUsage, WeakLogStore};
 use crate::raft::types::{Tokio, log_position};
 
 /// Interval between log size checks. A log growing at 100 MiB/s overshoots its limit by at most 5 MiB.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-impl From<&RaftConfig> for CompactionLimits {
+impl From<&RaftConfig> for SnapshotThresholds {
     fn from(settings: &RaftConfig) -> Self {
-        CompactionLimits {
+        SnapshotThresholds {
             entries: settings.snapshot_after,
             bytes: settings.snapshot_after_bytes,
             age: settings.snapshot_after_time,
@@ -36,18 +36,21 @@ impl From<&RaftConfig> for CompactionLimits {
 pub(crate) async fn run_compaction(
     group: RaftGroup<Tokio>,
     disk: WeakLogStore,
-    limits: CompactionLimits,
+    limits: SnapshotThresholds,
     keep_bytes: u64,
 ) {
     let measure = || {
-        let LogSize { on_disk: held, total_written: written } = disk.size()?;
+        let LogDiskUsage { on_disk: held, total_written: written } = disk.size()?;
         let metrics = group.raft().data_metrics().borrow_watched().clone();
         let (applied, snapshot) = (log_position(metrics.last_applied).length, log_position(metrics.snapshot).length);
         let state_bytes = group.machine().applied().state.ledger().footprint_bytes();
-        Some((LogStats { held, written, state: state_bytes, applied, snapshot }, log_position(metrics.purged).length))
+        Some((
+            RaftLogSizes { held, written, state: state_bytes, applied, snapshot },
+            log_position(metrics.purged).length,
+        ))
     };
     let Some((stats, _)) = measure() else { return };
-    let mut compaction = Compaction::new(limits, time::now(), stats);
+    let mut compaction = SnapshotScheduler::new(limits, time::now(), stats);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some((stats, purged)) = measure() else { return };

@@ -2,14 +2,14 @@
 //! necessarily authorized to see them.
 
 use image_cloud_base::protocol::inbox::InboxAction;
-use image_cloud_base::protocol::ledger::{Expectation, KvOperation, LedgerRequest, WriteCommand};
-use image_cloud_base::protocol::log_tail::LogEntry;
-use image_cloud_base::protocol::rights::ImageAction;
+use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest, LedgerWriteCommand};
+use image_cloud_base::protocol::log_tail::LogTailEntry;
+use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::ShareLinkAction;
-use image_cloud_base::protocol::user::UserCommand;
+use image_cloud_base::protocol::user::UserAccountCommand;
 use image_cloud_base::units::format::format_list;
 
-use crate::raft::types::{Command, Entry, Payload, log_position};
+use crate::raft::types::{Entry, Payload, RaftCommand, log_position};
 
 /// Maximum number of characters shown of a key or value.
 const MAX_DISPLAY_CHARS: usize = 32;
@@ -18,7 +18,7 @@ const MAX_DISPLAY_CHARS: usize = 32;
 const MAX_LISTED_CHANGES: usize = 5;
 
 /// Describes an entry. Returns `None` for an entry that only advances ledger time, unless `include_ticks` is set.
-pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<LogEntry> {
+pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<LogTailEntry> {
     let log_position = log_position(Some(entry.log_id));
     let description = match &entry.payload {
         Payload::Blank => "new leader started its term".to_owned(),
@@ -26,33 +26,33 @@ pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<LogEntry> {
             let voters: Vec<_> = membership.voter_ids().map(|voter| voter.node).collect();
             format!("voters set to nodes {}", format_list(&voters))
         }
-        Payload::Normal(Command::RecordElection(result)) => {
+        Payload::Normal(RaftCommand::RecordElection(result)) => {
             let (node, term) = (result.coordinator.node, result.coordinator.term);
             format!("node {node} was elected in term {term}: {}", result.cause)
         }
-        Payload::Normal(Command::ProveLeadership) => "leader confirmed its quorum".to_owned(),
-        Payload::Normal(Command::Level(level)) => format!("cluster version set to {level}"),
-        Payload::Normal(Command::Ledger { writes, .. }) if !writes.is_empty() => {
+        Payload::Normal(RaftCommand::ProveLeadership) => "leader confirmed its quorum".to_owned(),
+        Payload::Normal(RaftCommand::Level(level)) => format!("cluster version set to {level}"),
+        Payload::Normal(RaftCommand::Ledger { writes, .. }) if !writes.is_empty() => {
             join_truncated(writes.iter().map(describe_write), "; ")
         }
-        Payload::Normal(Command::Ledger { .. }) if include_ticks => "ledger time advanced".to_owned(),
-        Payload::Normal(Command::Ledger { .. }) => return None,
+        Payload::Normal(RaftCommand::Ledger { .. }) if include_ticks => "ledger time advanced".to_owned(),
+        Payload::Normal(RaftCommand::Ledger { .. }) => return None,
     };
-    Some(LogEntry { entry: log_position.length, term: log_position.term, does: description })
+    Some(LogTailEntry { entry: log_position.length, term: log_position.term, does: description })
 }
 
-fn describe_write(write: &WriteCommand) -> String {
+fn describe_write(write: &LedgerWriteCommand) -> String {
     let text = match &write.request {
         LedgerRequest::Kv(operations) => return join_truncated(operations.iter().map(describe_operation), ", "),
         LedgerRequest::User { command, .. } => match command {
-            UserCommand::Register { .. } => "user registered",
-            UserCommand::Rotate { .. } => "user keys rotated",
-            UserCommand::Invite { .. } => "invitation created",
-            UserCommand::Expel { .. } => "user removed",
-            UserCommand::Reset { .. } => "user keys reset",
+            UserAccountCommand::Register { .. } => "user registered",
+            UserAccountCommand::Rotate { .. } => "user keys rotated",
+            UserAccountCommand::Invite { .. } => "invitation created",
+            UserAccountCommand::Expel { .. } => "user removed",
+            UserAccountCommand::Reset { .. } => "user keys reset",
         },
         LedgerRequest::Image(command) => match command.action {
-            ImageAction::View => "encrypted image viewed",
+            ImageRightsAction::View => "encrypted image viewed",
             _ => "image permissions changed",
         },
         LedgerRequest::Letter(command) => match command.action {
@@ -90,10 +90,10 @@ fn describe_operation(operation: &KvOperation) -> String {
             format!("add {by} to {} (minimum {floor})", format_bytes(key))
         }
         KvOperation::Require { key, expect } => match expect {
-            Expectation::Value(value) => format!("if {} is {}", format_bytes(key), format_bytes(value)),
-            Expectation::Absent => format!("if {} does not exist", format_bytes(key)),
-            Expectation::Present => format!("if {} exists", format_bytes(key)),
-            Expectation::ModRevision(revision) => format!("if {} is at revision {revision}", format_bytes(key)),
+            KvPrecondition::Value(value) => format!("if {} is {}", format_bytes(key), format_bytes(value)),
+            KvPrecondition::Absent => format!("if {} does not exist", format_bytes(key)),
+            KvPrecondition::Present => format!("if {} exists", format_bytes(key)),
+            KvPrecondition::ModRevision(revision) => format!("if {} is at revision {revision}", format_bytes(key)),
         },
     }
 }

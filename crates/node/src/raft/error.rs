@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, Term};
 use image_cloud_base::protocol::codec::CodecError;
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use thiserror::Error;
 
 /// A fatal error that prevents Raft from starting or stops it.
@@ -32,7 +32,7 @@ pub enum RaftError {
 
 /// Failure to start a campaign: Raft was unavailable or rejected the request immediately.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum CampaignError {
+pub enum ElectionCampaignError {
     #[error("Raft did not respond within {} ms", .0.as_millis())]
     Hung(Duration),
     #[error(transparent)]
@@ -41,7 +41,7 @@ pub enum CampaignError {
     NoVacancy,
     /// The confirmed failure is outdated: there is already a later term or a different leader.
     #[error("the confirmed failure of node {} in term {} is outdated (this node has seen term {latest})", .vacancy.node, .vacancy.term)]
-    Moved { vacancy: Leadership, latest: Term },
+    Moved { vacancy: ElectedCoordinator, latest: Term },
     #[error("cannot initialize a cluster without members")]
     NoMembers,
     #[error("the cluster is already initialized (this node is in term {term})")]
@@ -70,7 +70,7 @@ pub enum LeadershipTransferError {
 
 /// Failure to hash the state.
 #[derive(Debug, Error)]
-pub enum HashError {
+pub enum StateHashError {
     /// Another hash is in progress. Only one runs at a time, because each occupies a CPU core.
     #[error("another state hash is in progress; hint: retry later")]
     Busy,

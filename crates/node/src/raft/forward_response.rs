@@ -1,7 +1,7 @@
 //! Wire format of the leader's response to a forwarded write.
 
 use image_cloud_base::protocol::ledger::CommandResult;
-use image_cloud_base::protocol::user::UserKeys;
+use image_cloud_base::protocol::user::UserPublicKeys;
 use serde::{Deserialize, Serialize};
 
 use crate::raft::error::ProposeError;
@@ -13,7 +13,7 @@ use crate::raft::error::ProposeError;
 pub struct AppliedWrite {
     pub answer: CommandResult,
     /// `None` if the caller was not a user.
-    pub keys: Option<UserKeys>,
+    pub keys: Option<UserPublicKeys>,
 }
 
 /// Wire format of a [`ProposeError`].

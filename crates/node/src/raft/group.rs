@@ -12,12 +12,12 @@ use futures::future::BoxFuture;
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::election::CampaignKind;
-use image_cloud_base::protocol::frame::RaftLane;
-use image_cloud_base::protocol::ledger::WriteCommand;
+use image_cloud_base::protocol::frame::RaftConnectionKind;
+use image_cloud_base::protocol::ledger::LedgerWriteCommand;
 use image_cloud_base::protocol::membership::{MAX_CATCH_UP_LAG, MemberAddresses};
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::{self, MonotonicTime};
-use image_cloud_core::membership::connection_policy::{CallerStatus, RaftRequestKind, admit};
+use image_cloud_core::membership::connection_policy::{PeerMembership, RaftRequestKind, admit};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
     ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError, LinearizableReadError,
@@ -30,15 +30,16 @@ use openraft::type_config::alias::InstantOf;
 use openraft::{AsyncRuntime, Config, Instant, Raft, ServerState, SnapshotPolicy};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::raft::error::{CampaignError, LeadershipTransferError, ProposeError, RaftError};
+use crate::raft::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError};
 use crate::raft::forward_response::{AppliedWrite, ForwardError};
 use crate::raft::messages::{
-    AppendResponse, Envelope, Request, Response, SnapshotChunk, TransferError, TransferRequest,
+    AppendResponse, LeaderTransferRejection, LeaderTransferRequest, RaftRequestEnvelope, RaftRpcRequest,
+    RaftRpcResponse, SnapshotChunk,
 };
-use crate::raft::network::{self, MAX_APPEND_ENTRIES, Network, RaftTransport, ReplicationHealth};
+use crate::raft::network::{self, MAX_APPEND_ENTRIES, RaftClientFactory, RaftTransport, ReplicationHealth};
 use crate::raft::read_index::ReadIndexBatcher;
 use crate::raft::state_machine::StateMachine;
-use crate::raft::types::{Command, Snapshot, SnapshotMeta, TypeConfig, Vote, log_position};
+use crate::raft::types::{RaftCommand, Snapshot, SnapshotMeta, TypeConfig, Vote, log_position};
 use crate::raft::vote_tracker::VoteTracker;
 use crate::raft::{AppliedCommand, RaftConfig};
 
@@ -136,7 +137,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let votes = Arc::new(VoteTracker::default());
         let (is_silent, round_trip_micros) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let replication_health = ReplicationHealth::default();
-        let network = Network {
+        let network = RaftClientFactory {
             local_id: me,
             transport: transport.clone(),
             ballot: votes.clone(),
@@ -223,16 +224,18 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Bootstraps a cluster by writing the first log entry with these members and their addresses. Several nodes can
     /// safely do so with the same members.
-    pub async fn initialize(&self, members: BTreeMap<MemberId, MemberAddresses>) -> Result<(), CampaignError> {
+    pub async fn initialize(&self, members: BTreeMap<MemberId, MemberAddresses>) -> Result<(), ElectionCampaignError> {
         if members.is_empty() {
-            return Err(CampaignError::NoMembers);
+            return Err(ElectionCampaignError::NoMembers);
         }
         match with_timeout::<R, _>(self.raft.initialize(members)).await? {
             Ok(()) => Ok(()),
             Err(ApiError::APIError(InitializeError::NotAllowed(error))) => {
-                Err(CampaignError::AlreadyInitialised { term: Term(error.vote.leader_id().term) })
+                Err(ElectionCampaignError::AlreadyInitialised { term: Term(error.vote.leader_id().term) })
             }
-            Err(ApiError::APIError(InitializeError::NotInMembers(_))) => Err(CampaignError::NotAMember { me: self.me }),
+            Err(ApiError::APIError(InitializeError::NotInMembers(_))) => {
+                Err(ElectionCampaignError::NotAMember { me: self.me })
+            }
             Err(ApiError::Fatal(fatal)) => Err(self.to_raft_error(&fatal).into()),
         }
     }
@@ -242,21 +245,27 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// [`CampaignKind::AgreedDeath`] requires `vacancy`, the leadership that a quorum confirmed as failed. The node then
     /// campaigns as if that leader had transferred leadership to it, so voters need not wait for the leader lease to
     /// expire. They still vote at most once per term and compare logs.
-    pub async fn campaign(&self, campaign: CampaignKind, vacancy: Option<Leadership>) -> Result<(), CampaignError> {
+    pub async fn campaign(
+        &self,
+        campaign: CampaignKind,
+        vacancy: Option<ElectedCoordinator>,
+    ) -> Result<(), ElectionCampaignError> {
         match campaign {
-            CampaignKind::Initialise => Err(CampaignError::NoMembers),
+            CampaignKind::Initialise => Err(ElectionCampaignError::NoMembers),
             CampaignKind::PreVote => self.campaign_with_pre_vote().await,
-            CampaignKind::AgreedDeath => self.campaign_for_vacancy(vacancy.ok_or(CampaignError::NoVacancy)?).await,
+            CampaignKind::AgreedDeath => {
+                self.campaign_for_vacancy(vacancy.ok_or(ElectionCampaignError::NoVacancy)?).await
+            }
         }
     }
 
-    async fn campaign_for_vacancy(&self, vacancy: Leadership) -> Result<(), CampaignError> {
+    async fn campaign_for_vacancy(&self, vacancy: ElectedCoordinator) -> Result<(), ElectionCampaignError> {
         let state = self.raft.with_raft_state(|state| *state.vote_ref());
         let vote = with_timeout::<R, _>(state).await?.map_err(|fatal| self.to_raft_error(&fatal))?;
         let latest = Term(vote.leader_id().term);
         let other_leader = vote.is_committed() && vote.leader_id().voted_for.node != vacancy.node;
         if latest != vacancy.term || other_leader {
-            return Err(CampaignError::Moved { vacancy, latest });
+            return Err(ElectionCampaignError::Moved { vacancy, latest });
         }
         // openraft rechecks the vote when it handles the request, so a concurrent new term aborts this campaign. The
         // request has no log position: the node can campaign only with the log that it has, which the voters compare.
@@ -273,7 +282,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             {
                 self.campaign_with_pre_vote().await
             }
-            Ok(Err(error)) => Err(CampaignError::Refused(error.to_string())),
+            Ok(Err(error)) => Err(ElectionCampaignError::Refused(error.to_string())),
             Err(fatal) => Err(self.to_raft_error(&fatal).into()),
         }
     }
@@ -283,7 +292,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Does nothing while this node's vote requests are outstanding. Voters grant a pre-vote immediately but must fsync
     /// a vote, so on a slow disk each repeated pre-vote would start a new term and discard the votes for the previous
     /// one.
-    async fn campaign_with_pre_vote(&self) -> Result<(), CampaignError> {
+    async fn campaign_with_pre_vote(&self) -> Result<(), ElectionCampaignError> {
         // openraft gives a vote request three quarters of the shortest election timeout.
         let vote_timeout = Duration::from_millis(self.raft.config().election_timeout_min) * 3 / 4;
         let awaits_votes = self.raft.with_raft_state(move |state| {
@@ -351,9 +360,11 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             return Err(LeadershipTransferError::NotLeader);
         }
         let not_ready = |reason: String| LeadershipTransferError::NotReady { to, why: reason };
-        let transfer = Request::Transfer(TransferRequest { from: vote, to, last_log: None });
-        match network::call(self.transport.as_ref(), self.me, to, RaftLane::Vote, transfer, PEER_RPC_TIMEOUT).await {
-            Ok(Response::Transfer(Ok(()))) => Ok(()),
+        let transfer = RaftRpcRequest::Transfer(LeaderTransferRequest { from: vote, to, last_log: None });
+        match network::call(self.transport.as_ref(), self.me, to, RaftConnectionKind::Vote, transfer, PEER_RPC_TIMEOUT)
+            .await
+        {
+            Ok(RaftRpcResponse::Transfer(Ok(()))) => Ok(()),
             Ok(_) => Err(not_ready("it follows a different leader".to_owned())),
             Err(error) => Err(not_ready(error.to_string())),
         }
@@ -370,9 +381,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     async fn query_position(&self, to: MemberId) -> Result<(Term, LogPosition), String> {
-        let (transport, request) = (self.transport.as_ref(), Request::Position);
-        match network::call(transport, self.me, to, RaftLane::Vote, request, PEER_RPC_TIMEOUT).await {
-            Ok(Response::Position { term, last_log }) => Ok((term, last_log)),
+        let (transport, request) = (self.transport.as_ref(), RaftRpcRequest::Position);
+        match network::call(transport, self.me, to, RaftConnectionKind::Vote, request, PEER_RPC_TIMEOUT).await {
+            Ok(RaftRpcResponse::Position { term, last_log }) => Ok((term, last_log)),
             Ok(_) => Err("unexpected response type".to_owned()),
             Err(error) => Err(error.to_string()),
         }
@@ -405,7 +416,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     /// Appends a command on the leader and waits until it is committed and applied.
-    pub async fn propose(&self, command: Command) -> Result<AppliedCommand, ProposeError> {
+    pub async fn propose(&self, command: RaftCommand) -> Result<AppliedCommand, ProposeError> {
         let result = TypeConfig::<R>::timeout(REQUEST_TIMEOUT, self.raft.client_write(command)).await;
         match result {
             Ok(Ok(response)) => {
@@ -464,38 +475,38 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         &self,
         caller: MemberId,
         request: Vec<u8>,
-        handle_write: impl FnOnce(WriteCommand) -> BoxFuture<'static, Result<AppliedWrite, ForwardError>>,
+        handle_write: impl FnOnce(LedgerWriteCommand) -> BoxFuture<'static, Result<AppliedWrite, ForwardError>>,
     ) -> Vec<u8> {
-        let response = match codec::decode::<Envelope>(&request) {
-            Ok(Envelope { to, from, .. }) if to != self.me => {
+        let response = match codec::decode::<RaftRequestEnvelope>(&request) {
+            Ok(RaftRequestEnvelope { to, from, .. }) if to != self.me => {
                 verbose!("node {}: request from node {from} is addressed to another incarnation, {to}", self.me);
-                Response::Refused(format!("this is node {}, not {to}", self.me))
+                RaftRpcResponse::Refused(format!("this is node {}, not {to}", self.me))
             }
             Ok(envelope) => {
                 match admit(caller, envelope.from, request_kind(&envelope.request), self.caller_status(caller)) {
                     Ok(()) => {
                         let result = match envelope {
-                            Envelope { request: Request::Write(write), .. } => {
-                                Ok(Response::Written(handle_write(*write).await))
+                            RaftRequestEnvelope { request: RaftRpcRequest::Write(write), .. } => {
+                                Ok(RaftRpcResponse::Written(handle_write(*write).await))
                             }
                             envelope => self.handle_request(envelope).await,
                         };
-                        result.unwrap_or_else(|fatal| Response::Refused(self.to_raft_error(&fatal).to_string()))
+                        result.unwrap_or_else(|fatal| RaftRpcResponse::Refused(self.to_raft_error(&fatal).to_string()))
                     }
                     Err(reason) => {
                         log::warn!("node {}: rejected a Raft request: {reason}", self.me);
-                        Response::Refused(reason.to_string())
+                        RaftRpcResponse::Refused(reason.to_string())
                     }
                 }
             }
-            Err(error) => Response::Refused(error.to_string()),
+            Err(error) => RaftRpcResponse::Refused(error.to_string()),
         };
         codec::encode(&response).unwrap_or_default()
     }
 
     /// Returns whether `caller` is a member, removed or unknown. Runs on every request, so the common case only
     /// compares a few IDs and copies nothing.
-    fn caller_status(&self, caller: MemberId) -> CallerStatus {
+    fn caller_status(&self, caller: MemberId) -> PeerMembership {
         let is_member = {
             let server = self.raft.server_metrics();
             let server = server.borrow_watched();
@@ -504,7 +515,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             known.peek().is_none() || known.any(|(member, _)| member.node == caller.node)
         };
         if is_member {
-            return CallerStatus::Member;
+            return PeerMembership::Member;
         }
         let (mut incarnation_removed, mut node_removed) = (false, false);
         for removed in self.machine.applied().state.removed() {
@@ -512,7 +523,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             node_removed |= removed.node == caller.node;
         }
         let is_removed = incarnation_removed || (node_removed && self.has_leader_other_than(caller));
-        if is_removed { CallerStatus::Removed } else { CallerStatus::Unknown }
+        if is_removed { PeerMembership::Removed } else { PeerMembership::Unknown }
     }
 
     /// Whether this node is a leader with a quorum, or follows a leader other than `caller`. If not, `caller` may have
@@ -529,43 +540,45 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             .is_some_and(|contact| contact.leader != caller && contact.raft_time.elapsed() < self.leader_contact_ttl)
     }
 
-    async fn handle_request(&self, envelope: Envelope) -> Result<Response, Fatal<TypeConfig<R>>> {
+    async fn handle_request(&self, envelope: RaftRequestEnvelope) -> Result<RaftRpcResponse, Fatal<TypeConfig<R>>> {
         let from = envelope.from;
         Ok(match envelope.request {
-            Request::Append(request) => {
+            RaftRpcRequest::Append(request) => {
                 let appended =
                     AppendResponse::from(self.raft.append_entries(request.into()).await.map_err(into_fatal)?);
                 if !matches!(appended, AppendResponse::HigherVote(_)) {
                     self.record_leader_contact(from);
                 }
-                Response::Append(appended)
+                RaftRpcResponse::Append(appended)
             }
-            Request::Vote(request) => Response::Vote(self.raft.vote(request.into()).await.map_err(into_fatal)?.into()),
-            Request::PreVote(request) => {
-                Response::Vote(self.raft.pre_vote(request.into()).await.map_err(into_fatal)?.into())
+            RaftRpcRequest::Vote(request) => {
+                RaftRpcResponse::Vote(self.raft.vote(request.into()).await.map_err(into_fatal)?.into())
             }
-            Request::Transfer(request) => {
+            RaftRpcRequest::PreVote(request) => {
+                RaftRpcResponse::Vote(self.raft.pre_vote(request.into()).await.map_err(into_fatal)?.into())
+            }
+            RaftRpcRequest::Transfer(request) => {
                 let request = self.skip_wait_if_caught_up(request.into()).await?;
                 let transferred = self.raft.handle_transfer_leader(request).await?;
-                Response::Transfer(transferred.map_err(TransferError::from))
+                RaftRpcResponse::Transfer(transferred.map_err(LeaderTransferRejection::from))
             }
-            Request::Chunk(chunk) => match self.append_chunk(chunk) {
+            RaftRpcRequest::Chunk(chunk) => match self.append_chunk(chunk) {
                 Ok(Some((vote, snapshot))) => {
                     let response = self.raft.install_full_snapshot(vote, snapshot).await?;
                     self.record_leader_contact(from);
-                    Response::Installed { vote: response.vote }
+                    RaftRpcResponse::Installed { vote: response.vote }
                 }
-                Ok(None) => Response::Chunk,
-                Err(reason) => Response::Refused(reason),
+                Ok(None) => RaftRpcResponse::Chunk,
+                Err(reason) => RaftRpcResponse::Refused(reason),
             },
-            Request::Write(_) => Response::Refused("a write is not a Raft RPC".to_owned()),
-            Request::Position => {
+            RaftRpcRequest::Write(_) => RaftRpcResponse::Refused("a write is not a Raft RPC".to_owned()),
+            RaftRpcRequest::Position => {
                 let (term, last_log) = self.log_end().await?;
-                Response::Position { term, last_log }
+                RaftRpcResponse::Position { term, last_log }
             }
-            Request::ReadIndex => {
+            RaftRpcRequest::ReadIndex => {
                 let applied = self.read_barrier().await.map(|()| log_position(self.machine.applied().last).length);
-                Response::ReadIndex(applied.map_err(ForwardError::from))
+                RaftRpcResponse::ReadIndex(applied.map_err(ForwardError::from))
             }
         })
     }
@@ -644,15 +657,15 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
 /// Classifies a request and identifies its claimed sender. Every openraft request carries the vote of its leader or
 /// candidate.
-fn request_kind(request: &Request) -> RaftRequestKind {
+fn request_kind(request: &RaftRpcRequest) -> RaftRequestKind {
     let sender = |vote: &Vote| vote.leader_id().voted_for;
     match request {
-        Request::Append(request) => RaftRequestKind::By(sender(&request.vote)),
-        Request::Vote(request) | Request::PreVote(request) => RaftRequestKind::By(sender(&request.vote)),
-        Request::Chunk(chunk) => RaftRequestKind::By(sender(&chunk.vote)),
-        Request::Transfer(request) => RaftRequestKind::Transfer(sender(&request.from)),
-        Request::Position | Request::ReadIndex => RaftRequestKind::Question,
-        Request::Write(_) => RaftRequestKind::Write,
+        RaftRpcRequest::Append(request) => RaftRequestKind::By(sender(&request.vote)),
+        RaftRpcRequest::Vote(request) | RaftRpcRequest::PreVote(request) => RaftRequestKind::By(sender(&request.vote)),
+        RaftRpcRequest::Chunk(chunk) => RaftRequestKind::By(sender(&chunk.vote)),
+        RaftRpcRequest::Transfer(request) => RaftRequestKind::Transfer(sender(&request.from)),
+        RaftRpcRequest::Position | RaftRpcRequest::ReadIndex => RaftRequestKind::Question,
+        RaftRpcRequest::Write(_) => RaftRequestKind::Write,
     }
 }
 
@@ -666,9 +679,9 @@ fn into_fatal<R: AsyncRuntime>(error: ApiError<TypeConfig<R>>) -> Fatal<TypeConf
 /// A call to the local Raft instance exceeded [`LOCAL_RAFT_TIMEOUT`].
 struct RaftTimeout;
 
-impl From<RaftTimeout> for CampaignError {
+impl From<RaftTimeout> for ElectionCampaignError {
     fn from(RaftTimeout: RaftTimeout) -> Self {
-        CampaignError::Hung(LOCAL_RAFT_TIMEOUT)
+        ElectionCampaignError::Hung(LOCAL_RAFT_TIMEOUT)
     }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::log_tail::{LogEntry, LogTail};
+use image_cloud_base::protocol::log_tail::{LogTail, LogTailEntry};
 use image_cloud_core::election::RaftView;
 
 use crate::raft::entry_display::describe_entry;
@@ -54,7 +54,14 @@ pub fn tail_from_directory(directory: &Path, node: NodeId, limit: usize, include
 
 /// Builds the result from `entries`, which is ordered newest first and may exceed the limit. The scan covered all
 /// entries after `from`.
-fn build_tail(node: NodeId, commit: u64, from: u64, length: u64, mut entries: Vec<LogEntry>, limit: usize) -> LogTail {
+fn build_tail(
+    node: NodeId,
+    commit: u64,
+    from: u64,
+    length: u64,
+    mut entries: Vec<LogTailEntry>,
+    limit: usize,
+) -> LogTail {
     let is_full = entries.len() >= limit;
     entries.truncate(limit);
     entries.reverse();

@@ -3,7 +3,7 @@
 
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::protocol::frame::OpaqueBytes;
-use image_cloud_base::protocol::ledger::WriteCommand;
+use image_cloud_base::protocol::ledger::LedgerWriteCommand;
 use openraft::AsyncRuntime;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -15,32 +15,34 @@ use crate::raft::types::{Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// A request addressed to a specific incarnation of a node. Any other incarnation at the same address must reject it.
 #[derive(Serialize, Deserialize)]
-pub struct Envelope {
+pub struct RaftRequestEnvelope {
     pub from: MemberId,
     pub to: MemberId,
-    pub request: Request,
+    pub request: RaftRpcRequest,
 }
 
 #[derive(Serialize, Deserialize)]
-pub enum Request {
+#[serde(rename = "Request")]
+pub enum RaftRpcRequest {
     Append(AppendRequest),
     Vote(RequestVoteRequest),
     PreVote(RequestVoteRequest),
-    Transfer(TransferRequest),
+    Transfer(LeaderTransferRequest),
     Chunk(SnapshotChunk),
     /// Requests the receiver's last log position, e.g. before a leadership transfer.
     Position,
     /// A write forwarded to the leader. The sender has verified its signature.
-    Write(Box<WriteCommand>),
+    Write(Box<LedgerWriteCommand>),
     /// Requests the read index: the number of entries a member must apply before serving a linearizable read.
     ReadIndex,
 }
 
 #[derive(Serialize, Deserialize)]
-pub enum Response {
+#[serde(rename = "Response")]
+pub enum RaftRpcResponse {
     Append(AppendResponse),
     Vote(RequestVoteResponse),
-    Transfer(Result<(), TransferError>),
+    Transfer(Result<(), LeaderTransferRejection>),
     /// The chunk was stored and more are expected.
     Chunk,
     Installed {
@@ -99,7 +101,7 @@ pub struct RequestVoteResponse {
 /// Request to transfer leadership to `to`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "Transfer")]
-pub struct TransferRequest {
+pub struct LeaderTransferRequest {
     pub from: Vote,
     pub to: MemberId,
     pub last_log: Option<LogId>,
@@ -107,7 +109,7 @@ pub struct TransferRequest {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "NotTransferred")]
-pub enum TransferError {
+pub enum LeaderTransferRejection {
     VoteChanged { expected: Vote, actual: Vote },
     LogNotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
@@ -181,35 +183,39 @@ impl<R: AsyncRuntime> From<RequestVoteResponse> for VoteResponse<TypeConfig<R>> 
     }
 }
 
-impl<R: AsyncRuntime> From<TransferLeaderRequest<TypeConfig<R>>> for TransferRequest {
-    fn from(request: TransferLeaderRequest<TypeConfig<R>>) -> TransferRequest {
+impl<R: AsyncRuntime> From<TransferLeaderRequest<TypeConfig<R>>> for LeaderTransferRequest {
+    fn from(request: TransferLeaderRequest<TypeConfig<R>>) -> LeaderTransferRequest {
         let last_log = request.last_log_id().copied();
-        TransferRequest { from: *request.from_leader(), to: *request.to_node_id(), last_log }
+        LeaderTransferRequest { from: *request.from_leader(), to: *request.to_node_id(), last_log }
     }
 }
 
-impl<R: AsyncRuntime> From<TransferRequest> for TransferLeaderRequest<TypeConfig<R>> {
-    fn from(TransferRequest { from, to, last_log }: TransferRequest) -> Self {
+impl<R: AsyncRuntime> From<LeaderTransferRequest> for TransferLeaderRequest<TypeConfig<R>> {
+    fn from(LeaderTransferRequest { from, to, last_log }: LeaderTransferRequest) -> Self {
         TransferLeaderRequest::new(from, to, last_log)
     }
 }
 
-impl<R: AsyncRuntime> From<TransferLeaderError<TypeConfig<R>>> for TransferError {
-    fn from(error: TransferLeaderError<TypeConfig<R>>) -> TransferError {
+impl<R: AsyncRuntime> From<TransferLeaderError<TypeConfig<R>>> for LeaderTransferRejection {
+    fn from(error: TransferLeaderError<TypeConfig<R>>) -> LeaderTransferRejection {
         match error {
-            TransferLeaderError::VoteChanged { expected, actual } => TransferError::VoteChanged { expected, actual },
+            TransferLeaderError::VoteChanged { expected, actual } => {
+                LeaderTransferRejection::VoteChanged { expected, actual }
+            }
             TransferLeaderError::LogNotFlushed { expected, actual } => {
-                TransferError::LogNotFlushed { expected, actual }
+                LeaderTransferRejection::LogNotFlushed { expected, actual }
             }
         }
     }
 }
 
-impl<R: AsyncRuntime> From<TransferError> for TransferLeaderError<TypeConfig<R>> {
-    fn from(error: TransferError) -> Self {
+impl<R: AsyncRuntime> From<LeaderTransferRejection> for TransferLeaderError<TypeConfig<R>> {
+    fn from(error: LeaderTransferRejection) -> Self {
         match error {
-            TransferError::VoteChanged { expected, actual } => TransferLeaderError::VoteChanged { expected, actual },
-            TransferError::LogNotFlushed { expected, actual } => {
+            LeaderTransferRejection::VoteChanged { expected, actual } => {
+                TransferLeaderError::VoteChanged { expected, actual }
+            }
+            LeaderTransferRejection::LogNotFlushed { expected, actual } => {
                 TransferLeaderError::LogNotFlushed { expected, actual }
             }
         }

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! `election_view` converts openraft's metrics for the election. `vote_tracker` records the votes granted to this node. `members`
-//! changes the membership. `replica` exports the state for backups and restores a cluster from one. `compaction` bounds
+//! changes the membership. `state_export` exports the state for backups and restores a cluster from one. `compaction` bounds
 //! the log size. `stall_timer` detects a stalled disk or quorum. `cluster_clock` provides the cluster time.
 //!
 //! `group`, `network` and `state_machine` are runtime-agnostic. The simulator runs them with in-memory stores.
@@ -75,7 +75,7 @@ pub mod messages;
 mod network;
 mod proposals;
 mod read_index;
-mod replica;
+mod state_export;
 #[cfg(test)]
 mod tests;
 mod vote_tracker;
@@ -97,27 +97,27 @@ use tokio::sync::watch;
 pub use self::change_feed::RevisionCompacted;
 use self::disk_space::DiskSpace;
 pub use self::disk_space::reserved_bytes;
-pub use self::error::{CampaignError, HashError, LeadershipTransferError, ProposeError, RaftError};
+pub use self::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError, StateHashError};
 pub use self::forward_response::AppliedWrite;
 pub use self::members::MembershipError;
 pub use self::network::{RaftTransport, TransportError};
-pub use self::replica::Replica;
-pub use self::types::{Command, CommandOutcome};
+pub use self::state_export::ExportedState;
+pub use self::types::{RaftCommand, RaftCommandOutcome};
 
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::{ClusterId, LogPosition, MemberId, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
-use image_cloud_base::protocol::ledger::{CommandResult, KvChange, LedgerRequest, WriteCommand};
+use image_cloud_base::protocol::ledger::{CommandResult, KvChange, LedgerRequest, LedgerWriteCommand};
 use image_cloud_base::protocol::log_tail::LogTail;
-use image_cloud_base::protocol::status::{ClockSkew, Leadership};
+use image_cloud_base::protocol::status::{ClockSkew, ElectedCoordinator};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::election::RaftView;
 use image_cloud_core::ledger::Ledger;
 use image_cloud_core::membership::Membership;
-use image_cloud_core::membership::connection_policy::AckedPositions;
+use image_cloud_core::membership::connection_policy::AckedLogPositions;
 
 use self::cluster_clock::ClusterClock;
 use self::group::RaftGroup;
@@ -206,7 +206,7 @@ impl RaftConfig {
 pub struct AppliedCommand {
     /// The command's position in the log.
     pub position: LogPosition,
-    pub outcome: CommandOutcome,
+    pub outcome: RaftCommandOutcome,
 }
 
 /// The local Raft node, with its log and snapshot on disk. Runs on the tokio runtime that called
@@ -253,7 +253,7 @@ impl RaftNode {
         tokio::spawn(compaction::run_compaction(
             group.clone(),
             compaction_log,
-            compaction::CompactionLimits::from(&config),
+            compaction::SnapshotThresholds::from(&config),
             config.keep_bytes,
         ));
         let cluster_clock = ClusterClock::new(config.member, memberships.clone());
@@ -305,14 +305,14 @@ impl RaftNode {
     }
 
     /// Returns the log position that each member has acknowledged. Empty if this node is not the leader.
-    pub fn replication_progress(&self) -> AckedPositions {
+    pub fn replication_progress(&self) -> AckedLogPositions {
         let metrics = self.group.raft().metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state != ServerState::Leader {
-            return AckedPositions::default();
+            return AckedLogPositions::default();
         }
         let logs = metrics.replication.iter().flatten().map(|(member, matched)| (*member, log_position(*matched)));
-        AckedPositions { term: Term(metrics.current_term), logs: logs.collect() }
+        AckedLogPositions { term: Term(metrics.current_term), logs: logs.collect() }
     }
 
     /// Returns the number of requests forwarded to a leader since startup.
@@ -337,7 +337,7 @@ impl RaftNode {
     }
 
     /// Commits and applies a ledger write, batched with other pending writes. Leader only.
-    pub async fn write(&self, write: WriteCommand) -> Result<CommandResult, ProposeError> {
+    pub async fn write(&self, write: LedgerWriteCommand) -> Result<CommandResult, ProposeError> {
         let mut results = self.write_bulk(vec![write]).await?;
         results.pop().ok_or_else(|| ProposeError::Unknown("the entry produced no result".to_owned()))
     }
@@ -347,13 +347,13 @@ impl RaftNode {
     ///
     /// # Errors
     /// A [`ProposeError`] applies to all of the writes.
-    pub async fn write_bulk(&self, writes: Vec<WriteCommand>) -> Result<Vec<CommandResult>, ProposeError> {
+    pub async fn write_bulk(&self, writes: Vec<LedgerWriteCommand>) -> Result<Vec<CommandResult>, ProposeError> {
         writes.iter().try_for_each(|write| self.admit(write))?;
         self.proposals.write(writes).await
     }
 
     /// Runs the admission checks that can reject a write before it is queued.
-    fn admit(&self, write: &WriteCommand) -> Result<(), ProposeError> {
+    fn admit(&self, write: &LedgerWriteCommand) -> Result<(), ProposeError> {
         self.group.ensure_leader()?;
         self.check_capacity(write)?;
         // Signatures are verified against the cluster time, which a new leader knows only after receiving clock samples
@@ -369,7 +369,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// Returns `NotLeader` only if no leader is known or the known leader has lost leadership.
-    pub async fn write_or_forward(&self, write: WriteCommand) -> Result<AppliedWrite, ProposeError> {
+    pub async fn write_or_forward(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
         forward::write(self, write).await
     }
 
@@ -401,7 +401,7 @@ impl RaftNode {
     /// Rejects a write that would exceed the ledger's size limit or fill the disk. Delete-only and duplicate writes are
     /// always admitted. Image views get extra headroom, so that a full store does not prevent users from viewing their
     /// images.
-    fn check_capacity(&self, write: &WriteCommand) -> Result<(), ProposeError> {
+    fn check_capacity(&self, write: &LedgerWriteCommand) -> Result<(), ProposeError> {
         let (applied, is_view) = (self.group.machine().applied(), write.is_view());
         let ledger = applied.state.ledger();
         if !is_view && self.disk_space.is_low(write.size_bytes() as u64) && !ledger.has_capacity_for(write, 0) {
@@ -467,10 +467,10 @@ impl RaftNode {
     /// entries return the same hash. This is slow for a large ledger, so call it only where blocking is allowed.
     ///
     /// # Errors
-    /// Returns [`HashError::Busy`] if another hash is in progress. Each one occupies a core and holds a copy of the
+    /// Returns [`StateHashError::Busy`] if another hash is in progress. Each one occupies a core and holds a copy of the
     /// state.
-    pub fn state_hash(&self) -> Result<(u64, [u8; 32]), HashError> {
-        let _guard = self.hash_lock.try_lock().ok_or(HashError::Busy)?;
+    pub fn state_hash(&self) -> Result<(u64, [u8; 32]), StateHashError> {
+        let _guard = self.hash_lock.try_lock().ok_or(StateHashError::Busy)?;
         let (length, state) = {
             let applied = self.group.machine().applied();
             (log_position(applied.last).length, applied.state.clone())
@@ -499,7 +499,7 @@ impl RaftNode {
     }
 
     /// Returns the cause of `coordinator`'s election, if its record has been applied on this node.
-    pub fn election_cause(&self, coordinator: Leadership) -> Option<ElectionCause> {
+    pub fn election_cause(&self, coordinator: ElectedCoordinator) -> Option<ElectionCause> {
         let applied = self.group.machine().applied();
         applied.state.elections().find(|result| result.coordinator == coordinator).map(|result| result.cause)
     }

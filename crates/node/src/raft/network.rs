@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use image_cloud_base::id::{MemberId, Term};
 use image_cloud_base::protocol::codec::{self, CodecError};
-use image_cloud_base::protocol::frame::{OpaqueBytes, RaftLane, max_transfer_time};
+use image_cloud_base::protocol::frame::{OpaqueBytes, RaftConnectionKind, max_transfer_time};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::time::{self, MonotonicTime};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -25,7 +25,7 @@ use openraft::{AsyncRuntime, Instant as _, OptionalSend, RaftNetworkFactory, Raf
 use parking_lot::Mutex;
 use thiserror::Error;
 
-use crate::raft::messages::{AppendRequest, Envelope, Request, Response, SnapshotChunk};
+use crate::raft::messages::{AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, SnapshotChunk};
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::raft::vote_tracker::VoteTracker;
 
@@ -66,7 +66,7 @@ pub trait RaftTransport: Send + Sync + 'static {
     fn call(
         &self,
         to: MemberId,
-        lane: RaftLane,
+        lane: RaftConnectionKind,
         request: Vec<u8>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>>;
@@ -84,7 +84,7 @@ pub enum TransportError {
 }
 
 /// Factory for openraft's per-peer clients.
-pub(crate) struct Network {
+pub(crate) struct RaftClientFactory {
     pub local_id: MemberId,
     pub transport: Arc<dyn RaftTransport>,
     pub ballot: Arc<VoteTracker>,
@@ -96,12 +96,12 @@ pub(crate) struct Network {
 }
 
 /// Health of the leader's replication link to each member.
-pub(crate) type ReplicationHealth = Arc<Mutex<BTreeMap<MemberId, LinkHealth>>>;
+pub(crate) type ReplicationHealth = Arc<Mutex<BTreeMap<MemberId, ReplicationLinkHealth>>>;
 
 /// Distinguishes a link that drops appends from a member that is down. On such a link, heartbeats still arrive because
 /// they are small.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LinkHealth {
+pub(crate) struct ReplicationLinkHealth {
     /// Time of the member's last response to a Raft heartbeat.
     last_heartbeat_ack: MonotonicTime,
     /// Time of the last append with entries that failed even though a heartbeat succeeded in the meantime. Cleared by a
@@ -109,9 +109,9 @@ pub(crate) struct LinkHealth {
     pub last_append_loss: Option<MonotonicTime>,
 }
 
-impl Network {
-    fn client(&self, to: MemberId, append_lane: RaftLane, latency_micros: Arc<AtomicU64>) -> PeerClient {
-        PeerClient {
+impl RaftClientFactory {
+    fn client(&self, to: MemberId, append_lane: RaftConnectionKind, latency_micros: Arc<AtomicU64>) -> RaftPeerClient {
+        RaftPeerClient {
             local_id: self.local_id,
             target: to,
             append_lane,
@@ -125,27 +125,27 @@ impl Network {
     }
 }
 
-impl<R: AsyncRuntime> RaftNetworkFactory<TypeConfig<R>> for Network {
-    type Network = PeerClient;
+impl<R: AsyncRuntime> RaftNetworkFactory<TypeConfig<R>> for RaftClientFactory {
+    type Network = RaftPeerClient;
 
-    async fn new_client(&mut self, to: MemberId, _: &MemberAddresses) -> PeerClient {
-        self.client(to, RaftLane::Append, Arc::default())
+    async fn new_client(&mut self, to: MemberId, _: &MemberAddresses) -> RaftPeerClient {
+        self.client(to, RaftConnectionKind::Append, Arc::default())
     }
 
-    async fn new_heartbeat_client(&mut self, to: MemberId, _: &MemberAddresses) -> PeerClient {
-        self.client(to, RaftLane::Lease, self.round_trip_micros.clone())
+    async fn new_heartbeat_client(&mut self, to: MemberId, _: &MemberAddresses) -> RaftPeerClient {
+        self.client(to, RaftConnectionKind::Lease, self.round_trip_micros.clone())
     }
 
-    async fn new_snapshot_client(&mut self, to: MemberId, _: &MemberAddresses) -> PeerClient {
-        self.client(to, RaftLane::Snapshot, Arc::default())
+    async fn new_snapshot_client(&mut self, to: MemberId, _: &MemberAddresses) -> RaftPeerClient {
+        self.client(to, RaftConnectionKind::Snapshot, Arc::default())
     }
 }
 
 /// The RPC client for one peer.
-pub(crate) struct PeerClient {
+pub(crate) struct RaftPeerClient {
     local_id: MemberId,
     target: MemberId,
-    append_lane: RaftLane,
+    append_lane: RaftConnectionKind,
     transport: Arc<dyn RaftTransport>,
     ballot: Arc<VoteTracker>,
     is_muted: Arc<AtomicBool>,
@@ -156,7 +156,7 @@ pub(crate) struct PeerClient {
     is_unreachable: bool,
 }
 
-/// A failed RPC to another member. `PeerClient::to_rpc_error` converts it to openraft's error type.
+/// A failed RPC to another member. `RaftPeerClient::to_rpc_error` converts it to openraft's error type.
 #[derive(Debug, Error)]
 pub(crate) enum RaftRpcError {
     #[error(transparent)]
@@ -182,11 +182,11 @@ pub(crate) async fn call(
     transport: &dyn RaftTransport,
     from: MemberId,
     to: MemberId,
-    lane: RaftLane,
-    request: Request,
+    lane: RaftConnectionKind,
+    request: RaftRpcRequest,
     timeout: Duration,
-) -> Result<Response, RaftRpcError> {
-    let bytes = codec::encode(&Envelope { from, to, request })?;
+) -> Result<RaftRpcResponse, RaftRpcError> {
+    let bytes = codec::encode(&RaftRequestEnvelope { from, to, request })?;
     send(transport, to, lane, bytes, timeout).await
 }
 
@@ -194,19 +194,24 @@ pub(crate) async fn call(
 async fn send(
     transport: &dyn RaftTransport,
     to: MemberId,
-    lane: RaftLane,
+    lane: RaftConnectionKind,
     envelope: Vec<u8>,
     timeout: Duration,
-) -> Result<Response, RaftRpcError> {
+) -> Result<RaftRpcResponse, RaftRpcError> {
     let response_bytes = transport.call(to, lane, envelope, timeout).await?;
     match codec::decode(&response_bytes)? {
-        Response::Refused(reason) => Err(RaftRpcError::Rejected { to, reason }),
+        RaftRpcResponse::Refused(reason) => Err(RaftRpcError::Rejected { to, reason }),
         response => Ok(response),
     }
 }
 
-impl PeerClient {
-    async fn call(&self, lane: RaftLane, request: Request, timeout: Duration) -> Result<Response, RaftRpcError> {
+impl RaftPeerClient {
+    async fn call(
+        &self,
+        lane: RaftConnectionKind,
+        request: RaftRpcRequest,
+        timeout: Duration,
+    ) -> Result<RaftRpcResponse, RaftRpcError> {
         call(self.transport.as_ref(), self.local_id, self.target, lane, request, timeout).await
     }
 
@@ -217,7 +222,7 @@ impl PeerClient {
             return Err(RaftRpcError::Muted);
         }
         if self.is_unreachable
-            && let Err(error) = self.call(self.append_lane, Request::Position, RESPONSE_TIMEOUT).await
+            && let Err(error) = self.call(self.append_lane, RaftRpcRequest::Position, RESPONSE_TIMEOUT).await
             && error.is_unreachable()
         {
             return Err(error);
@@ -293,7 +298,7 @@ where
     futures::stream::unfold(Some(requests), next).boxed()
 }
 
-impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for PeerClient {
+impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
     type SnapshotData = Vec<u8>;
 
     async fn append_entries(
@@ -306,12 +311,15 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for PeerClient {
         if self.is_muted.load(Ordering::Relaxed) {
             return Err(self.to_rpc_error(RaftRpcError::Muted, action, Duration::ZERO));
         }
-        let envelope =
-            Envelope { from: self.local_id, to: self.target, request: Request::Append(AppendRequest::from(request)) };
+        let envelope = RaftRequestEnvelope {
+            from: self.local_id,
+            to: self.target,
+            request: RaftRpcRequest::Append(AppendRequest::from(request)),
+        };
         let bytes =
             codec::encode(&envelope).map_err(|error| self.to_rpc_error(error.into(), action, Duration::ZERO))?;
         // Heartbeats use a short timeout, since the next one supersedes a lost one.
-        let timeout = if self.append_lane == RaftLane::Lease {
+        let timeout = if self.append_lane == RaftConnectionKind::Lease {
             option.hard_ttl()
         } else {
             RESPONSE_TIMEOUT + max_transfer_time(bytes.len())
@@ -321,7 +329,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for PeerClient {
         self.is_unreachable = response.as_ref().is_err_and(RaftRpcError::is_unreachable);
         self.record_append_result(sent_at, has_entries, response.is_ok());
         match response {
-            Ok(Response::Append(append_response)) => {
+            Ok(RaftRpcResponse::Append(append_response)) => {
                 self.latency_micros.store(start.elapsed().as_micros() as u64, Ordering::Relaxed);
                 Ok(append_response.into())
             }
@@ -358,8 +366,8 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let timeout = option.soft_ttl();
         let vote = request.vote;
-        match self.call(RaftLane::Vote, Request::Vote(request.into()), timeout).await {
-            Ok(Response::Vote(response)) => {
+        match self.call(RaftConnectionKind::Vote, RaftRpcRequest::Vote(request.into()), timeout).await {
+            Ok(RaftRpcResponse::Vote(response)) => {
                 if response.is_granted {
                     self.ballot.record_vote(Term(vote.leader_id().term), self.target.node);
                 }
@@ -377,8 +385,8 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let timeout = option.soft_ttl();
-        match self.call(RaftLane::Vote, Request::PreVote(request.into()), timeout).await {
-            Ok(Response::Vote(response)) => Ok(response.into()),
+        match self.call(RaftConnectionKind::Vote, RaftRpcRequest::PreVote(request.into()), timeout).await {
+            Ok(RaftRpcResponse::Vote(response)) => Ok(response.into()),
             Ok(_) => Err(self.to_rpc_error(self.unexpected_response(), RPCTypes::Vote, timeout)),
             Err(error) => Err(self.to_rpc_error(error, RPCTypes::Vote, timeout)),
         }
@@ -410,9 +418,9 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for PeerClient {
                 let install_ms = if is_last { data.len() * 1000 / MIN_INSTALL_BYTES_PER_SEC } else { 0 };
                 let timeout =
                     RESPONSE_TIMEOUT + max_transfer_time(end - offset) + Duration::from_millis(install_ms as u64);
-                match self.call(RaftLane::Snapshot, Request::Chunk(chunk), timeout).await {
-                    Ok(Response::Installed { vote }) => return Ok(SnapshotResponse::new(vote)),
-                    Ok(Response::Chunk) if !is_last => offset = end,
+                match self.call(RaftConnectionKind::Snapshot, RaftRpcRequest::Chunk(chunk), timeout).await {
+                    Ok(RaftRpcResponse::Installed { vote }) => return Ok(SnapshotResponse::new(vote)),
+                    Ok(RaftRpcResponse::Chunk) if !is_last => offset = end,
                     Ok(_) => {
                         let error = self.unexpected_response();
                         return Err(self.to_rpc_error(error, RPCTypes::InstallSnapshot, timeout).into());
@@ -435,16 +443,19 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for PeerClient {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let timeout = option.soft_ttl();
-        match self.call(RaftLane::Vote, Request::Transfer(request.into()), timeout).await {
-            Ok(Response::Transfer(response)) => Ok(response.map_err(TransferLeaderError::from)),
+        match self.call(RaftConnectionKind::Vote, RaftRpcRequest::Transfer(request.into()), timeout).await {
+            Ok(RaftRpcResponse::Transfer(response)) => Ok(response.map_err(TransferLeaderError::from)),
             Ok(_) => Err(self.to_rpc_error(self.unexpected_response(), RPCTypes::TransferLeader, timeout)),
             Err(error) => Err(self.to_rpc_error(error, RPCTypes::TransferLeader, timeout)),
         }
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        let max_delay =
-            if self.append_lane == RaftLane::Snapshot { MAX_SNAPSHOT_RETRY_DELAY } else { UNREACHABLE_RETRY_DELAY };
+        let max_delay = if self.append_lane == RaftConnectionKind::Snapshot {
+            MAX_SNAPSHOT_RETRY_DELAY
+        } else {
+            UNREACHABLE_RETRY_DELAY
+        };
         let delays =
             std::iter::successors(Some(UNREACHABLE_RETRY_DELAY), move |delay| Some((*delay * 2).min(max_delay)));
         Some(Backoff::new(delays))

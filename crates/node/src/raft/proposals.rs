@@ -19,7 +19,7 @@ use std::time::Duration;
 use image_cloud_base::id::Term;
 use image_cloud_base::protocol::frame::max_transfer_time;
 use image_cloud_base::protocol::kv::MAX_OPERATIONS;
-use image_cloud_base::protocol::ledger::{CommandResult, LedgerRequest, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::ledger::{CommandResult, LedgerRequest, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::user::{MAX_NAME_BYTES, UnixMillis};
 use image_cloud_base::time;
 use image_cloud_core::group_commit::GroupCommit;
@@ -33,7 +33,7 @@ use crate::raft::cluster_clock::ClusterClock;
 use crate::raft::error::ProposeError;
 use crate::raft::group::RaftGroup;
 use crate::raft::stall_timer::StallTimer;
-use crate::raft::types::{Command, CommandOutcome, TypeConfig};
+use crate::raft::types::{RaftCommand, RaftCommandOutcome, TypeConfig};
 
 /// Maximum total size of queued and in-flight writes. A single proposal may exceed it.
 const MAX_IN_FLIGHT_BYTES: u64 = 64 << 20;
@@ -70,22 +70,22 @@ pub(crate) struct ProposalQueue {
 
 /// A proposal and its queue slot. The slot is released when the proposal is dequeued, so the queue refills during the
 /// commit and the log never idles under overload.
-type QueuedProposal = (Proposal, OwnedSemaphorePermit);
+type QueuedProposal = (WriteProposal, OwnedSemaphorePermit);
 
 /// The writes of one request, which go into the same entry and get one response.
-struct Proposal {
-    writes: Vec<WriteCommand>,
-    reservation: ByteReservation,
+struct WriteProposal {
+    writes: Vec<LedgerWriteCommand>,
+    reservation: ProposalByteReservation,
     reply_tx: oneshot::Sender<Result<Vec<CommandResult>, ProposeError>>,
 }
 
 /// A proposal's share of the in-flight byte count, released on drop.
-struct ByteReservation {
+struct ProposalByteReservation {
     bytes: u64,
     total: Arc<AtomicU64>,
 }
 
-impl Drop for ByteReservation {
+impl Drop for ProposalByteReservation {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -102,7 +102,9 @@ impl ProposalQueue {
     ) -> ProposalQueue {
         let (queue, receiver) = mpsc::channel(capacity);
         let quorum_timer = Arc::<StallTimer>::default();
-        drop(R::spawn(Batcher::new(group, cluster_clock, receiver, max_dedup_bytes, quorum_timer.clone()).run()));
+        drop(R::spawn(
+            ProposalBatcher::new(group, cluster_clock, receiver, max_dedup_bytes, quorum_timer.clone()).run(),
+        ));
         ProposalQueue {
             queue,
             quorum_timer,
@@ -131,17 +133,17 @@ impl ProposalQueue {
 
     /// Commits and applies the writes of one request, using a single queue slot. Their total size must not exceed the
     /// request size limit.
-    pub async fn write(&self, writes: Vec<WriteCommand>) -> Result<Vec<CommandResult>, ProposeError> {
+    pub async fn write(&self, writes: Vec<LedgerWriteCommand>) -> Result<Vec<CommandResult>, ProposeError> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| ProposeError::Overloaded)?;
         let bytes = writes.iter().map(max_encoded_size).sum();
         let previous_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let reservation = ByteReservation { bytes, total: self.in_flight_bytes.clone() };
+        let reservation = ProposalByteReservation { bytes, total: self.in_flight_bytes.clone() };
         if previous_bytes > 0 && previous_bytes + bytes > MAX_IN_FLIGHT_BYTES {
             return Err(ProposeError::Overloaded);
         }
         let (reply_tx, reply_rx) = oneshot::channel();
         // Holding a slot guarantees capacity. If the queue is closed, the receive below fails.
-        let _ = self.queue.try_send((Proposal { writes, reservation, reply_tx }, slot));
+        let _ = self.queue.try_send((WriteProposal { writes, reservation, reply_tx }, slot));
         reply_rx.await.unwrap_or_else(|_| Err(ProposeError::Unknown("Raft is shutting down".to_owned())))
     }
 }
@@ -151,7 +153,7 @@ impl ProposalQueue {
 /// An operation consists of its key and value, a tag, two lengths and two integers of up to 9 bytes. The write adds the
 /// request ID, the caller and a length. A user or image command takes less than 512 bytes, excluding the user name or
 /// the image's rights. Each right takes less than 64 bytes.
-fn max_encoded_size(write: &WriteCommand) -> u64 {
+fn max_encoded_size(write: &LedgerWriteCommand) -> u64 {
     let operations = write.operations().iter().map(|operation| operation.size_bytes() as u64 + 32);
     let command_bytes = match &write.request {
         LedgerRequest::Kv(_) => 0,
@@ -164,7 +166,7 @@ fn max_encoded_size(write: &WriteCommand) -> u64 {
 }
 
 /// The task that batches proposals into log entries and returns their results.
-struct Batcher<R: AsyncRuntime> {
+struct ProposalBatcher<R: AsyncRuntime> {
     group: RaftGroup<R>,
     queue: mpsc::Receiver<QueuedProposal>,
     max_dedup_bytes: u64,
@@ -172,7 +174,7 @@ struct Batcher<R: AsyncRuntime> {
     clock: LeaderClock,
     group_commit: GroupCommit,
     /// A proposal that did not fit in the previous entry and starts the next batch.
-    carry_over: Option<Proposal>,
+    carry_over: Option<WriteProposal>,
     /// Tracks how long the in-flight entry has waited for a quorum, excluding the expected transfer time.
     quorum_timer: Arc<StallTimer>,
     /// Set after an empty entry is applied, since more keys may be due to expire.
@@ -188,7 +190,7 @@ struct EntryTimestamps {
     date: UnixMillis,
 }
 
-impl<R: AsyncRuntime> Batcher<R> {
+impl<R: AsyncRuntime> ProposalBatcher<R> {
     fn new(
         group: RaftGroup<R>,
         cluster_clock: ClusterClock,
@@ -196,7 +198,7 @@ impl<R: AsyncRuntime> Batcher<R> {
         max_dedup_bytes: u64,
         quorum_timer: Arc<StallTimer>,
     ) -> Self {
-        Batcher {
+        ProposalBatcher {
             group,
             queue,
             max_dedup_bytes,
@@ -231,12 +233,12 @@ impl<R: AsyncRuntime> Batcher<R> {
     }
 
     /// Dequeues the next proposal without waiting.
-    fn try_recv(&mut self) -> Option<Proposal> {
+    fn try_recv(&mut self) -> Option<WriteProposal> {
         self.carry_over.take().or_else(|| self.queue.try_recv().ok().map(|(proposal, _)| proposal))
     }
 
     /// Waits up to `timeout` for a proposal. Returns `None` immediately if the queue is closed.
-    async fn recv_timeout(&mut self, timeout: Duration) -> Option<Proposal> {
+    async fn recv_timeout(&mut self, timeout: Duration) -> Option<WriteProposal> {
         if let Some(proposal) = self.try_recv() {
             return Some(proposal);
         }
@@ -245,7 +247,7 @@ impl<R: AsyncRuntime> Batcher<R> {
     }
 
     /// Collects a batch: `first`, all queued proposals, and any that arrive within the group commit window.
-    async fn collect_batch(&mut self, first: Proposal) -> Vec<Proposal> {
+    async fn collect_batch(&mut self, first: WriteProposal) -> Vec<WriteProposal> {
         let (mut write_count, mut bytes) = (first.writes.len(), first.reservation.bytes);
         let mut batch = vec![first];
         let start = TypeConfig::<R>::now();
@@ -270,7 +272,7 @@ impl<R: AsyncRuntime> Batcher<R> {
 
     /// Rejects and removes the proposals whose results would not fit in the deduplication table, and returns the
     /// timestamps for the next entry.
-    fn admit_batch(&mut self, batch: &mut Vec<Proposal>) -> EntryTimestamps {
+    fn admit_batch(&mut self, batch: &mut Vec<WriteProposal>) -> EntryTimestamps {
         let max_dedup_bytes = self.max_dedup_bytes;
         self.with_ledger(|ledger, timestamps, is_leader| {
             let is_full = ledger.dedup_bytes() > max_dedup_bytes;
@@ -290,7 +292,7 @@ impl<R: AsyncRuntime> Batcher<R> {
     }
 
     /// Calls the closure with the ledger, the timestamps for the next entry, and whether this node is the leader.
-    fn with_ledger<T>(&mut self, with_ledger: impl FnOnce(&Ledger, EntryTimestamps, bool) -> T) -> T {
+    fn with_ledger<T>(&mut self, read: impl FnOnce(&Ledger, EntryTimestamps, bool) -> T) -> T {
         let (is_leader, term) = {
             let metrics = self.group.raft().server_metrics();
             let metrics = metrics.borrow_watched();
@@ -307,11 +309,11 @@ impl<R: AsyncRuntime> Batcher<R> {
         // set the wall-clock timestamp, which can never move backward.
         let wall_time = quorum_time.unwrap_or_else(|| UnixMillis(time::unix_millis()));
         let stamp = self.clock.stamp(term, time::now(), LedgerTime(wall_time.0), ledger.stamp());
-        with_ledger(ledger, EntryTimestamps { stamp, date: quorum_time.unwrap_or(ledger.date()) }, is_leader)
+        read(ledger, EntryTimestamps { stamp, date: quorum_time.unwrap_or(ledger.date()) }, is_leader)
     }
 
     /// Commits a batch as one entry and sends the results. An empty batch only advances the ledger time.
-    async fn commit(&mut self, EntryTimestamps { stamp, date }: EntryTimestamps, batch: Vec<Proposal>) {
+    async fn commit(&mut self, EntryTimestamps { stamp, date }: EntryTimestamps, batch: Vec<WriteProposal>) {
         let bytes: u64 = batch.iter().map(|proposal| proposal.reservation.bytes).sum();
         let mut writes = Vec::new();
         let mut waiters = Vec::with_capacity(batch.len());
@@ -322,7 +324,7 @@ impl<R: AsyncRuntime> Batcher<R> {
         let start = TypeConfig::<R>::now();
         self.quorum_timer.start(time::now() + max_transfer_time(bytes as usize));
         let group = self.group.clone();
-        let mut commit = pin!(group.propose(Command::Ledger { stamp, date, writes: writes.into() }));
+        let mut commit = pin!(group.propose(RaftCommand::Ledger { stamp, date, writes: writes.into() }));
         let applied = loop {
             match TypeConfig::<R>::timeout(COMMIT_STALL_TIMEOUT, &mut commit).await {
                 Ok(applied) => break applied,
@@ -336,14 +338,14 @@ impl<R: AsyncRuntime> Batcher<R> {
             self.group_commit.entry_done(waiters.len(), start.elapsed(), queued);
         }
         match applied.map(|applied| applied.outcome) {
-            Ok(CommandOutcome::Answered(results)) => {
+            Ok(RaftCommandOutcome::Answered(results)) => {
                 let mut results = results.into_iter();
                 for (waiter, write_count, _) in waiters {
                     // The caller may have dropped the receiver.
                     let _ = waiter.send(Ok(results.by_ref().take(write_count).collect()));
                 }
             }
-            Ok(CommandOutcome::Recorded) => {
+            Ok(RaftCommandOutcome::Recorded) => {
                 log::error!("node {}: batch of writes was applied without producing results", self.group.me())
             }
             Err(error) => {
@@ -385,7 +387,7 @@ impl<R: AsyncRuntime> Batcher<R> {
 }
 
 /// Rejects and removes the proposals that would grow the deduplication table.
-fn reject_new_writes(batch: &mut Vec<Proposal>, is_admissible: impl Fn(&WriteCommand) -> bool) {
+fn reject_new_writes(batch: &mut Vec<WriteProposal>, is_admissible: impl Fn(&LedgerWriteCommand) -> bool) {
     let (admitted, rejected): (Vec<_>, Vec<_>) =
         batch.drain(..).partition(|proposal| proposal.writes.iter().all(&is_admissible));
     *batch = admitted;
@@ -400,7 +402,7 @@ mod tests {
     use bytes::Bytes;
     use image_cloud_base::id::RequestId;
     use image_cloud_base::protocol::codec;
-    use image_cloud_base::protocol::ledger::{Expectation, KvOperation};
+    use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition};
     use proptest::prelude::*;
 
     use super::*;
@@ -408,10 +410,10 @@ mod tests {
     fn operation() -> impl Strategy<Value = KvOperation> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..300).prop_map(Bytes::from);
         let expect = prop_oneof![
-            Just(Expectation::Absent),
-            Just(Expectation::Present),
-            any::<u64>().prop_map(Expectation::ModRevision),
-            bytes().prop_map(Expectation::Value),
+            Just(KvPrecondition::Absent),
+            Just(KvPrecondition::Present),
+            any::<u64>().prop_map(KvPrecondition::ModRevision),
+            bytes().prop_map(KvPrecondition::Value),
         ];
         prop_oneof![
             (bytes(), bytes(), any::<Option<u64>>()).prop_map(|(key, value, expires_in_ms)| KvOperation::Put {
@@ -437,7 +439,7 @@ mod tests {
             id in any::<[u8; 16]>(),
             operations in prop::collection::vec(operation(), 0..300),
         ) {
-            let write = WriteCommand::kv(RequestId(id), operations);
+            let write = LedgerWriteCommand::kv(RequestId(id), operations);
             prop_assert!(codec::encode(&write).unwrap().len() as u64 <= max_encoded_size(&write));
         }
     }
@@ -449,14 +451,14 @@ mod tests {
     /// Followers and restarted nodes must be able to decode an entry with more operations than any real one.
     #[test]
     fn entry_with_many_operations_round_trips() {
-        let write = WriteCommand::kv(RequestId([1; 16]), vec![add(); 256]);
-        let command = Command::Ledger {
+        let write = LedgerWriteCommand::kv(RequestId([1; 16]), vec![add(); 256]);
+        let command = RaftCommand::Ledger {
             stamp: LedgerTime(u64::MAX),
             date: UnixMillis(u64::MAX),
             writes: vec![write; MAX_WRITES_PER_ENTRY].into(),
         };
         let bytes = codec::encode(&command).unwrap();
-        assert_eq!(codec::decode::<Command>(&bytes).unwrap(), command);
+        assert_eq!(codec::decode::<RaftCommand>(&bytes).unwrap(), command);
     }
 
     #[test]
@@ -464,11 +466,11 @@ mod tests {
         let total = Arc::<AtomicU64>::default();
         let new_proposal = |id: u8| {
             let (reply_tx, reply_rx) = oneshot::channel();
-            let write = WriteCommand::kv(RequestId([id; 16]), vec![add()]);
+            let write = LedgerWriteCommand::kv(RequestId([id; 16]), vec![add()]);
             (
-                Proposal {
+                WriteProposal {
                     writes: vec![write],
-                    reservation: ByteReservation { bytes: 0, total: total.clone() },
+                    reservation: ProposalByteReservation { bytes: 0, total: total.clone() },
                     reply_tx,
                 },
                 reply_rx,

@@ -20,13 +20,13 @@ use crate::raft::error::ProposeError;
 const MAX_ROUND_DELAY: Duration = Duration::from_millis(50);
 
 /// The result of a round, shared by all reads in its batch.
-type RoundResult = Shared<oneshot::Receiver<Result<(), ProposeError>>>;
+type ReadIndexRoundResult = Shared<oneshot::Receiver<Result<(), ProposeError>>>;
 
 /// A node's ReadIndex batching state. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct ReadIndexBatcher {
     /// The next round, which reads can still join.
-    next_round: Arc<Mutex<Option<RoundResult>>>,
+    next_round: Arc<Mutex<Option<ReadIndexRoundResult>>>,
     /// Held while a round is in flight. The next round waits at most [`MAX_ROUND_DELAY`] for it.
     in_flight: Arc<futures::lock::Mutex<()>>,
 }

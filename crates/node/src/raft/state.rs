@@ -7,11 +7,11 @@ use image_cloud_base::id::{ClusterId, MemberId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::{self, CodecError};
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::ledger::{KvChange, WriteCommand};
-use image_cloud_core::ledger::{InboxTable, KeyResets, Ledger, OfferBlobs, ShareLinkTable, Withdrawals};
+use image_cloud_base::protocol::ledger::{KvChange, LedgerWriteCommand};
+use image_cloud_core::ledger::{InboxTable, Ledger, OfferBlobs, ShareLinkTable, UserKeyResetTable, WithdrawnBlobTable};
 use serde::{Serialize, Serializer};
 
-use crate::raft::types::{Command, CommandOutcome};
+use crate::raft::types::{RaftCommand, RaftCommandOutcome};
 
 /// Number of elections retained in the state.
 pub const MAX_ELECTION_HISTORY: usize = 64;
@@ -32,11 +32,11 @@ pub struct ReplicatedState {
 }
 
 /// The snapshot format that predates the inbox. Current snapshots start with the same fields.
-type PreInboxSnapshot = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
+type SnapshotFormatPreInbox = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
 
-/// Snapshot formats of the frozen cluster versions. Version 9 appends [`Withdrawals`] to the version 8 format.
-type SnapshotV7 = (PreInboxSnapshot, InboxTable);
-type SnapshotV8 = (u8, ClusterVersion, SnapshotV7, OfferBlobs, ShareLinkTable, KeyResets);
+/// Snapshot formats of the frozen cluster versions. Version 9 appends [`WithdrawnBlobTable`] to the version 8 format.
+type SnapshotV7 = (SnapshotFormatPreInbox, InboxTable);
+type SnapshotV8 = (u8, ClusterVersion, SnapshotV7, OfferBlobs, ShareLinkTable, UserKeyResetTable);
 
 /// First byte of a snapshot that records its cluster version in the next field. Version 7 snapshots have no such tag:
 /// they start with 0 or 1, the `Option` tag of the cluster ID.
@@ -66,14 +66,14 @@ impl ReplicatedState {
     /// # Errors
     /// Fails if the bytes are malformed or were written at a cluster version that this binary does not support.
     pub fn from_snapshot(bytes: &[u8]) -> Result<ReplicatedState, CodecError> {
-        let (v8, withdrawals): (SnapshotV8, Withdrawals) = match *bytes {
+        let (v8, withdrawals): (SnapshotV8, WithdrawnBlobTable) = match *bytes {
             [VERSIONED_SNAPSHOT_TAG, version, ..] => match ClusterVersion(version.into()) {
                 // Check the version first, because the rest of a newer snapshot has an unknown format.
                 version if version > max_supported_version() => {
                     return Err(CodecError::Malformed(format!("the snapshot requires {version}")));
                 }
                 version if version >= ClusterVersion::WITHDRAWALS => codec::decode_snapshot(bytes)?,
-                _ => (codec::decode_snapshot(bytes)?, Withdrawals::default()),
+                _ => (codec::decode_snapshot(bytes)?, WithdrawnBlobTable::default()),
             },
             _ => {
                 let decode_pre_inbox =
@@ -89,19 +89,19 @@ impl ReplicatedState {
     }
 
     /// Applies the command of log entry `commit` (1-based) and appends the resulting ledger changes to `changes`.
-    pub fn apply(&mut self, commit: u64, command: Command, changes: &mut Vec<KvChange>) -> CommandOutcome {
+    pub fn apply(&mut self, commit: u64, command: RaftCommand, changes: &mut Vec<KvChange>) -> RaftCommandOutcome {
         match command {
-            Command::ProveLeadership => CommandOutcome::Recorded,
-            Command::RecordElection(result) => {
+            RaftCommand::ProveLeadership => RaftCommandOutcome::Recorded,
+            RaftCommand::RecordElection(result) => {
                 if self.elections.len() == MAX_ELECTION_HISTORY {
                     self.elections.pop_front();
                 }
                 self.elections.push_back(result);
-                CommandOutcome::Recorded
+                RaftCommandOutcome::Recorded
             }
-            Command::Ledger { stamp, date, writes } => {
+            RaftCommand::Ledger { stamp, date, writes } => {
                 changes.extend(self.ledger.advance(stamp, date));
-                let mut apply = |write: &WriteCommand| {
+                let mut apply = |write: &LedgerWriteCommand| {
                     let previous_revision = self.ledger.revision();
                     let result = self.ledger.apply(commit, write);
                     if self.ledger.revision() > previous_revision {
@@ -109,15 +109,15 @@ impl ReplicatedState {
                     }
                     result
                 };
-                CommandOutcome::Answered(writes.iter().map(&mut apply).collect())
+                RaftCommandOutcome::Answered(writes.iter().map(&mut apply).collect())
             }
-            Command::Level(version) => {
+            RaftCommand::Level(version) => {
                 if self.version < ClusterVersion::WITHDRAWALS && version >= ClusterVersion::WITHDRAWALS {
                     // Older snapshots omit this table, so replicas may have diverged. Reset it.
-                    self.ledger = self.ledger.clone().with_withdrawals(Withdrawals::default());
+                    self.ledger = self.ledger.clone().with_withdrawals(WithdrawnBlobTable::default());
                 }
                 self.version = self.version.max(version);
-                CommandOutcome::Recorded
+                RaftCommandOutcome::Recorded
             }
         }
     }
@@ -178,7 +178,7 @@ fn derive_cluster_id(voters: &BTreeSet<MemberId>) -> ClusterId {
 mod tests {
     use image_cloud_base::id::{Incarnation, NodeId, Term};
     use image_cloud_base::protocol::election::ElectionCause;
-    use image_cloud_base::protocol::status::Leadership;
+    use image_cloud_base::protocol::status::ElectedCoordinator;
 
     use super::*;
 
@@ -233,7 +233,7 @@ mod tests {
     fn snapshot_format_follows_cluster_version() {
         let mut state = ReplicatedState::default();
         let set_version = |state: &mut ReplicatedState, version| {
-            state.apply(1, Command::Level(ClusterVersion(version)), &mut Vec::new())
+            state.apply(1, RaftCommand::Level(ClusterVersion(version)), &mut Vec::new())
         };
         set_version(&mut state, 8);
         set_version(&mut state, 7);
@@ -251,10 +251,10 @@ mod tests {
     fn election_history_is_bounded() {
         let mut state = ReplicatedState::default();
         for term in 0..100 {
-            let coordinator = Leadership { term: Term(term), node: NodeId(1) };
+            let coordinator = ElectedCoordinator { term: Term(term), node: NodeId(1) };
             state.apply(
                 term + 1,
-                Command::RecordElection(ElectionResult {
+                RaftCommand::RecordElection(ElectionResult {
                     coordinator,
                     vacancy: None,
                     caller: None,

@@ -17,7 +17,9 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::raft::change_feed::ChangeFeed;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::state::ReplicatedState;
-use crate::raft::types::{Command, CommandOutcome, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::raft::types::{
+    LogId, RaftCommand, RaftCommandOutcome, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+};
 
 /// A node's Raft state machine. Clones share the same state.
 #[derive(Clone)]
@@ -138,7 +140,7 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
                 match entry.payload {
                     // This binary is older than the cluster version and would apply later commands differently from the
                     // other nodes.
-                    EntryPayload::Normal(Command::Level(cluster_version))
+                    EntryPayload::Normal(RaftCommand::Level(cluster_version))
                         if cluster_version > max_supported_version() =>
                     {
                         return Err(io::Error::new(
@@ -146,7 +148,7 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
                             VersionMismatchError::TooOldHere { cluster: cluster_version },
                         ));
                     }
-                    EntryPayload::Blank => CommandOutcome::Recorded,
+                    EntryPayload::Blank => RaftCommandOutcome::Recorded,
                     EntryPayload::Normal(command) => {
                         applied.state.apply(entry.log_id.index() + 1, command, &mut changes)
                     }
@@ -157,7 +159,7 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
                         let old_members = member_ids(&mut applied.membership.nodes());
                         applied.state.apply_membership(&old_members, &member_ids(&mut membership.nodes()));
                         applied.membership = StoredMembership::new(Some(entry.log_id), membership);
-                        CommandOutcome::Recorded
+                        RaftCommandOutcome::Recorded
                     }
                 }
             };

@@ -10,8 +10,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::frame::RaftLane;
-use image_cloud_base::protocol::ledger::{KvOperation, WriteCommand};
+use image_cloud_base::protocol::frame::RaftConnectionKind;
+use image_cloud_base::protocol::ledger::{KvOperation, LedgerWriteCommand};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::time;
 use image_cloud_core::membership::Membership;
@@ -19,12 +19,14 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use crate::raft::log_store::{LogStore, SEGMENT_BYTES};
-use crate::raft::messages::{AppendRequest, Envelope, Request, Response};
+use crate::raft::messages::{AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse};
 use crate::raft::snapshot::FileSnapshotStore;
 use crate::raft::state::ReplicatedState;
 use crate::raft::state_machine::StateMachine;
-use crate::raft::types::{Command, Tokio, TypeConfig, Vote};
-use crate::raft::{CampaignError, HashError, ProposeError, RaftConfig, RaftNode, RaftTransport, TransportError};
+use crate::raft::types::{RaftCommand, Tokio, TypeConfig, Vote};
+use crate::raft::{
+    ElectionCampaignError, ProposeError, RaftConfig, RaftNode, RaftTransport, StateHashError, TransportError,
+};
 
 fn open_log(directory: &Path) -> io::Result<LogStore> {
     LogStore::open(directory, &directory.join("begun"), SEGMENT_BYTES)
@@ -55,7 +57,7 @@ impl RaftTransport for NoPeers {
     fn call(
         &self,
         _: MemberId,
-        _: RaftLane,
+        _: RaftConnectionKind,
         _: Vec<u8>,
         _: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
@@ -67,14 +69,14 @@ impl RaftTransport for NoPeers {
 async fn bootstrap(raft: &RaftNode, local_id: MemberId) {
     let result = raft.group().initialize([(local_id, MemberAddresses::default())].into()).await;
     // On a slow disk the call times out, but Raft still completes it.
-    assert!(matches!(result, Ok(()) | Err(CampaignError::Hung(_))), "{result:?}");
+    assert!(matches!(result, Ok(()) | Err(ElectionCampaignError::Hung(_))), "{result:?}");
 }
 
 /// Builds an empty append from `from` that claims `leader` is the leader of a very high term.
 fn forged_append(from: MemberId, leader: MemberId, to: MemberId) -> Vec<u8> {
     let vote = Vote::new_committed(1000, leader);
     let append = AppendRequest { vote, previous: None, entries: Vec::new(), committed: None };
-    codec::encode(&Envelope { from, to, request: Request::Append(append) }).unwrap()
+    codec::encode(&RaftRequestEnvelope { from, to, request: RaftRpcRequest::Append(append) }).unwrap()
 }
 
 /// A removed node still has its certificate and can claim any incarnation. It must not be able to depose the leader or
@@ -95,15 +97,15 @@ async fn removed_node_cannot_append_under_any_incarnation() {
     };
     let membership = wait_for_leader(|membership| membership.places.len() == 1).await;
     // The initial membership must be committed before it can be changed.
-    raft.group().propose(Command::ProveLeadership).await.unwrap();
+    raft.group().propose(RaftCommand::ProveLeadership).await.unwrap();
     raft.group().add_learner(&membership, second, addresses).await.unwrap();
     let membership = wait_for_leader(|membership| membership.places.len() == 2).await;
     let term = raft.views().borrow().term;
 
     let rejection_reason = async |caller: MemberId, request: Vec<u8>| {
         let response = raft.receive(caller, request).await;
-        match codec::decode::<Response>(&response).unwrap() {
-            Response::Refused(reason) => reason,
+        match codec::decode::<RaftRpcResponse>(&response).unwrap() {
+            RaftRpcResponse::Refused(reason) => reason,
             _ => panic!("request should be rejected"),
         }
     };
@@ -121,7 +123,7 @@ async fn removed_node_cannot_append_under_any_incarnation() {
         );
     }
     assert_eq!(raft.views().borrow().term, term);
-    raft.group().propose(Command::ProveLeadership).await.expect("node 1 should still be the leader");
+    raft.group().propose(RaftCommand::ProveLeadership).await.expect("node 1 should still be the leader");
 }
 
 /// A full deduplication table is drained only by time, and keys must still expire on schedule. Ledger time must
@@ -138,7 +140,7 @@ async fn keys_expire_while_all_writes_are_rejected() {
     let put = async |id: u8| {
         let value = Bytes::from_static(b"v");
         let operation = KvOperation::Put { key: Bytes::from(vec![id]), value, expires_in_ms: Some(3_000) };
-        raft.write(WriteCommand::kv(RequestId([id; 16]), vec![operation])).await
+        raft.write(LedgerWriteCommand::kv(RequestId([id; 16]), vec![operation])).await
     };
     let mut ids = 0..u8::MAX;
     while put(ids.next().unwrap()).await.is_ok() {}
@@ -161,7 +163,7 @@ async fn concurrent_state_hash_is_rejected() {
     let raft = RaftNode::open(config, Arc::new(NoPeers)).await.unwrap();
     {
         let _guard = raft.hash_lock.lock();
-        assert!(matches!(raft.state_hash(), Err(HashError::Busy)));
+        assert!(matches!(raft.state_hash(), Err(StateHashError::Busy)));
     }
     let empty_state = codec::encode(&ReplicatedState::default()).unwrap();
     assert_eq!(raft.state_hash().unwrap(), (0, *blake3::hash(&empty_state).as_bytes()));

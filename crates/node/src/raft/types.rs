@@ -9,7 +9,7 @@ use std::sync::Arc;
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::ledger::{CommandResult, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::ledger::{CommandResult, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::user::UnixMillis;
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 /// A command in a log entry. Variants are encoded by index, so add new ones at the end, and propose them only once the
 /// cluster has reached the [`Level`] that introduced them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Command {
+#[serde(rename = "Command")]
+pub enum RaftCommand {
     /// Records the result of a coordinator election.
     RecordElection(ElectionResult),
     /// A no-op. Committing it requires a quorum and therefore proves leadership.
@@ -31,21 +32,21 @@ pub enum Command {
         date: UnixMillis,
         /// The writes, in apply order. Reference-counted because each follower's replication task and the state machine
         /// clone the entry.
-        writes: Arc<[WriteCommand]>,
+        writes: Arc<[LedgerWriteCommand]>,
     },
     /// Raises the cluster version. Every member's binary supports the new version.
     Level(ClusterVersion),
 }
 
-impl fmt::Display for Command {
+impl fmt::Display for RaftCommand {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Command::RecordElection(result) => {
+            RaftCommand::RecordElection(result) => {
                 write!(formatter, "record election for term {}", result.coordinator.term)
             }
-            Command::ProveLeadership => write!(formatter, "prove leadership"),
-            Command::Ledger { writes, .. } => write!(formatter, "{} ledger writes", writes.len()),
-            Command::Level(level) => write!(formatter, "set cluster version to {level}"),
+            RaftCommand::ProveLeadership => write!(formatter, "prove leadership"),
+            RaftCommand::Ledger { writes, .. } => write!(formatter, "{} ledger writes", writes.len()),
+            RaftCommand::Level(level) => write!(formatter, "set cluster version to {level}"),
         }
     }
 }
@@ -53,7 +54,7 @@ impl fmt::Display for Command {
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Outcome")]
-pub enum CommandOutcome {
+pub enum RaftCommandOutcome {
     /// The entry was applied and has no result. Also used for entries without a command.
     Recorded,
     /// The results of the writes, in order.
@@ -66,14 +67,14 @@ pub enum CommandOutcome {
 pub struct TypeConfig<R>(PhantomData<fn() -> R>);
 
 impl<R: AsyncRuntime> RaftTypeConfig for TypeConfig<R> {
-    type D = Command;
-    type R = CommandOutcome;
+    type D = RaftCommand;
+    type R = RaftCommandOutcome;
     type NodeId = MemberId;
     type Node = MemberAddresses;
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MemberId>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Command, MemberId, MemberAddresses>;
+    type Payload = EntryPayload<RaftCommand, MemberId, MemberAddresses>;
     type Entry = openraft::impls::Entry<CommittedTerm, Self::Payload>;
     type AsyncRuntime = R;
     type Responder<T>
@@ -98,7 +99,7 @@ pub type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MemberId>;
 pub type LogId = openraft::LogId<CommittedTerm>;
 pub type Vote = openraft::impls::Vote<LeaderId>;
 /// The content of a log entry: a command, a membership, or nothing.
-pub type Payload = EntryPayload<Command, MemberId, MemberAddresses>;
+pub type Payload = EntryPayload<RaftCommand, MemberId, MemberAddresses>;
 pub type Entry = openraft::impls::Entry<CommittedTerm, Payload>;
 /// A membership and the ID of the entry that introduced it.
 pub type StoredMembership = openraft::StoredMembership<CommittedTerm, MemberId, MemberAddresses>;

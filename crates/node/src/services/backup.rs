@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use image_cloud_base::protocol::backup::{self, BackupMember, BackupMetadata};
-use image_cloud_base::protocol::problem::Problem;
+use image_cloud_base::protocol::problem::ProblemDetails;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::ClusterKey;
 use tokio::sync::mpsc::{Sender, channel};
@@ -24,7 +24,7 @@ pub type BackupStream = BoxStream<'static, io::Result<Bytes>>;
 ///
 /// # Errors
 /// Fails if the read barrier cannot reach a quorum.
-pub async fn start_backup(node: &Node) -> Result<BackupStream, Problem> {
+pub async fn start_backup(node: &Node) -> Result<BackupStream, ProblemDetails> {
     let ledger = &node.ledger;
     ledger.read_barrier().await?;
     let replica = ledger.raft.replica();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::status::{NodeResources, WarningKind};
+use image_cloud_base::protocol::status::{NodeResources, ResourceWarningKind};
 use image_cloud_base::time::format_local;
 use image_cloud_base::units::format::format_size;
 
@@ -25,7 +25,7 @@ pub fn health_warnings(
     resources: &NodeResources,
     now_ms: u64,
     auto_renews: bool,
-) -> impl Iterator<Item = (WarningKind, String)> + use<> {
+) -> impl Iterator<Item = (ResourceWarningKind, String)> + use<> {
     let NodeResources { ledger_bytes, ledger_limit_bytes, disk_free_bytes, disk_bytes, certificate_ends_unix_ms } =
         *resources;
     let ledger = (ledger_bytes * 100 > ledger_limit_bytes * LEDGER_WARNING_PERCENT).then(|| {
@@ -35,7 +35,7 @@ pub fn health_warnings(
             ledger_bytes * 100 / ledger_limit_bytes.max(1),
             format_size(ledger_limit_bytes)
         );
-        (WarningKind::Ledger, text)
+        (ResourceWarningKind::Ledger, text)
     });
     let threshold = (disk_bytes / 20).clamp(MIN_DISK_THRESHOLD_BYTES, MAX_DISK_THRESHOLD_BYTES);
     let disk = (disk_free_bytes < threshold && disk_bytes > 0).then(|| {
@@ -45,7 +45,7 @@ pub fn health_warnings(
             format_size(disk_free_bytes),
             format_size(reserved_bytes(disk_bytes))
         );
-        (WarningKind::Disk, text)
+        (ResourceWarningKind::Disk, text)
     });
     let remaining = Duration::from_millis(certificate_ends_unix_ms.saturating_sub(now_ms));
     // A node that holds the CA key renews its certificate a month before expiry.
@@ -56,7 +56,7 @@ pub fn health_warnings(
              machine with ca.key, and copy the bundle to the node (no restart is needed)",
             format_local(certificate_ends_unix_ms)
         );
-        (WarningKind::Certificate, text)
+        (ResourceWarningKind::Certificate, text)
     });
     [ledger, disk, certificate].into_iter().flatten()
 }
@@ -75,14 +75,14 @@ mod tests {
             disk_bytes: 20 << 30,
             certificate_ends_unix_ms: 61 * DAY_MS,
         };
-        let topics = |resources: NodeResources, auto_renews| -> Vec<WarningKind> {
+        let topics = |resources: NodeResources, auto_renews| -> Vec<ResourceWarningKind> {
             health_warnings(NodeId(1), &resources, 0, auto_renews).map(|(topic, _)| topic).collect()
         };
         assert_eq!(topics(healthy, false), []);
-        assert_eq!(topics(NodeResources { ledger_bytes: 81, ..healthy }, false), [WarningKind::Ledger]);
-        assert_eq!(topics(NodeResources { disk_free_bytes: 1 << 29, ..healthy }, false), [WarningKind::Disk]);
-        assert_eq!(topics(NodeResources { disk_bytes: 1 << 40, ..healthy }, false), [WarningKind::Disk]);
+        assert_eq!(topics(NodeResources { ledger_bytes: 81, ..healthy }, false), [ResourceWarningKind::Ledger]);
+        assert_eq!(topics(NodeResources { disk_free_bytes: 1 << 29, ..healthy }, false), [ResourceWarningKind::Disk]);
+        assert_eq!(topics(NodeResources { disk_bytes: 1 << 40, ..healthy }, false), [ResourceWarningKind::Disk]);
         let expiring = NodeResources { certificate_ends_unix_ms: 59 * DAY_MS, ..healthy };
-        assert_eq!((topics(expiring, false), topics(expiring, true)), (vec![WarningKind::Certificate], vec![]));
+        assert_eq!((topics(expiring, false), topics(expiring, true)), (vec![ResourceWarningKind::Certificate], vec![]));
     }
 }

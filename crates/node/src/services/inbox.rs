@@ -6,18 +6,20 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::UserId;
-use image_cloud_base::identity::{self, SealContext};
+use image_cloud_base::identity::{self, HpkeContext};
 use image_cloud_base::protocol::blobs::OfferBlob;
 use image_cloud_base::protocol::inbox::{
     InboxAction, InboxCommand, InboxItem, InboxItemKind, InboxItemState, InboxPage, InboxRequest, InboxResponse,
     MAX_INBOX_PAGE_SIZE, NewInboxItem,
 };
-use image_cloud_base::protocol::ledger::{Caller, CommandOutput, CommandResult, LedgerRequest, WriteCommand};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::ledger::{
+    CommandCaller, CommandOutput, CommandResult, LedgerRequest, LedgerWriteCommand,
+};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_core::ledger::{InboxRecord, Ledger};
 
-use super::rights::{OpenedHeader, RightsService};
+use super::rights::{DecryptedImageHeader, RightsService};
 use super::signer::AuthenticatedUser;
 
 /// Size of a key sealed for a recipient: encapsulated key, ciphertext and tag.
@@ -32,7 +34,7 @@ impl RightsService {
         &self,
         signer: AuthenticatedUser,
         inbox_request: InboxRequest,
-    ) -> Result<InboxResponse, Problem> {
+    ) -> Result<InboxResponse, ProblemDetails> {
         let AuthenticatedUser { user, signed, id } = signer;
         let action = match inbox_request {
             InboxRequest::Request { header, views } => {
@@ -43,7 +45,7 @@ impl RightsService {
             InboxRequest::Offer { header, to, bytes, hash, kept } => {
                 let image_header = self.open_base64_header(&header)?;
                 if image_header.terms.owner != user {
-                    return Err(Problem::new(ProblemCode::Denied, "only the owner of an image can offer it"));
+                    return Err(ProblemDetails::new(ProblemCode::Denied, "only the owner of an image can offer it"));
                 }
                 let item = self.new_inbox_item(image_header, to, InboxItemKind::Offer { bytes, hash }).await?;
                 match kept {
@@ -62,17 +64,17 @@ impl RightsService {
         };
         let command = InboxCommand { node: self.ledger.shared.node(), signed, action };
         let request = LedgerRequest::Letter(Box::new(command));
-        let response = self.write(WriteCommand { caller: Caller::User(user), id, request }).await?;
+        let response = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
         let CommandResult { commit, outcome: Ok(CommandOutput::Letter(outcome)), .. } = response.answer else {
-            return Err(Problem::new(ProblemCode::Internal, "unexpected response type from the ledger"));
+            return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let (number, state) = outcome.letter.unzip();
         Ok(InboxResponse { commit, number, state })
     }
 
-    pub(super) fn open_base64_header(&self, header: &str) -> Result<OpenedHeader, Problem> {
+    pub(super) fn open_base64_header(&self, header: &str) -> Result<DecryptedImageHeader, ProblemDetails> {
         let header = BASE64_STANDARD.decode(header).map_err(|error| {
-            Problem::new(ProblemCode::BadRequest, format!("the image header is not valid base64: {error}"))
+            ProblemDetails::new(ProblemCode::BadRequest, format!("the image header is not valid base64: {error}"))
         })?;
         self.open_header(&header)
     }
@@ -80,20 +82,21 @@ impl RightsService {
     /// Builds an inbox item for a registered user, with the image name encrypted for that user.
     async fn new_inbox_item(
         &self,
-        OpenedHeader { image, terms, wrap }: OpenedHeader,
+        DecryptedImageHeader { image, terms, wrap }: DecryptedImageHeader,
         to: UserId,
         kind: InboxItemKind,
-    ) -> Result<NewInboxItem, Problem> {
+    ) -> Result<NewInboxItem, ProblemDetails> {
         if self.user(to).is_none() {
             self.read_barrier().await?;
         }
         let recipient =
-            self.user(to).ok_or_else(|| Problem::new(ProblemCode::NotFound, format!("user {to} not found")))?;
+            self.user(to).ok_or_else(|| ProblemDetails::new(ProblemCode::NotFound, format!("user {to} not found")))?;
         let cluster = self.cluster_id()?;
-        let purpose = SealContext::Letter { cluster, image, user: to };
+        let purpose = HpkeContext::Letter { cluster, image, user: to };
         let name = identity::seal(wrap.name.as_bytes(), &recipient.keys.agreement, &purpose);
-        let name =
-            name.ok_or_else(|| Problem::new(ProblemCode::Conflict, "cannot encrypt to the recipient's public key"))?;
+        let name = name.ok_or_else(|| {
+            ProblemDetails::new(ProblemCode::Conflict, "cannot encrypt to the recipient's public key")
+        })?;
         Ok(NewInboxItem { to, image, terms, name, matter: kind })
     }
 
@@ -101,7 +104,12 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the read barrier cannot reach a quorum.
-    pub async fn list_inbox(&self, signer: AuthenticatedUser, after: u64, limit: usize) -> Result<InboxPage, Problem> {
+    pub async fn list_inbox(
+        &self,
+        signer: AuthenticatedUser,
+        after: u64,
+        limit: usize,
+    ) -> Result<InboxPage, ProblemDetails> {
         self.read_barrier().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
         let (user, now) = (signer.user, self.ledger.raft.cluster_time());
@@ -113,10 +121,10 @@ impl RightsService {
 }
 
 /// Rejects a malformed key, which the ledger would otherwise retain for a month.
-fn check_key(blob: &OfferBlob) -> Result<(), Problem> {
+fn check_key(blob: &OfferBlob) -> Result<(), ProblemDetails> {
     let is_valid = BASE64_STANDARD.decode(&blob.key).is_ok_and(|key| key.len() == SEALED_KEY_BYTES);
     let detail = "kept.key must be a base64-encoded 32-byte key, encrypted for the recipient";
-    if is_valid { Ok(()) } else { Err(Problem::new(ProblemCode::BadRequest, detail)) }
+    if is_valid { Ok(()) } else { Err(ProblemDetails::new(ProblemCode::BadRequest, detail)) }
 }
 
 /// Converts a record to the item that `user`, its sender or recipient, is allowed to see.

@@ -9,20 +9,20 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use image_cloud_base::config::HttpConfig;
 use image_cloud_base::id::{MemberId, NodeId, RequestId};
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::ledger::{CommandResult, KeyValue, KvChange, WriteCommand};
+use image_cloud_base::protocol::ledger::{CommandResult, KvChange, LedgerWriteCommand, VersionedKeyValue};
 use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::time;
 use image_cloud_core::ledger::{IDLE_TICK_INTERVAL_MS, KvPage};
-use image_cloud_core::redirect::LeaderView;
+use image_cloud_core::redirect::KnownLeader;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::raft::group::{REQUEST_TIMEOUT, request_timeout_error};
 use crate::raft::{AppliedWrite, ProposeError, RaftNode};
-use crate::state::SharedState;
+use crate::state::SharedNodeState;
 use crate::state::quorum::time_without_quorum;
 
 /// Error detail for writes rejected due to overload.
@@ -64,7 +64,7 @@ const MAX_CLOCK_LAG_MS: u64 = 2 * IDLE_TICK_INTERVAL_MS;
 
 /// Whether this node may forward a request to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Forwarding {
+enum LeaderForwardingPolicy {
     Allowed,
     Forbidden,
 }
@@ -87,7 +87,7 @@ pub struct KvQueryResult {
     /// Number of log entries applied at the time of the read.
     pub commit: u64,
     pub revision: u64,
-    pub items: Vec<KeyValue>,
+    pub items: Vec<VersionedKeyValue>,
     /// Whether more keys follow this page.
     pub more: bool,
 }
@@ -97,7 +97,7 @@ pub struct KvQueryResult {
 pub struct LedgerService {
     pub raft: RaftNode,
     /// State published by the node actor.
-    pub shared: Arc<SharedState>,
+    pub shared: Arc<SharedNodeState>,
     /// HTTP configuration, which determines the addresses that use TLS.
     pub rules: Arc<HttpConfig>,
     /// Limits the requests held during a leader change.
@@ -111,7 +111,7 @@ pub struct LedgerService {
 impl LedgerService {
     /// Returns an overload error if this node is the leader and its write queue is full. Cheap enough to call before
     /// parsing the write.
-    pub fn overload_error(&self) -> Option<Problem> {
+    pub fn overload_error(&self) -> Option<ProblemDetails> {
         (self.raft.is_write_queue_full() && self.raft.is_leader()).then(|| self.overloaded_error(OVERLOADED_DETAIL))
     }
 
@@ -119,7 +119,7 @@ impl LedgerService {
     ///
     /// # Errors
     /// Fails if there is no leader or quorum, the cluster is overloaded, or the outcome is unknown.
-    pub async fn write(&self, write: WriteCommand) -> Result<AppliedWrite, Problem> {
+    pub async fn write(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProblemDetails> {
         let maybe_applied = AtomicBool::new(false);
         let attempt = async || {
             self.check_leader()?;
@@ -128,7 +128,7 @@ impl LedgerService {
             maybe_applied.fetch_or(matches!(outcome, Err(ProposeError::LeaderLost)), Ordering::Relaxed);
             outcome
         };
-        let pending = self.retry_during_leader_change(write.size_bytes(), Forwarding::Allowed, attempt);
+        let pending = self.retry_during_leader_change(write.size_bytes(), LeaderForwardingPolicy::Allowed, attempt);
         self.with_timeout(pending, request_timeout_error()).await.map_err(|problem| {
             let reason = match problem.code {
                 ProblemCode::OutcomeUnknown => problem.detail,
@@ -141,7 +141,7 @@ impl LedgerService {
 
     /// Commits the independent writes of a bulk request. On the leader, they share one queue slot, log entry and
     /// response.
-    pub async fn write_each(&self, writes: Vec<WriteCommand>) -> Vec<Result<CommandResult, Problem>> {
+    pub async fn write_each(&self, writes: Vec<LedgerWriteCommand>) -> Vec<Result<CommandResult, ProblemDetails>> {
         if writes.is_empty() {
             return Vec::new();
         }
@@ -154,13 +154,18 @@ impl LedgerService {
                 }
             }
         });
-        let timed_out = |write: &WriteCommand| Err(outcome_unknown(write.id, &request_timeout_error().to_string()));
+        let timed_out =
+            |write: &LedgerWriteCommand| Err(outcome_unknown(write.id, &request_timeout_error().to_string()));
         bulk_write.await.unwrap_or_else(|_| writes.iter().map(timed_out).collect())
     }
 
     /// Retries one write after its bulk request failed with `error`, unless the error also applies to the write itself.
     /// Another node may be the leader, this write may fit on its own, or it may be a duplicate.
-    async fn retry_individually(&self, error: &ProposeError, write: &WriteCommand) -> Result<CommandResult, Problem> {
+    async fn retry_individually(
+        &self,
+        error: &ProposeError,
+        write: &LedgerWriteCommand,
+    ) -> Result<CommandResult, ProblemDetails> {
         match error {
             ProposeError::NotLeader { .. } | ProposeError::Full { .. } => {}
             ProposeError::Overloaded if self.raft.read(|ledger| ledger.is_duplicate(write)).1 => {}
@@ -176,12 +181,12 @@ impl LedgerService {
     ///
     /// # Errors
     /// Fails if no leader confirms the read index in time.
-    pub async fn read_barrier(&self) -> Result<(), Problem> {
+    pub async fn read_barrier(&self) -> Result<(), ProblemDetails> {
         let attempt = async || {
             self.check_leader()?;
             self.raft.read_barrier().await
         };
-        let barrier = self.retry_during_leader_change(0, Forwarding::Allowed, attempt);
+        let barrier = self.retry_during_leader_change(0, LeaderForwardingPolicy::Allowed, attempt);
         self.with_timeout(barrier, ProposeError::NotLeader { leader: None }).await
     }
 
@@ -189,17 +194,18 @@ impl LedgerService {
     ///
     /// # Errors
     /// Redirects to the leader if it is another node, and fails if there is none.
-    pub async fn leader_read_barrier(&self) -> Result<(), Problem> {
-        let barrier = self.retry_during_leader_change(0, Forwarding::Forbidden, || self.raft.group().read_barrier());
+    pub async fn leader_read_barrier(&self) -> Result<(), ProblemDetails> {
+        let barrier =
+            self.retry_during_leader_change(0, LeaderForwardingPolicy::Forbidden, || self.raft.group().read_barrier());
         self.with_timeout(barrier, ProposeError::NotLeader { leader: None }).await
     }
 
     /// Bounds a wait for the leader: fails with `timeout_error` after [`REQUEST_TIMEOUT`].
     async fn with_timeout<T>(
         &self,
-        future: impl Future<Output = Result<T, Problem>>,
+        future: impl Future<Output = Result<T, ProblemDetails>>,
         timeout_error: ProposeError,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, ProblemDetails> {
         timeout(REQUEST_TIMEOUT, future).await.unwrap_or_else(|_| Err(self.problem(timeout_error)))
     }
 
@@ -208,15 +214,15 @@ impl LedgerService {
     async fn retry_during_leader_change<T, F>(
         &self,
         bytes: usize,
-        forwarding: Forwarding,
+        forwarding: LeaderForwardingPolicy,
         attempt: impl Fn() -> F,
-    ) -> Result<T, Problem>
+    ) -> Result<T, ProblemDetails>
     where
         F: Future<Output = Result<T, ProposeError>>,
     {
         // With forwarding, `NotLeader` is transient: it lasts only until the local Raft learns the new leader.
-        let is_transient = |problem: &Problem| match problem.code {
-            ProblemCode::NotLeader => forwarding == Forwarding::Allowed,
+        let is_transient = |problem: &ProblemDetails| match problem.code {
+            ProblemCode::NotLeader => forwarding == LeaderForwardingPolicy::Allowed,
             code => code == ProblemCode::NoLeader,
         };
         let mut problem = match attempt().await {
@@ -261,11 +267,11 @@ impl LedgerService {
         if is_stale { Err(ProposeError::NotLeader { leader: None }) } else { Ok(()) }
     }
 
-    fn leader_knowledge(&self) -> LeaderView {
+    fn leader_knowledge(&self) -> KnownLeader {
         let views = self.raft.views();
         let view = views.borrow();
         let coordinator = self.shared.view().coordinator;
-        LeaderView { me: self.shared.node(), coordinator, term: view.term, leader: view.leader }
+        KnownLeader { me: self.shared.node(), coordinator, term: view.term, leader: view.leader }
     }
 
     /// Returns the leader to redirect a rejected request to. `hint` is the leader hint from the error.
@@ -278,7 +284,7 @@ impl LedgerService {
     ///
     /// # Errors
     /// Fails if the read barrier fails.
-    pub async fn read(&self, query: KvQuery, stale: bool) -> Result<KvQueryResult, Problem> {
+    pub async fn read(&self, query: KvQuery, stale: bool) -> Result<KvQueryResult, ProblemDetails> {
         if !stale {
             self.read_barrier().await?;
         }
@@ -312,9 +318,14 @@ impl LedgerService {
     ///
     /// # Errors
     /// Fails if `revision` has been compacted.
-    pub fn changes_after(&self, revision: u64, prefix: &[u8], limit: usize) -> Result<(Vec<KvChange>, u64), Problem> {
+    pub fn changes_after(
+        &self,
+        revision: u64,
+        prefix: &[u8],
+        limit: usize,
+    ) -> Result<(Vec<KvChange>, u64), ProblemDetails> {
         let changes = self.raft.changes_after(revision, prefix, limit);
-        changes.map_err(|error| Problem::new(ProblemCode::Forgotten, error.to_string()))
+        changes.map_err(|error| ProblemDetails::new(ProblemCode::Forgotten, error.to_string()))
     }
 
     /// Resolves when the ledger advances past `revision`.
@@ -324,7 +335,7 @@ impl LedgerService {
     }
 
     /// Returns the HTTP addresses of all members, as recorded in the membership.
-    pub fn addresses(&self) -> Vec<Address> {
+    pub fn addresses(&self) -> Vec<HostAndPort> {
         self.raft.memberships().borrow().places.values().map(|addresses| addresses.http.clone()).collect()
     }
 
@@ -335,18 +346,18 @@ impl LedgerService {
     }
 
     /// Returns the error that redirects the client to `leader`.
-    pub fn redirect_to(&self, leader: MemberId) -> Problem {
+    pub fn redirect_to(&self, leader: MemberId) -> ProblemDetails {
         match self.member_url(leader) {
-            Some(url) => Problem::not_leader(leader.node, url),
+            Some(url) => ProblemDetails::not_leader(leader.node, url),
             None => {
                 let detail = format!("node {} is the leader, but its address is unknown", leader.node);
-                Problem::new(ProblemCode::Internal, detail)
+                ProblemDetails::new(ProblemCode::Internal, detail)
             }
         }
     }
 
     /// Converts a Raft error to an API problem.
-    pub fn problem(&self, error: ProposeError) -> Problem {
+    pub fn problem(&self, error: ProposeError) -> ProblemDetails {
         match error {
             ProposeError::NotLeader { leader } => match self.redirect_target(leader) {
                 Some(leader) => self.redirect_to(leader),
@@ -357,33 +368,34 @@ impl LedgerService {
                 self.overloaded_error("earlier writes are still waiting for a quorum; the request was not applied")
             }
             ProposeError::Overloaded => self.overloaded_error(OVERLOADED_DETAIL),
-            ProposeError::Full { .. } => Problem::new(ProblemCode::StorageFull, error.to_string()),
+            ProposeError::Full { .. } => ProblemDetails::new(ProblemCode::StorageFull, error.to_string()),
             ProposeError::LeaderLost => self.no_leader_error(),
-            ProposeError::Unknown(reason) => Problem::new(ProblemCode::OutcomeUnknown, reason),
-            ProposeError::Stopped(fault) => Problem::new(ProblemCode::Internal, fault.to_string()),
+            ProposeError::Unknown(reason) => ProblemDetails::new(ProblemCode::OutcomeUnknown, reason),
+            ProposeError::Stopped(fault) => ProblemDetails::new(ProblemCode::Internal, fault.to_string()),
         }
     }
 
-    fn no_leader_error(&self) -> Problem {
+    fn no_leader_error(&self) -> ProblemDetails {
         self.no_quorum_error().unwrap_or_else(|| {
             let default_detail = || "no leader is currently confirmed; the request was not applied".to_owned();
             let detail = self.bootstrap_wait_reason().unwrap_or_else(default_detail);
-            Problem::new(ProblemCode::NoLeader, detail).retry_after(ELECTION_RETRY_AFTER_MS)
+            ProblemDetails::new(ProblemCode::NoLeader, detail).retry_after(ELECTION_RETRY_AFTER_MS)
         })
     }
 
     /// Returns the error for too many requests that are queued or waiting for a quorum.
-    fn overloaded_error(&self, detail: &str) -> Problem {
-        self.no_quorum_error()
-            .unwrap_or_else(|| Problem::new(ProblemCode::Overloaded, detail).retry_after(OVERLOAD_RETRY_AFTER_MS))
+    fn overloaded_error(&self, detail: &str) -> ProblemDetails {
+        self.no_quorum_error().unwrap_or_else(|| {
+            ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(OVERLOAD_RETRY_AFTER_MS)
+        })
     }
 
     /// Returns an error if no quorum is reachable, so that no leader can be elected. While a quorum is reachable,
     /// retrying eventually succeeds, however long the election takes.
-    fn no_quorum_error(&self) -> Option<Problem> {
+    fn no_quorum_error(&self) -> Option<ProblemDetails> {
         let leaderless = time_without_quorum(&self.shared)?;
         if let Some(reason) = self.bootstrap_wait_reason() {
-            let problem = Problem::new(ProblemCode::NoQuorum, format!("no quorum: {reason}"));
+            let problem = ProblemDetails::new(ProblemCode::NoQuorum, format!("no quorum: {reason}"));
             return Some(problem.retry_after(BOOTSTRAP_RETRY_AFTER_MS));
         }
         let reachable = self.shared.reachable_members(self.lost_after);
@@ -397,7 +409,7 @@ impl LedgerService {
         }
         let leaderless = leaderless.as_secs_f64();
         let detail = format!("no quorum: no leader has been confirmed by a majority for {leaderless:.1} s");
-        Some(Problem::new(ProblemCode::NoQuorum, detail))
+        Some(ProblemDetails::new(ProblemCode::NoQuorum, detail))
     }
 
     /// Describes what this node is waiting for, if it has not joined a cluster yet.
@@ -420,20 +432,20 @@ impl LedgerService {
     }
 
     /// Returns the error for a request that needs the cluster ID before this node has learned it.
-    pub fn no_cluster_id(&self) -> Problem {
+    pub fn no_cluster_id(&self) -> ProblemDetails {
         let detail = self.bootstrap_wait_reason().unwrap_or_else(|| {
             "this node has no cluster ID yet; it can verify signatures and encrypt images only after the first \
              election"
                 .to_owned()
         });
-        Problem::new(ProblemCode::NoClusterId, detail).retry_after(BOOTSTRAP_RETRY_AFTER_MS)
+        ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(BOOTSTRAP_RETRY_AFTER_MS)
     }
 }
 
-fn outcome_unknown(request_id: RequestId, reason: &str) -> Problem {
+fn outcome_unknown(request_id: RequestId, reason: &str) -> ProblemDetails {
     let detail = format!(
         "the write may or may not be applied ({reason}); hint: retry it with {} {request_id}",
         route::REQUEST_ID
     );
-    Problem::new(ProblemCode::OutcomeUnknown, detail)
+    ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)
 }

@@ -57,25 +57,25 @@ use actix::Addr;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::frame;
 use image_cloud_base::protocol::membership::{
-    MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeKind, MembershipChangeRequest,
-    MembershipChangeResponse, NodeInfo, cluster_size_warning,
+    HandshakeNodeStatus, MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeKind,
+    MembershipChangeRequest, MembershipChangeResponse, cluster_size_warning,
 };
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::status::UpgradeResponse;
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::status::ClusterUpgradeResponse;
 use image_cloud_base::time;
 use image_cloud_core::election;
 use image_cloud_core::membership::{
-    self, ChangePlan, ChangeRejectedError, Membership, MembershipContext, ValidatedChange,
+    self, Membership, MembershipChangePlan, MembershipChangeRejectedError, MembershipContext, ValidatedMembershipChange,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::ledger::LedgerService;
-use crate::actor::node_core::CoreInput;
+use crate::actor::node_core::NodeCoreInput;
 use crate::actor::{GetLastContact, NodeActor};
 use crate::raft::{MembershipError, ProposeError};
 use crate::state::quorum::lost_majority;
-use crate::transport::framing::WireError;
+use crate::transport::framing::PeerProtocolError;
 use crate::transport::{CONNECT_TIMEOUT, DialError, PeerPool};
 use crate::upgrade::{UpgradeError, raise_cluster_version};
 
@@ -110,7 +110,7 @@ impl MembershipService {
     ///
     /// # Errors
     /// Fails if the node is stopping.
-    pub async fn list(&self) -> Result<MemberList, Problem> {
+    pub async fn list(&self) -> Result<MemberList, ProblemDetails> {
         let raft = &self.ledger.raft;
         let (ages, membership) = (self.heartbeat_ages().await?, raft.memberships().borrow().clone());
         let local_member = self.ledger.shared.member;
@@ -148,7 +148,7 @@ impl MembershipService {
     ///
     /// # Errors
     /// Fails if the change is rejected or its outcome is unknown.
-    pub async fn change(&self, request: MembershipChangeRequest) -> Result<MembershipChangeResponse, Problem> {
+    pub async fn change(&self, request: MembershipChangeRequest) -> Result<MembershipChangeResponse, ProblemDetails> {
         let mut outcome = self.clone().change_as_leader(request.clone()).await;
         // A departing node stops before it could relay the leader's response, so it redirects the client instead.
         let attempts = if request.node == self.ledger.shared.node() { 0 } else { MAX_FORWARD_ATTEMPTS };
@@ -166,13 +166,13 @@ impl MembershipService {
         &self,
         leader: NodeId,
         request: &MembershipChangeRequest,
-    ) -> Result<MembershipChangeResponse, Problem> {
+    ) -> Result<MembershipChangeResponse, ProblemDetails> {
         let outcome_unknown = |reason: String| {
             let detail = format!(
                 "the outcome of the change on the leader, node {leader}, is unknown ({reason}); hint: check `client \
                  members`"
             );
-            Problem::new(ProblemCode::OutcomeUnknown, detail)
+            ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)
         };
         let timeout = request.catch_up_timeout() + FORWARD_TIMEOUT;
         let request = serde_json::to_vec(request).map_err(|error| outcome_unknown(error.to_string()))?;
@@ -183,34 +183,37 @@ impl MembershipService {
             .map_err(|error| outcome_unknown(error.to_string()))?;
         let response: Result<MembershipChangeResponse, MembershipChangeError> =
             serde_json::from_slice(&response).map_err(|error| outcome_unknown(error.to_string()))?;
-        response.map_err(Problem::from)
+        response.map_err(ProblemDetails::from)
     }
 
     /// Handles a change forwarded by a peer. The request and response are JSON.
     pub async fn handle_forwarded_change(self, request: &[u8]) -> Vec<u8> {
         let outcome = match serde_json::from_slice(request) {
             Ok(request) => self.change_as_leader(request).await,
-            Err(error) => Err(Problem::new(ProblemCode::BadRequest, error.to_string())),
+            Err(error) => Err(ProblemDetails::new(ProblemCode::BadRequest, error.to_string())),
         };
         serde_json::to_vec(&outcome.map_err(MembershipChangeError::from)).unwrap_or_default()
     }
 
     /// Executes a change on the leader. It runs in its own task, so that a client disconnect cannot cancel it midway.
-    async fn change_as_leader(self, request: MembershipChangeRequest) -> Result<MembershipChangeResponse, Problem> {
-        let request = ValidatedChange::from_request(&request)
-            .map_err(|error| Problem::new(ProblemCode::BadRequest, error.to_string()))?;
-        let join_error = |error: tokio::task::JoinError| Problem::new(ProblemCode::Internal, error.to_string());
+    async fn change_as_leader(
+        self,
+        request: MembershipChangeRequest,
+    ) -> Result<MembershipChangeResponse, ProblemDetails> {
+        let request = ValidatedMembershipChange::from_request(&request)
+            .map_err(|error| ProblemDetails::new(ProblemCode::BadRequest, error.to_string()))?;
+        let join_error = |error: tokio::task::JoinError| ProblemDetails::new(ProblemCode::Internal, error.to_string());
         tokio::spawn(async move { self.execute(request).await }).await.unwrap_or_else(|error| Err(join_error(error)))
     }
 
-    async fn execute(&self, request: ValidatedChange) -> Result<MembershipChangeResponse, Problem> {
+    async fn execute(&self, request: ValidatedMembershipChange) -> Result<MembershipChangeResponse, ProblemDetails> {
         // Only a leader with a quorum knows the current membership.
         self.ledger.leader_read_barrier().await.map_err(|problem| self.quorum_loss_error().unwrap_or(problem))?;
         let _guard = self.try_lock()?;
         let node_id = self.ledger.shared.node();
         let summary = match request {
-            ValidatedChange::Remove { node } => self.remove(node).await?,
-            ValidatedChange::Admit { change, node, place: addresses, wait } => {
+            ValidatedMembershipChange::Remove { node } => self.remove(node).await?,
+            ValidatedMembershipChange::Admit { change, node, place: addresses, wait } => {
                 self.admit(change, node, addresses, wait).await?
             }
         };
@@ -224,22 +227,22 @@ impl MembershipService {
     ///
     /// # Errors
     /// Fails if this node is not the leader or a member runs an older binary.
-    pub async fn finish_upgrade(&self) -> Result<UpgradeResponse, Problem> {
+    pub async fn finish_upgrade(&self) -> Result<ClusterUpgradeResponse, ProblemDetails> {
         self.ledger.leader_read_barrier().await?;
         // Block membership changes, because a joining node might run an older binary.
         let _guard = self.try_lock()?;
         match raise_cluster_version(&self.ledger.raft, &self.links).await {
-            Ok(level) => Ok(UpgradeResponse { level }),
+            Ok(level) => Ok(ClusterUpgradeResponse { level }),
             Err(UpgradeError::NotCommitted(error)) => Err(self.ledger.problem(error)),
-            Err(error) => Err(Problem::new(ProblemCode::Conflict, error.to_string())),
+            Err(error) => Err(ProblemDetails::new(ProblemCode::Conflict, error.to_string())),
         }
     }
 
     /// Returns an error if too many members have lost their data to form a quorum, so that no change can ever commit.
-    fn quorum_loss_error(&self) -> Option<Problem> {
+    fn quorum_loss_error(&self) -> Option<ProblemDetails> {
         let lost = lost_majority(&self.links, &self.ledger.raft, &self.ledger.shared);
         (!lost.is_empty()).then(|| {
-            Problem::new(
+            ProblemDetails::new(
                 ProblemCode::Conflict,
                 image_cloud_base::protocol::membership::format_quorum_loss(&lost, self.ledger.shared.node()),
             )
@@ -247,15 +250,15 @@ impl MembershipService {
     }
 
     /// Takes the membership lock, or fails if another change is in progress.
-    fn try_lock(&self) -> Result<OwnedMutexGuard<()>, Problem> {
-        self.changing.clone().try_lock_owned().map_err(|_| ChangeRejectedError::Unfinished.problem())
+    fn try_lock(&self) -> Result<OwnedMutexGuard<()>, ProblemDetails> {
+        self.changing.clone().try_lock_owned().map_err(|_| MembershipChangeRejectedError::Unfinished.problem())
     }
 
-    async fn remove(&self, node: NodeId) -> Result<String, Problem> {
+    async fn remove(&self, node: NodeId) -> Result<String, ProblemDetails> {
         let membership = self.ledger.raft.group().membership();
         let plan = membership::plan_removal(self.context(&membership, &self.live_voters(&membership).await), node);
         match plan.map_err(|error| error.problem())? {
-            ChangePlan::Remove { leaves: leaving } => {
+            MembershipChangePlan::Remove { leaves: leaving } => {
                 self.ledger
                     .raft
                     .group()
@@ -274,7 +277,7 @@ impl MembershipService {
         node: NodeId,
         addresses: MemberAddresses,
         wait: Duration,
-    ) -> Result<String, Problem> {
+    ) -> Result<String, ProblemDetails> {
         let raft = &self.ledger.raft;
         let membership = raft.group().membership();
         let live = self.live_voters(&membership).await;
@@ -283,7 +286,7 @@ impl MembershipService {
         let peer_info = self.identify_peer(node, &addresses).await?;
         let plan = membership::plan_admission(self.context(&membership, &live), change, node, addresses, &peer_info);
         match plan.map_err(|error| error.problem())? {
-            ChangePlan::TakeIn { member, place: addresses, leaves: leaving } => {
+            MembershipChangePlan::TakeIn { member, place: addresses, leaves: leaving } => {
                 let addresses = membership.with_timestamp(member, addresses, raft.cluster_time().0);
                 raft.group()
                     .add_learner(&membership, member, addresses.clone())
@@ -295,14 +298,16 @@ impl MembershipService {
                 let verb = if change == MembershipChangeKind::Add { "added" } else { "replaced" };
                 Ok(format!("node {node} {verb}: {member} at {} is now a voter", addresses.http))
             }
-            ChangePlan::Move { member, place: addresses } => {
+            MembershipChangePlan::Move { member, place: addresses } => {
                 raft.group()
                     .add_learner(&membership, member, addresses.clone())
                     .await
                     .map_err(|error| self.problem(error))?;
                 Ok(format!("node {node} ({member}) moved to {}", addresses.http))
             }
-            ChangePlan::HandOverFirst | ChangePlan::Remove { .. } => Err(self.transfer_leadership().await),
+            MembershipChangePlan::HandOverFirst | MembershipChangePlan::Remove { .. } => {
+                Err(self.transfer_leadership().await)
+            }
         }
     }
 
@@ -313,14 +318,14 @@ impl MembershipService {
         change: MembershipChangeKind,
         node: NodeId,
         addresses: MemberAddresses,
-        peer_info: &NodeInfo,
+        peer_info: &HandshakeNodeStatus,
         leaving: &BTreeSet<MemberId>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ProblemDetails> {
         let membership = self.ledger.raft.group().membership();
         let live = self.live_voters(&membership).await;
         let plan = membership::plan_admission(self.context(&membership, &live), change, node, addresses, peer_info);
         match plan.map_err(|error| error.problem())? {
-            ChangePlan::TakeIn { member, leaves: now_leaving, .. } if now_leaving == *leaving => {
+            MembershipChangePlan::TakeIn { member, leaves: now_leaving, .. } if now_leaving == *leaving => {
                 let result = self.ledger.raft.group().change_voters(&membership, Some(member), leaving).await;
                 result.map_err(|error| self.problem(error))
             }
@@ -329,16 +334,20 @@ impl MembershipService {
     }
 
     /// Handshakes with the node at `addresses` to learn its identity.
-    async fn identify_peer(&self, node: NodeId, addresses: &MemberAddresses) -> Result<NodeInfo, Problem> {
+    async fn identify_peer(
+        &self,
+        node: NodeId,
+        addresses: &MemberAddresses,
+    ) -> Result<HandshakeNodeStatus, ProblemDetails> {
         let local_member = self.ledger.shared.member;
         if self.ledger.shared.place.has_same_addresses(addresses) {
             let last_log = self.ledger.raft.views().borrow().last_log;
-            return Ok(NodeInfo { member: local_member, place: addresses.clone(), last_log });
+            return Ok(HandshakeNodeStatus { member: local_member, place: addresses.clone(), last_log });
         }
         self.links.identify(node, addresses.peer.clone(), self.ledger.raft.cluster_version(), CONNECT_TIMEOUT).await.map_err(|error| {
             let detail = match error {
                 DialError::Unwelcome { refusal: rejection @ frame::HandshakeRejection::OldCopy { .. }, .. } => rejection.to_string(),
-                DialError::Wire { error: WireError::OtherLevel(error), .. } => format!("node {node} is reachable at that address, but {error}"),
+                DialError::Wire { error: PeerProtocolError::OtherLevel(error), .. } => format!("node {node} is reachable at that address, but {error}"),
                 DialError::NoAddress(error) => format!("{error} on node {local_member}; hint: fix DNS or /etc/hosts on that node"),
                 error => {
                     let MemberAddresses { http, peer, .. } = addresses;
@@ -356,18 +365,18 @@ impl MembershipService {
                     )
                 }
             };
-            Problem::new(ProblemCode::Conflict, detail)
+            ProblemDetails::new(ProblemCode::Conflict, detail)
         })
     }
 
     /// Transfers leadership away from this departing leader. Returns the error that redirects the client to the new
     /// leader.
-    async fn transfer_leadership(&self) -> Problem {
+    async fn transfer_leadership(&self) -> ProblemDetails {
         let node_id = self.ledger.shared.node();
         let mut views = self.ledger.raft.views();
-        let step_down = election::Input::GiveUpLead { until: time::now() + ABSTAIN_WINDOW };
-        if self.node.send(CoreInput::Election(step_down)).await.is_err() {
-            return Problem::new(ProblemCode::Internal, "the node is stopping");
+        let step_down = election::ElectionInput::GiveUpLead { until: time::now() + ABSTAIN_WINDOW };
+        if self.node.send(NodeCoreInput::Election(step_down)).await.is_err() {
+            return ProblemDetails::new(ProblemCode::Internal, "the node is stopping");
         }
         let other_leader = |leader: &Option<NodeId>| leader.filter(|leader| *leader != node_id);
         let new_leader = views.wait_for(|view| other_leader(&view.leader).is_some());
@@ -379,7 +388,7 @@ impl MembershipService {
             let detail = format!(
                 "node {node_id} could not transfer leadership, so the membership is unchanged; hint: retry the command"
             );
-            return Problem::new(ProblemCode::Conflict, detail);
+            return ProblemDetails::new(ProblemCode::Conflict, detail);
         };
         match self.ledger.raft.group().membership().resolve_member(leader) {
             Some(leader) => self.ledger.redirect_to(leader),
@@ -392,8 +401,9 @@ impl MembershipService {
     }
 
     /// Returns the time since each member's last heartbeat.
-    async fn heartbeat_ages(&self) -> Result<BTreeMap<MemberId, Duration>, Problem> {
-        let stopping_error = |error| Problem::new(ProblemCode::Internal, format!("the node is stopping: {error}"));
+    async fn heartbeat_ages(&self) -> Result<BTreeMap<MemberId, Duration>, ProblemDetails> {
+        let stopping_error =
+            |error| ProblemDetails::new(ProblemCode::Internal, format!("the node is stopping: {error}"));
         self.node.send(GetLastContact).await.map_err(stopping_error)
     }
 
@@ -403,14 +413,14 @@ impl MembershipService {
     }
 
     /// Converts a Raft error to an API problem.
-    fn problem(&self, error: MembershipError) -> Problem {
+    fn problem(&self, error: MembershipError) -> ProblemDetails {
         match error {
             MembershipError::NotLeader { leader } => self.ledger.problem(ProposeError::NotLeader { leader }),
             MembershipError::Changed | MembershipError::Behind { .. } => {
-                Problem::new(ProblemCode::Conflict, error.to_string())
+                ProblemDetails::new(ProblemCode::Conflict, error.to_string())
             }
-            MembershipError::Unknown(_) => Problem::new(ProblemCode::OutcomeUnknown, error.to_string()),
-            MembershipError::Stopped(fault) => Problem::new(ProblemCode::Internal, fault.to_string()),
+            MembershipError::Unknown(_) => ProblemDetails::new(ProblemCode::OutcomeUnknown, error.to_string()),
+            MembershipError::Stopped(fault) => ProblemDetails::new(ProblemCode::Internal, fault.to_string()),
         }
     }
 }
@@ -423,11 +433,11 @@ enum MembershipChangeError {
         node: NodeId,
         base: String,
     },
-    Refused(Problem),
+    Refused(ProblemDetails),
 }
 
-impl From<Problem> for MembershipChangeError {
-    fn from(problem: Problem) -> Self {
+impl From<ProblemDetails> for MembershipChangeError {
+    fn from(problem: ProblemDetails) -> Self {
         match (problem.leader_id, &problem.leader) {
             (Some(node), Some(url)) => MembershipChangeError::Leader { node, base: url.clone() },
             _ => MembershipChangeError::Refused(problem),
@@ -435,10 +445,10 @@ impl From<Problem> for MembershipChangeError {
     }
 }
 
-impl From<MembershipChangeError> for Problem {
+impl From<MembershipChangeError> for ProblemDetails {
     fn from(error: MembershipChangeError) -> Self {
         match error {
-            MembershipChangeError::Leader { node, base: url } => Problem::not_leader(node, url),
+            MembershipChangeError::Leader { node, base: url } => ProblemDetails::not_leader(node, url),
             MembershipChangeError::Refused(problem) => problem,
         }
     }

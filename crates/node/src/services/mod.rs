@@ -12,12 +12,12 @@ mod share_links;
 mod signer;
 mod users;
 
-pub(crate) use blobs::StoreError;
-pub use blobs::{BlobService, BlobStore, BlobWriter, Permit, store_problem};
+pub(crate) use blobs::BlobStoreError;
+pub use blobs::{BlobService, BlobStore, BlobTransferPermit, BlobWriter, store_problem};
 pub use health_warnings::health_warnings;
 pub use ledger::{HELD_REQUEST_PERMITS, KvQuery, KvQueryResult, LedgerService};
 pub use members::MembershipService;
 pub use node::{Node, ReadinessKind, RequestLimits, ShareLinkBaseUrl};
 pub use rights::RightsService;
-pub use signer::{AuthenticatedUser, SignatureClaim, SignedHeader};
+pub use signer::{AuthenticatedUser, SignedImageHeader, UnverifiedSignature};
 pub use users::UserFilter;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use actix::Addr;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::job::{Announcement, EncryptionResponse};
+use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
 use image_cloud_base::protocol::kv::MAX_REQUEST_OVERHEAD_BYTES;
 use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::network_faults::LinkFault;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::share_links::CreateShareLinkResponse;
 use image_cloud_base::protocol::status::{NodeState, NodeStatus};
 use image_cloud_base::time::now;
@@ -28,11 +28,11 @@ use super::blobs::BlobService;
 use super::ledger::LedgerService;
 use super::members::MembershipService;
 use super::rights::RightsService;
-use crate::actor::node_core::CoreInput;
+use crate::actor::node_core::NodeCoreInput;
 use crate::actor::{GetStatus, NodeActor, PlaceJobs};
-use crate::jobs::{JobQueue, JobRequest, Reservation};
-use crate::raft::HashError;
-use crate::state::SharedState;
+use crate::jobs::{JobAdmissionRequest, JobAdmissionResult, JobQueue};
+use crate::raft::StateHashError;
+use crate::state::SharedNodeState;
 use crate::state::quorum::time_without_quorum;
 use crate::transport::NetworkFaults;
 
@@ -46,7 +46,7 @@ const HASH_RETRY_AFTER_MS: u64 = 200;
 pub struct Node {
     pub actor: Addr<NodeActor>,
     pub desk: JobQueue,
-    pub shared: Arc<SharedState>,
+    pub shared: Arc<SharedNodeState>,
     /// Injected faults on the node's network links.
     pub faults: NetworkFaults,
     pub limits: RequestLimits,
@@ -114,9 +114,9 @@ impl RequestLimits {
 }
 
 impl Node {
-    /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `HostInfo` header.
+    /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `HostMachineSpecs` header.
     pub fn has_host_name(&self, host: &str) -> bool {
-        let has_name = |addresses: &MemberAddresses| matches!(&addresses.http, Address::Name(name, _) if name.eq_ignore_ascii_case(host));
+        let has_name = |addresses: &MemberAddresses| matches!(&addresses.http, HostAndPort::Name(name, _) if name.eq_ignore_ascii_case(host));
         has_name(&self.shared.place)
             || self.ledger.raft.memberships().borrow().places.get(&self.shared.member).is_some_and(has_name)
     }
@@ -136,7 +136,10 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node is stopping.
-    pub async fn announce(&self, announcement: Announcement) -> Result<Vec<EncryptionResponse>, Problem> {
+    pub async fn announce(
+        &self,
+        announcement: JobAnnouncementBatch,
+    ) -> Result<Vec<EncryptionResponse>, ProblemDetails> {
         self.actor.send(PlaceJobs(announcement)).await.map_err(stopping_error)
     }
 
@@ -144,7 +147,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node is not Active or is overloaded, or if the request ID belongs to another job.
-    pub async fn reserve(&self, job: JobRequest) -> Result<Reservation, Problem> {
+    pub async fn reserve(&self, job: JobAdmissionRequest) -> Result<JobAdmissionResult, ProblemDetails> {
         let state = self.shared.view().state;
         if state != NodeState::Active {
             return Err(not_active_error(state));
@@ -160,7 +163,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node is stopping.
-    pub async fn status(&self) -> Result<NodeStatus, Problem> {
+    pub async fn status(&self) -> Result<NodeStatus, ProblemDetails> {
         self.actor.send(GetStatus).await.map(|status| *status).map_err(stopping_error)
     }
 
@@ -168,23 +171,26 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node is stopping.
-    pub async fn fail(&self, duration: Duration) -> Result<(), Problem> {
-        self.actor.send(CoreInput::Failure(failure_injection::Input::Command(duration))).await.map_err(stopping_error)
+    pub async fn fail(&self, duration: Duration) -> Result<(), ProblemDetails> {
+        self.actor
+            .send(NodeCoreInput::Failure(failure_injection::FailureInjectorInput::Command(duration)))
+            .await
+            .map_err(stopping_error)
     }
 
     /// Replaces the injected faults on the node's network links.
     ///
     /// # Errors
     /// Fails without changing anything if any fault is invalid.
-    pub fn set_faults(&self, faults: &[LinkFault]) -> Result<(), Problem> {
-        self.faults.replace(faults).map_err(|error| Problem::new(ProblemCode::BadRequest, error.to_string()))?;
+    pub fn set_faults(&self, faults: &[NetworkLinkFault]) -> Result<(), ProblemDetails> {
+        self.faults.replace(faults).map_err(|error| ProblemDetails::new(ProblemCode::BadRequest, error.to_string()))?;
         let faults = self.faults.active_faults();
-        self.shared.record(log::Level::Warn, EventKind::LinkFaults { faults });
+        self.shared.record(log::Level::Warn, NodeEventKind::LinkFaults { faults });
         Ok(())
     }
 
     /// Records a readiness probe and checks that the node can provide the requested kind of service.
-    pub fn check_ready(&self, kind: ReadinessKind) -> Result<(), Problem> {
+    pub fn check_ready(&self, kind: ReadinessKind) -> Result<(), ProblemDetails> {
         {
             let mut probes = self.shared.asked_ready.lock();
             *probes = (probes.0 + 1, now());
@@ -200,36 +206,37 @@ impl Node {
             "this node has had no coordinator for {:.0} s and accepts only image jobs",
             leaderless.as_secs_f64()
         );
-        Err(Problem::new(ProblemCode::NoQuorum, detail).retry_after(RETRY_AFTER_MS))
+        Err(ProblemDetails::new(ProblemCode::NoQuorum, detail).retry_after(RETRY_AFTER_MS))
     }
 
     /// Returns the number of applied log entries and the hash of the resulting state.
     ///
     /// # Errors
     /// Fails if another hash is being computed.
-    pub async fn state_hash(&self) -> Result<(u64, [u8; 32]), Problem> {
+    pub async fn state_hash(&self) -> Result<(u64, [u8; 32]), ProblemDetails> {
         let raft = self.ledger.raft.clone();
-        let internal = |error: String| Problem::new(ProblemCode::Internal, error);
+        let internal = |error: String| ProblemDetails::new(ProblemCode::Internal, error);
         let result = tokio::task::spawn_blocking(move || raft.state_hash()).await;
         result.map_err(|error| internal(error.to_string()))?.map_err(|error| match error {
-            HashError::Busy => {
-                Problem::new(ProblemCode::Overloaded, error.to_string()).retry_after(HASH_RETRY_AFTER_MS)
+            StateHashError::Busy => {
+                ProblemDetails::new(ProblemCode::Overloaded, error.to_string()).retry_after(HASH_RETRY_AFTER_MS)
             }
             error => internal(error.to_string()),
         })
     }
 }
 
-fn stopping_error(error: actix::MailboxError) -> Problem {
-    Problem::new(ProblemCode::Internal, format!("the node is stopping: {error}"))
+fn stopping_error(error: actix::MailboxError) -> ProblemDetails {
+    ProblemDetails::new(ProblemCode::Internal, format!("the node is stopping: {error}"))
 }
 
-fn not_active_error(state: NodeState) -> Problem {
+fn not_active_error(state: NodeState) -> ProblemDetails {
     let advice = match state {
         NodeState::Stopping => {
             "is not accepting new jobs while it finishes its current ones; hint: send the request to another node"
         }
         _ => "will accept jobs once it is Active",
     };
-    Problem::new(ProblemCode::NotActive, format!("this node is {state} and {advice}")).retry_after(RETRY_AFTER_MS)
+    ProblemDetails::new(ProblemCode::NotActive, format!("this node is {state} and {advice}"))
+        .retry_after(RETRY_AFTER_MS)
 }

@@ -24,23 +24,26 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
-use image_cloud_base::identity::{self, ClusterKeyPair, SealContext, ViewKey};
+use image_cloud_base::identity::{self, ClusterKeyPair, HpkeContext, ViewKey};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::ledger::{
-    Caller, CommandOutput, CommandResult, LedgerError, LedgerRequest, WriteCommand,
+    CommandCaller, CommandOutput, CommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::rights::{ImageAction, ImageCommand, ImageRecord, WrapTerms, check_rights};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::rights::{
+    ImageRightsAction, ImageRightsCommand, ImageRightsRecord, UnwrappedAccessTerms, check_rights,
+};
 use image_cloud_base::protocol::sharing::{
-    HeaderRequest, HeaderResponse, ImageList, OwnedImage, OwnerDetails, RightsInfo, RightsResponse,
+    ImageRightsActionResponse, OwnedImage, OwnedImageList, OwnerDetails, RightsInfo, SealedImageHeaderRequest,
+    SealedImageHeaderResponse,
 };
-use image_cloud_base::protocol::user::{UnixMillis, User, UserKeys, resolve_recipient};
+use image_cloud_base::protocol::user::{UnixMillis, User, UserPublicKeys, resolve_recipient};
 use image_cloud_base::units::format::{format_duration, format_size};
-use image_cloud_image::{AccessTerms, DataKey, Format, Header, ImageNonce, Wrap};
+use image_cloud_image::{DataKey, ImageAccessTerms, ImageFileFormat, ImageKeyWrap, ImageNonce, SealedImageHeader};
 
 use super::blobs::BlobService;
 use super::ledger::LedgerService;
-use super::signer::{AuthenticatedUser, SignedHeader};
+use super::signer::{AuthenticatedUser, SignedImageHeader};
 use crate::jobs::{WorkerContext, random_bytes};
 use crate::raft::AppliedWrite;
 
@@ -62,19 +65,19 @@ pub struct RightsService {
 }
 
 /// The decrypted contents of a header from this cluster.
-pub(super) struct OpenedHeader {
+pub(super) struct DecryptedImageHeader {
     pub image: ImageId,
-    pub terms: WrapTerms,
-    pub wrap: Wrap,
+    pub terms: UnwrappedAccessTerms,
+    pub wrap: ImageKeyWrap,
 }
 
 impl RightsService {
-    pub(super) fn cluster_id(&self) -> Result<ClusterId, Problem> {
+    pub(super) fn cluster_id(&self) -> Result<ClusterId, ProblemDetails> {
         self.tools.cluster_id.get().copied().ok_or_else(|| self.ledger.no_cluster_id())
     }
 
     /// Commits a write through the leader, and converts a ledger rejection to an error.
-    pub(super) async fn write(&self, write: WriteCommand) -> Result<AppliedWrite, Problem> {
+    pub(super) async fn write(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProblemDetails> {
         let id = write.id;
         let response = self.ledger.write(write).await?;
         match response.answer.outcome {
@@ -85,7 +88,7 @@ impl RightsService {
 
     /// Waits until this node has applied all entries committed before the call, so that a following read is
     /// linearizable.
-    pub(super) async fn read_barrier(&self) -> Result<(), Problem> {
+    pub(super) async fn read_barrier(&self) -> Result<(), ProblemDetails> {
         self.ledger.read_barrier().await
     }
 
@@ -94,26 +97,26 @@ impl RightsService {
     }
 
     /// Parses and decrypts a header. Headers from other clusters are rejected here, before they can create a log entry.
-    pub(super) fn open_header(&self, header: &[u8]) -> Result<OpenedHeader, Problem> {
+    pub(super) fn open_header(&self, header: &[u8]) -> Result<DecryptedImageHeader, ProblemDetails> {
         let cluster = self.cluster_id()?;
         let to_problem = |error: image_cloud_image::ImageError| error.problem();
-        let parsed = Header::read(header, &self.tools.limits).map_err(to_problem)?;
+        let parsed = SealedImageHeader::read(header, &self.tools.limits).map_err(to_problem)?;
         if parsed.as_bytes().len() != header.len() {
             return Err(to_problem(image_cloud_image::ImageError::Tampered { part: "header" }));
         }
         if parsed.public.cluster_id != cluster {
             let detail =
                 format!("this image belongs to cluster {}, not to this cluster ({cluster})", parsed.public.cluster_id);
-            return Err(Problem::new(ProblemCode::WrongCluster, detail));
+            return Err(ProblemDetails::new(ProblemCode::WrongCluster, detail));
         }
         let wrap = self.tools.keys.open_header(&parsed).map_err(to_problem)?;
-        let AccessTerms { owner, rights, expires_at_ms, leases_returnable } = wrap.terms.clone();
+        let ImageAccessTerms { owner, rights, expires_at_ms, leases_returnable } = wrap.terms.clone();
         let Some(owner) = owner else {
             let detail = "this image has no owner; hint: run `client decrypt` on a machine that has the cluster key";
-            return Err(Problem::new(ProblemCode::Denied, detail));
+            return Err(ProblemDetails::new(ProblemCode::Denied, detail));
         };
-        let terms = WrapTerms { owner, rights, expires: expires_at_ms.map(UnixMillis), leases_returnable };
-        Ok(OpenedHeader { image: parsed.image_id(), terms, wrap })
+        let terms = UnwrappedAccessTerms { owner, rights, expires: expires_at_ms.map(UnixMillis), leases_returnable };
+        Ok(DecryptedImageHeader { image: parsed.image_id(), terms, wrap })
     }
 
     /// Uses, grants or revokes views.
@@ -122,11 +125,11 @@ impl RightsService {
     /// Fails if the header belongs to another cluster or the ledger rejects the command.
     pub async fn apply_action(
         &self,
-        signed_header: SignedHeader,
-        action: ImageAction,
-    ) -> Result<RightsResponse, Problem> {
+        signed_header: SignedImageHeader,
+        action: ImageRightsAction,
+    ) -> Result<ImageRightsActionResponse, ProblemDetails> {
         let AuthenticatedUser { user, signed, id } = signed_header.signer;
-        if let ImageAction::Lease { for_ms, .. } = action {
+        if let ImageRightsAction::Lease { for_ms, .. } = action {
             let lease = Duration::from_millis(for_ms);
             if lease.is_zero() || lease > MAX_LEASE_TTL {
                 let detail = format!(
@@ -134,12 +137,12 @@ impl RightsService {
                     format_duration(MAX_LEASE_TTL),
                     format_duration(lease)
                 );
-                return Err(Problem::new(ProblemCode::BadRequest, detail));
+                return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
             }
         }
-        let OpenedHeader { image, terms, wrap } = self.open_header(&signed_header.header)?;
+        let DecryptedImageHeader { image, terms, wrap } = self.open_header(&signed_header.header)?;
         let owner = terms.owner;
-        let releases_key = matches!(action, ImageAction::View | ImageAction::Lease { .. });
+        let releases_key = matches!(action, ImageRightsAction::View | ImageRightsAction::Lease { .. });
         // The ledger replays its original response to a duplicate request, but the right may have been revoked since.
         // Views that race with a revocation are ordered by the ledger.
         if releases_key && self.revocation_error(image, owner, user, id).is_some() {
@@ -151,22 +154,22 @@ impl RightsService {
         }
         // An existing image record already holds the terms. Omitting them keeps the log entries of most views small.
         let terms = if self.ledger.raft.read(|ledger| ledger.has_image(image)).1 { None } else { Some(terms) };
-        let command = ImageCommand { image, terms, node: self.ledger.shared.node(), signed, action };
+        let command = ImageRightsCommand { image, terms, node: self.ledger.shared.node(), signed, action };
         let request = LedgerRequest::Image(Box::new(command));
         let AppliedWrite { answer: result, keys } =
-            self.write(WriteCommand { caller: Caller::User(user), id, request }).await?;
+            self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
         let CommandResult { commit, outcome: Ok(CommandOutput::Image(outcome)), .. } = result else {
-            return Err(Problem::new(ProblemCode::Internal, "unexpected response type from the ledger"));
+            return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let key = if releases_key { Some(self.seal_view_key(image, user, id, &wrap, keys)?) } else { None };
-        Ok(RightsResponse { commit, image, right: outcome.right, until: outcome.until, key })
+        Ok(ImageRightsActionResponse { commit, image, right: outcome.right, until: outcome.until, key })
     }
 
     /// Returns an error if the user can no longer open the image, even by retrying an earlier view.
-    fn revocation_error(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<Problem> {
+    fn revocation_error(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<ProblemDetails> {
         if self.user(owner).is_some_and(|owner| owner.is_expelled) {
             let detail = "this image can no longer be opened because its owner was removed from the cluster";
-            return Some(Problem::new(ProblemCode::Denied, detail));
+            return Some(ProblemDetails::new(ProblemCode::Denied, detail));
         }
         let is_revoked = self.ledger.raft.read(|ledger| ledger.is_revoked(image, user)).1;
         is_revoked.then(|| LedgerError::RightRevoked.problem(id))
@@ -178,16 +181,16 @@ impl RightsService {
         image: ImageId,
         user: UserId,
         id: RequestId,
-        wrap: &Wrap,
-        keys: Option<UserKeys>,
-    ) -> Result<String, Problem> {
+        wrap: &ImageKeyWrap,
+        keys: Option<UserPublicKeys>,
+    ) -> Result<String, ProblemDetails> {
         let cluster = self.cluster_id()?;
-        let internal = |detail: &str| Problem::new(ProblemCode::Internal, detail);
+        let internal = |detail: &str| ProblemDetails::new(ProblemCode::Internal, detail);
         let keys = keys.ok_or_else(|| internal("the ledger did not return the requesting user's keys"))?;
-        let Wrap { data_key, media_type, name, .. } = wrap;
+        let ImageKeyWrap { data_key, media_type, name, .. } = wrap;
         let view_key = ViewKey { data_key: data_key.0, media_type: media_type.clone(), name: name.clone() };
         let plaintext = codec::encode(&view_key).map_err(|error| internal(&error.to_string()))?;
-        let purpose = SealContext::Release { cluster, image, user, id };
+        let purpose = HpkeContext::Release { cluster, image, user, id };
         let sealed = identity::seal(&plaintext, &keys.agreement, &purpose);
         let sealed =
             sealed.ok_or_else(|| internal("cannot encrypt to the user's public key; hint: generate new keys"))?;
@@ -198,8 +201,12 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the header belongs to another cluster or the signer has no right to the image.
-    pub async fn rights_info(&self, signed_header: SignedHeader, after: u64) -> Result<RightsInfo, Problem> {
-        let OpenedHeader { image, terms, .. } = self.open_header(&signed_header.header)?;
+    pub async fn rights_info(
+        &self,
+        signed_header: SignedImageHeader,
+        after: u64,
+    ) -> Result<RightsInfo, ProblemDetails> {
+        let DecryptedImageHeader { image, terms, .. } = self.open_header(&signed_header.header)?;
         self.read_barrier().await?;
         let user = signed_header.signer.user;
         let is_owner = terms.owner == user;
@@ -208,7 +215,7 @@ impl RightsService {
         let record =
             ledger.effective_rights(image, &terms, user).map_err(|error| error.problem(signed_header.signer.id))?;
         let right = record.rights.get(&user).copied();
-        let ImageRecord { terms, expires, rights, leases_returnable, entries, link } = record;
+        let ImageRightsRecord { terms, expires, rights, leases_returnable, entries, link } = record;
         let owner = terms.owner;
         let owner_details = is_owner.then_some(OwnerDetails { rights, terms, leases_returnable, audit, entries, link });
         Ok(RightsInfo { commit, image, owner, expires, right, owned: owner_details })
@@ -218,17 +225,21 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the read barrier cannot reach a quorum.
-    pub async fn images(&self, signer: AuthenticatedUser, after: Option<ImageId>) -> Result<ImageList, Problem> {
+    pub async fn images(
+        &self,
+        signer: AuthenticatedUser,
+        after: Option<ImageId>,
+    ) -> Result<OwnedImageList, ProblemDetails> {
         self.read_barrier().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
         let mut images = ledger.images_of(signer.user, after, MAX_IMAGES_PER_PAGE + 1);
         let more = images.len() > MAX_IMAGES_PER_PAGE;
         images.truncate(MAX_IMAGES_PER_PAGE);
-        let to_owned_image = |(image, record): (ImageId, ImageRecord)| {
-            let ImageRecord { expires, rights, entries, .. } = record;
+        let to_owned_image = |(image, record): (ImageId, ImageRightsRecord)| {
+            let ImageRightsRecord { expires, rights, entries, .. } = record;
             OwnedImage { image, expires, rights, entries }
         };
-        Ok(ImageList { commit, images: images.into_iter().map(to_owned_image).collect(), more })
+        Ok(OwnedImageList { commit, images: images.into_iter().map(to_owned_image).collect(), more })
     }
 
     /// Creates the header for an image that the client seals locally.
@@ -238,14 +249,14 @@ impl RightsService {
     pub fn create_header(
         &self,
         signer: AuthenticatedUser,
-        header_request: HeaderRequest,
-    ) -> Result<HeaderResponse, Problem> {
-        let HeaderRequest { payload_bytes, media_type, name, rights, expires, leases_returnable, data_key } =
+        header_request: SealedImageHeaderRequest,
+    ) -> Result<SealedImageHeaderResponse, ProblemDetails> {
+        let SealedImageHeaderRequest { payload_bytes, media_type, name, rights, expires, leases_returnable, data_key } =
             header_request;
-        let bad_request = |detail: String| Problem::new(ProblemCode::BadRequest, detail);
+        let bad_request = |detail: String| ProblemDetails::new(ProblemCode::BadRequest, detail);
         check_rights(&rights).map_err(|error| bad_request(error.to_string()))?;
-        if Format::from_media_type(&media_type).is_none() {
-            let supported = Format::ALL.map(Format::media_type).join(", ");
+        if ImageFileFormat::from_media_type(&media_type).is_none() {
+            let supported = ImageFileFormat::ALL.map(ImageFileFormat::media_type).join(", ");
             return Err(bad_request(format!("media_type must be one of {supported}")));
         }
         if name.chars().any(|c| c.is_control() || matches!(c, '/' | '\\')) {
@@ -257,14 +268,14 @@ impl RightsService {
         if payload_bytes > limit {
             let detail =
                 format!("the image size of {} exceeds the limit of {}", format_size(payload_bytes), format_size(limit));
-            return Err(Problem::new(ProblemCode::TooLarge, detail));
+            return Err(ProblemDetails::new(ProblemCode::TooLarge, detail));
         }
         for user in rights.keys() {
             resolve_recipient(&user.to_string(), self.user(*user))
-                .map_err(|detail| Problem::new(ProblemCode::NotFound, detail))?;
+                .map_err(|detail| ProblemDetails::new(ProblemCode::NotFound, detail))?;
         }
         let cluster = self.cluster_id()?;
-        let purpose = SealContext::LocalSeal { cluster, user: signer.user, id: signer.id };
+        let purpose = HpkeContext::LocalSeal { cluster, user: signer.user, id: signer.id };
         let data_key = BASE64_STANDARD.decode(data_key).map_err(|error| bad_request(format!("data_key: {error}")))?;
         let ring = self.tools.keys.ring();
         // Try all keys: the client may have encrypted the data key just before a rotation.
@@ -275,11 +286,12 @@ impl RightsService {
             bad_request("cannot decrypt data_key; hint: encrypt it with the cluster's current public key".into())
         })?;
         let expires_at_ms = expires.map(|timestamp| timestamp.0);
-        let terms = AccessTerms { owner: Some(signer.user), rights, expires_at_ms, leases_returnable };
-        let wrap = Wrap { data_key: DataKey(data_key), terms, media_type, name };
+        let terms = ImageAccessTerms { owner: Some(signer.user), rights, expires_at_ms, leases_returnable };
+        let wrap = ImageKeyWrap { data_key: DataKey(data_key), terms, media_type, name };
         let nonce = ImageNonce(random_bytes()?);
-        let header = Header::create(&wrap, ring.current(), cluster, nonce, payload_bytes, &self.tools.limits);
+        let header =
+            SealedImageHeader::create(&wrap, ring.current(), cluster, nonce, payload_bytes, &self.tools.limits);
         let header = header.map_err(|error| error.problem())?;
-        Ok(HeaderResponse { header: BASE64_STANDARD.encode(header.as_bytes()) })
+        Ok(SealedImageHeaderResponse { header: BASE64_STANDARD.encode(header.as_bytes()) })
     }
 }

@@ -12,18 +12,18 @@ use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::ledger::{
-    Caller, CommandOutput, CommandResult, LedgerError, LedgerRequest, WriteCommand,
+    CommandCaller, CommandOutput, CommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::rights::{MAX_VIEWS, Right};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::share_links::{
     CreateShareLinkRequest, MAX_IMAGES_PER_LINK, NewShareLink, ShareLinkAction, ShareLinkCommand, ShareLinkImage,
     ShareLinkStatus, ShareLinkSummary, ShareLinkViewRequest, ShareLinkViewResponse,
 };
 use image_cloud_core::ledger::{Ledger, ShareLinkRecord};
 
-use super::blobs::Permit;
-use super::rights::{OpenedHeader, RightsService};
+use super::blobs::BlobTransferPermit;
+use super::rights::{DecryptedImageHeader, RightsService};
 use super::signer::AuthenticatedUser;
 
 /// Maximum size of a share link's note.
@@ -41,8 +41,8 @@ impl RightsService {
         &self,
         signer: AuthenticatedUser,
         link_request: CreateShareLinkRequest,
-    ) -> Result<InboxResponse, Problem> {
-        let bad_request = |detail: String| Err(Problem::new(ProblemCode::BadRequest, detail));
+    ) -> Result<InboxResponse, ProblemDetails> {
+        let bad_request = |detail: String| Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
         let CreateShareLinkRequest { id, until, list, pictures: images, views, note } = link_request;
         // For an existing link, a request without images only replaces the list and the note.
         let is_empty = images.is_empty() && self.ledger_with_link(id).await?.active_link(id).is_none();
@@ -61,9 +61,9 @@ impl RightsService {
         self.kept.check_exists(list).await?;
         let mut validated = Vec::new();
         for ShareLinkImage { file, header } in images {
-            let OpenedHeader { image, terms, .. } = self.open_base64_header(&header)?;
+            let DecryptedImageHeader { image, terms, .. } = self.open_base64_header(&header)?;
             if terms.owner != signer.user {
-                return Err(Problem::new(
+                return Err(ProblemDetails::new(
                     ProblemCode::Denied,
                     "only the owner of an image can create a share link for it",
                 ));
@@ -79,7 +79,7 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link does not exist.
-    pub async fn close_link(&self, signer: AuthenticatedUser, number: u64) -> Result<InboxResponse, Problem> {
+    pub async fn close_link(&self, signer: AuthenticatedUser, number: u64) -> Result<InboxResponse, ProblemDetails> {
         self.submit_link_action(signer, ShareLinkAction::Close { number }).await
     }
 
@@ -87,18 +87,18 @@ impl RightsService {
         &self,
         signer: AuthenticatedUser,
         action: ShareLinkAction,
-    ) -> Result<InboxResponse, Problem> {
+    ) -> Result<InboxResponse, ProblemDetails> {
         if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
             let detail =
                 "share links are unavailable until the upgrade is finalized; hint: run `client upgrade finish`";
-            return Err(Problem::new(ProblemCode::Conflict, detail));
+            return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
         }
         let AuthenticatedUser { user, signed, id } = signer;
         let command = ShareLinkCommand { node: self.ledger.shared.node(), signed: Some(signed), action };
         let request = LedgerRequest::Link(Box::new(command));
-        let response = self.write(WriteCommand { caller: Caller::User(user), id, request }).await?;
+        let response = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
         let CommandResult { commit, outcome: Ok(CommandOutput::Letter(outcome)), .. } = response.answer else {
-            return Err(Problem::new(ProblemCode::Internal, "unexpected response type from the ledger"));
+            return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let (number, state) = outcome.letter.unzip();
         Ok(InboxResponse { commit, number, state })
@@ -108,7 +108,7 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the read barrier cannot reach a quorum.
-    pub async fn links(&self, signer: AuthenticatedUser) -> Result<Vec<ShareLinkSummary>, Problem> {
+    pub async fn links(&self, signer: AuthenticatedUser) -> Result<Vec<ShareLinkSummary>, ProblemDetails> {
         self.read_barrier().await?;
         let (_, ledger) = self.ledger.raft.ledger();
         Ok(ledger.links().owned_by(signer.user).map(|(id, link)| summarize_link(&ledger, id, link)).collect())
@@ -116,7 +116,7 @@ impl RightsService {
 
     /// Returns a ledger snapshot in which to look up link `id`. If the link is unknown locally, catches up first,
     /// because it may have just been created.
-    async fn ledger_with_link(&self, id: UserId) -> Result<Ledger, Problem> {
+    async fn ledger_with_link(&self, id: UserId) -> Result<Ledger, ProblemDetails> {
         let ledger = self.ledger.raft.ledger().1;
         if ledger.active_link(id).is_some() {
             return Ok(ledger);
@@ -129,7 +129,7 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link is unknown, expired or revoked.
-    pub async fn link_status(&self, id: UserId) -> Result<ShareLinkStatus, Problem> {
+    pub async fn link_status(&self, id: UserId) -> Result<ShareLinkStatus, ProblemDetails> {
         let ledger = self.ledger_with_link(id).await?;
         let link = ledger.active_link(id).ok_or_else(link_not_found)?;
         let views_left = link_rights(&ledger, id, link).into_iter().map(|(image, right)| (image, right.left)).collect();
@@ -140,7 +140,11 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link is invalid or does not reference the blob.
-    pub async fn open_link_blob(&self, id: UserId, hash: FileHash) -> Result<(File, BlobRef, Permit), Problem> {
+    pub async fn open_link_blob(
+        &self,
+        id: UserId,
+        hash: FileHash,
+    ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
         let ledger = self.ledger_with_link(id).await?;
         let file = ledger.active_link(id).and_then(|link| link.file(hash)).ok_or_else(link_not_found)?;
         self.kept.open_for_link(id, file).await
@@ -155,8 +159,8 @@ impl RightsService {
         &self,
         id: UserId,
         view_request: ShareLinkViewRequest,
-    ) -> Result<ShareLinkViewResponse, Problem> {
-        let OpenedHeader { image, wrap, .. } = self.open_base64_header(&view_request.header)?;
+    ) -> Result<ShareLinkViewResponse, ProblemDetails> {
+        let DecryptedImageHeader { image, wrap, .. } = self.open_base64_header(&view_request.header)?;
         let ledger = self.ledger_with_link(id).await?;
         if !ledger.active_link(id).is_some_and(|link| link.pictures.contains_key(&image)) {
             return Err(link_not_found());
@@ -164,21 +168,22 @@ impl RightsService {
         let action = ShareLinkAction::View { image };
         let command = ShareLinkCommand { node: self.ledger.shared.node(), signed: None, action };
         let request = LedgerRequest::Link(Box::new(command));
-        let response = self.write(WriteCommand { caller: Caller::User(id), id: view_request.id, request }).await?;
+        let response =
+            self.write(LedgerWriteCommand { caller: CommandCaller::User(id), id: view_request.id, request }).await?;
         let CommandResult { outcome: Ok(CommandOutput::Image(outcome)), .. } = response.answer else {
-            return Err(Problem::new(ProblemCode::Internal, "unexpected response type from the ledger"));
+            return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let views_left = outcome.right.map_or(0, |right| right.left);
         Ok(ShareLinkViewResponse { image, key: BASE64_STANDARD.encode(wrap.data_key.0), left: views_left })
     }
 }
 
-fn link_not_found() -> Problem {
-    Problem::new(ProblemCode::NotFound, LedgerError::NoSuchLink.to_string())
+fn link_not_found() -> ProblemDetails {
+    ProblemDetails::new(ProblemCode::NotFound, LedgerError::NoSuchLink.to_string())
 }
 
 /// Returns the link's rights to each of its images.
-fn link_rights(ledger: &Ledger, id: UserId, link: &ShareLinkRecord) -> BTreeMap<ImageId, Right> {
+fn link_rights(ledger: &Ledger, id: UserId, link: &ShareLinkRecord) -> BTreeMap<ImageId, ViewBalance> {
     let right = |image: &ImageId| Some((*image, *ledger.image(*image)?.rights.get(&id)?));
     link.pictures.keys().filter_map(right).collect()
 }

@@ -1,13 +1,13 @@
 //! The signer of a request, before and after verification.
 
 use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::identity::Authorization;
-use image_cloud_base::protocol::user::SignatureInfo;
+use image_cloud_base::identity::AuthorizationHeader;
+use image_cloud_base::protocol::user::SignatureKeyAndTime;
 
 /// An unverified signature from the request headers. The handler that reads the body checks the body hash.
 #[derive(Clone, Debug)]
-pub struct SignatureClaim {
-    pub authorization: Authorization,
+pub struct UnverifiedSignature {
+    pub authorization: AuthorizationHeader,
     pub id: RequestId,
     pub method: String,
     /// The raw path and query.
@@ -20,13 +20,13 @@ pub struct AuthenticatedUser {
     pub user: UserId,
     /// The signature metadata that is written to the log. When the entry is applied, it is checked against the user's
     /// keys and the entry's timestamp.
-    pub signed: SignatureInfo,
+    pub signed: SignatureKeyAndTime,
     pub id: RequestId,
 }
 
 /// The header of a sealed image, and the user who sent it.
 #[derive(Clone, Debug)]
-pub struct SignedHeader {
+pub struct SignedImageHeader {
     pub signer: AuthenticatedUser,
     pub header: Vec<u8>,
 }

@@ -3,20 +3,20 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::identity::{self, ClusterKeyPair, SignedRequest};
+use image_cloud_base::identity::{self, ClusterKeyPair, SignedRequestFields};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::invitation::{SECRET_BYTES, encode_secret};
-use image_cloud_base::protocol::ledger::{Caller, LedgerError, LedgerRequest, WriteCommand};
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_base::protocol::sharing::{ClusterIdentity, Registration, UserChangeResponse, UserList};
+use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerWriteCommand};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::sharing::{ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse, UserList};
 use image_cloud_base::protocol::user::{
-    Admission, InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, SignatureInfo, UnixMillis, User, UserCommand, UserKeys,
-    resolve_recipient,
+    InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis, User,
+    UserAccountCommand, UserPublicKeys, resolve_recipient,
 };
 use image_cloud_core::ledger::Ledger;
 
 use super::rights::RightsService;
-use super::signer::{AuthenticatedUser, SignatureClaim};
+use super::signer::{AuthenticatedUser, UnverifiedSignature};
 use crate::jobs::random_bytes;
 
 const MAX_USERS_PER_PAGE: usize = 1000;
@@ -51,10 +51,14 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the cluster ID is not known yet.
-    pub fn identity(&self, needs_invitation: bool, nodes: Vec<String>) -> Result<ClusterIdentity, Problem> {
+    pub fn identity(
+        &self,
+        needs_invitation: bool,
+        nodes: Vec<String>,
+    ) -> Result<ClusterIdentityResponse, ProblemDetails> {
         let cluster_key = self.tools.keys.current();
         let decryptor = ClusterKeyPair::new(cluster_key.secret_bytes());
-        Ok(ClusterIdentity {
+        Ok(ClusterIdentityResponse {
             cluster_id: self.cluster_id()?,
             key_id: cluster_key.id().to_string(),
             public_key: decryptor.public(),
@@ -69,7 +73,7 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the signature is invalid or the signer is not registered.
-    pub async fn authenticate(&self, claim: SignatureClaim) -> Result<AuthenticatedUser, Problem> {
+    pub async fn authenticate(&self, claim: UnverifiedSignature) -> Result<AuthenticatedUser, ProblemDetails> {
         let key = self.signing_key(&claim).await?;
         self.check_signature(&claim, &key)
     }
@@ -80,14 +84,14 @@ impl RightsService {
     /// Fails if the signature, name, keys or invitation are invalid.
     pub async fn register(
         &self,
-        claim: SignatureClaim,
-        registration: Registration,
+        claim: UnverifiedSignature,
+        registration: RegisterUserRequest,
         needs_invitation: bool,
-    ) -> Result<UserChangeResponse, Problem> {
-        let Registration { name, keys, invitation } = registration;
+    ) -> Result<UserChangeResponse, ProblemDetails> {
+        let RegisterUserRequest { name, keys, invitation } = registration;
         let AuthenticatedUser { user, signed, id } = self.check_signature(&claim, &keys.signing)?;
         if user != keys.user() || signed.key != keys.id() {
-            return Err(Problem::new(
+            return Err(ProblemDetails::new(
                 ProblemCode::SignatureRefused,
                 "the signature's user and key IDs do not match the submitted keys",
             ));
@@ -105,13 +109,13 @@ impl RightsService {
                     invitation_match = Some(find().ok_or_else(|| LedgerError::NotInvited.problem(id))?);
                 }
                 // The ledger ignores the invitation if the user is already registered.
-                Admission::Invited(invitation_match.unwrap_or(ids[0]))
+                RegistrationAuthorization::Invited(invitation_match.unwrap_or(ids[0]))
             }
             None if needs_invitation => return Err(LedgerError::NotInvited.problem(id)),
-            None => Admission::Open,
+            None => RegistrationAuthorization::Open,
         };
-        let command = UserCommand::Register { name: name.clone(), keys, admission };
-        let commit = self.submit_user_command(Caller::User(user), id, Some(signed), command).await?;
+        let command = UserAccountCommand::Register { name: name.clone(), keys, admission };
+        let commit = self.submit_user_command(CommandCaller::User(user), id, Some(signed), command).await?;
         self.read_barrier().await?;
         // A user who re-registers after a key reset keeps their original ID.
         let existing = self.ledger.raft.read(|ledger| ledger.user_named(&name)).1;
@@ -123,11 +127,15 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the new keys are invalid or the old keys were replaced concurrently.
-    pub async fn rotate(&self, signer: AuthenticatedUser, new_keys: UserKeys) -> Result<UserChangeResponse, Problem> {
+    pub async fn rotate(
+        &self,
+        signer: AuthenticatedUser,
+        new_keys: UserPublicKeys,
+    ) -> Result<UserChangeResponse, ProblemDetails> {
         check_keys(&new_keys)?;
         let AuthenticatedUser { user, signed, id } = signer;
-        let command = UserCommand::Rotate { to: new_keys };
-        let commit = self.submit_user_command(Caller::User(user), id, Some(signed), command).await?;
+        let command = UserAccountCommand::Rotate { to: new_keys };
+        let commit = self.submit_user_command(CommandCaller::User(user), id, Some(signed), command).await?;
         Ok(UserChangeResponse { commit, user })
     }
 
@@ -141,13 +149,13 @@ impl RightsService {
         id: RequestId,
         for_ms: u64,
         name: Option<&str>,
-    ) -> Result<([u8; SECRET_BYTES], UnixMillis), Problem> {
+    ) -> Result<([u8; SECRET_BYTES], UnixMillis), ProblemDetails> {
         if let Some(name) = name {
             if self.ledger.raft.cluster_version() < ClusterVersion::NAMED_INVITATIONS {
                 // A new cluster reaches this version shortly after it starts.
                 let detail = "not all nodes support named invitations yet; hint: upgrade any nodes that run an older release, \
                      then run `client upgrade finish`";
-                return Err(Problem::new(ProblemCode::NoClusterId, detail).retry_after(VERSION_RETRY_AFTER_MS));
+                return Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(VERSION_RETRY_AFTER_MS));
             }
             self.read_barrier().await?;
             let is_taken = |ledger: &Ledger| ledger.user_named(name).is_some() && !ledger.is_key_reset_allowed(name);
@@ -157,8 +165,8 @@ impl RightsService {
         }
         let secret = random_bytes()?;
         let until = UnixMillis(self.date().0.saturating_add(for_ms));
-        let command = UserCommand::Invite { invitation: invitation_id(&encode_secret(&secret), name), until };
-        self.submit_user_command(Caller::Administrator, id, None, command).await?;
+        let command = UserAccountCommand::Invite { invitation: invitation_id(&encode_secret(&secret), name), until };
+        self.submit_user_command(CommandCaller::Administrator, id, None, command).await?;
         Ok((secret, until))
     }
 
@@ -166,8 +174,10 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the user does not exist.
-    pub async fn expel(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, Problem> {
-        let commit = self.submit_user_command(Caller::Administrator, id, None, UserCommand::Expel { user }).await?;
+    pub async fn expel(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ProblemDetails> {
+        let commit = self
+            .submit_user_command(CommandCaller::Administrator, id, None, UserAccountCommand::Expel { user })
+            .await?;
         Ok(UserChangeResponse { commit, user })
     }
 
@@ -175,15 +185,16 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the user does not exist or the cluster upgrade is not finalized.
-    pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, Problem> {
+    pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ProblemDetails> {
         if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
             let detail =
                 "not all nodes support this command yet; hint: run `client upgrade finish` to finalize the upgrade";
-            return Err(Problem::new(ProblemCode::Conflict, detail));
+            return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
         }
         let until = UnixMillis(self.date().0.saturating_add(KEY_RESET_WINDOW_MS));
-        let commit =
-            self.submit_user_command(Caller::Administrator, id, None, UserCommand::Reset { user, until }).await?;
+        let commit = self
+            .submit_user_command(CommandCaller::Administrator, id, None, UserAccountCommand::Reset { user, until })
+            .await?;
         Ok(UserChangeResponse { commit, user })
     }
 
@@ -191,7 +202,7 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the read barrier cannot reach a quorum.
-    pub async fn users(&self, filter: UserFilter) -> Result<UserList, Problem> {
+    pub async fn users(&self, filter: UserFilter) -> Result<UserList, ProblemDetails> {
         self.read_barrier().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
         let mut users = match &filter {
@@ -208,18 +219,18 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if a user is unknown or listed twice.
-    pub fn resolve(&self, rights: Vec<(String, u64)>) -> Result<BTreeMap<UserId, u64>, Problem> {
+    pub fn resolve(&self, rights: Vec<(String, u64)>) -> Result<BTreeMap<UserId, u64>, ProblemDetails> {
         let mut resolved = BTreeMap::new();
         for (name, views) in rights {
             let record = match name.parse() {
                 Ok(id) => self.user(id),
                 Err(_) => self.ledger.raft.read(|ledger| ledger.user_named(&name)).1,
             };
-            let user =
-                resolve_recipient(&name, record).map_err(|detail| Problem::new(ProblemCode::NotFound, detail))?;
+            let user = resolve_recipient(&name, record)
+                .map_err(|detail| ProblemDetails::new(ProblemCode::NotFound, detail))?;
             if resolved.insert(user.id, views).is_some() {
                 let detail = format!("{} is listed twice", user.name);
-                return Err(Problem::new(ProblemCode::BadRequest, detail));
+                return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
             }
         }
         Ok(resolved)
@@ -227,18 +238,18 @@ impl RightsService {
 
     async fn submit_user_command(
         &self,
-        caller: Caller,
+        caller: CommandCaller,
         id: RequestId,
-        signed: Option<SignatureInfo>,
-        command: UserCommand,
-    ) -> Result<u64, Problem> {
+        signed: Option<SignatureKeyAndTime>,
+        command: UserAccountCommand,
+    ) -> Result<u64, ProblemDetails> {
         let request = LedgerRequest::User { signed, command };
-        Ok(self.write(WriteCommand { caller, id, request }).await?.answer.commit)
+        Ok(self.write(LedgerWriteCommand { caller, id, request }).await?.answer.commit)
     }
 
     /// Returns the public key that must have signed `claim`. If the user or key is unknown locally, catches up with the
     /// leader first.
-    async fn signing_key(&self, claim: &SignatureClaim) -> Result<PublicKey, Problem> {
+    async fn signing_key(&self, claim: &UnverifiedSignature) -> Result<PublicKey, ProblemDetails> {
         let (user, key) = (claim.authorization.user, claim.authorization.key);
         let is_current = |record: &User| record.keys.id() == key && !record.is_expelled;
         if let Some(record) = self.user(user).filter(is_current) {
@@ -253,14 +264,18 @@ impl RightsService {
         }
     }
 
-    fn check_signature(&self, claim: &SignatureClaim, key: &PublicKey) -> Result<AuthenticatedUser, Problem> {
+    fn check_signature(
+        &self,
+        claim: &UnverifiedSignature,
+        key: &PublicKey,
+    ) -> Result<AuthenticatedUser, ProblemDetails> {
         let cluster = self.cluster_id()?;
-        let SignatureClaim { authorization, id, method, path } = claim;
-        let identity::Authorization { user, key: key_id, at: signed_at, body, signature } = *authorization;
-        let request = SignedRequest { cluster, user, key: key_id, method, path, body, at: signed_at, id: *id };
+        let UnverifiedSignature { authorization, id, method, path } = claim;
+        let identity::AuthorizationHeader { user, key: key_id, at: signed_at, body, signature } = *authorization;
+        let request = SignedRequestFields { cluster, user, key: key_id, method, path, body, at: signed_at, id: *id };
         if !request.is_signed_by(key, &signature) {
             let detail = "invalid signature: it was created for a different request or cluster, or with different keys";
-            return Err(Problem::new(ProblemCode::SignatureRefused, detail));
+            return Err(ProblemDetails::new(ProblemCode::SignatureRefused, detail));
         }
         // `apply` checks the timestamp precisely against the log entry. This coarse check avoids an entry for a
         // signature that would certainly fail.
@@ -268,7 +283,7 @@ impl RightsService {
         if signed_at.0.abs_diff(now.0) > MAX_CLUSTER_TIME_SKEW_MS {
             return Err(LedgerError::NotOfThisTime { now_unix_ms: now.0 }.problem(*id));
         }
-        Ok(AuthenticatedUser { user, signed: SignatureInfo { key: key_id, at: signed_at }, id: *id })
+        Ok(AuthenticatedUser { user, signed: SignatureKeyAndTime { key: key_id, at: signed_at }, id: *id })
     }
 }
 
@@ -287,9 +302,12 @@ fn invitation_id(secret: &str, name: Option<&str>) -> InvitationId {
 }
 
 /// Rejects an unusable key agreement key. Its user would consume views without ever receiving an image key.
-fn check_keys(keys: &UserKeys) -> Result<(), Problem> {
+fn check_keys(keys: &UserPublicKeys) -> Result<(), ProblemDetails> {
     if keys.agreement.is_valid_recipient() {
         return Ok(());
     }
-    Err(Problem::new(ProblemCode::BadRequest, "cannot encrypt to this key agreement key; hint: generate new keys"))
+    Err(ProblemDetails::new(
+        ProblemCode::BadRequest,
+        "cannot encrypt to this key agreement key; hint: generate new keys",
+    ))
 }

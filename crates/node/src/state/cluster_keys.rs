@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{
-    CLUSTER_KEY_FILE, ClusterKeys, OLD_KEYS_FILE, SecretsError, key_ring, read_cluster_keys,
+    CLUSTER_KEY_FILE, ClusterKeyRing, OLD_KEYS_FILE, SecretsError, key_ring, read_cluster_keys,
 };
 use image_cloud_base::id::KeyId;
 use image_cloud_base::time::{self, MonotonicTime};
-use image_cloud_image::{ClusterKey, Header, ImageError, KeyRing, Wrap};
+use image_cloud_image::{ClusterKey, ImageError, ImageKeyWrap, KeyRing, SealedImageHeader};
 use parking_lot::Mutex;
 
 /// Maximum age of the cached keys when opening a header. An image may still open for this long after its key is
@@ -25,55 +25,55 @@ pub const KEY_CACHE_TTL: Duration = Duration::from_millis(100);
 /// Checking the files takes a few microseconds. That is negligible for sealing, which always checks. It would be 2.5%
 /// of the cost of a view, so views accept keys checked within [`KEY_CACHE_TTL`].
 #[derive(Debug)]
-pub struct KeyCache {
+pub struct ClusterKeyCache {
     directory: PathBuf,
-    cached: Mutex<CachedKeys>,
+    cached: Mutex<CachedClusterKeys>,
 }
 
 /// The cached keys and the file versions that they were read from.
 #[derive(Debug)]
-struct CachedKeys {
+struct CachedClusterKeys {
     checked_at: MonotonicTime,
-    files: [FileVersion; 2],
+    files: [FileChangeStamp; 2],
     /// File versions whose read error has already been logged.
-    unreadable: Option<[FileVersion; 2]>,
+    unreadable: Option<[FileChangeStamp; 2]>,
     ring: Arc<KeyRing>,
 }
 
 /// File metadata for change detection: a rename changes the inode, and a write changes the ctime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FileVersion {
+enum FileChangeStamp {
     Missing,
     Unknown,
     Present { inode: u64, bytes: u64, ctime: (i64, i64) },
 }
 
-impl FileVersion {
-    fn stat(path: &Path) -> FileVersion {
+impl FileChangeStamp {
+    fn stat(path: &Path) -> FileChangeStamp {
         match fs::metadata(path) {
             Ok(metadata) => {
                 let ctime = (metadata.ctime(), metadata.ctime_nsec());
-                FileVersion::Present { inode: metadata.ino(), bytes: metadata.len(), ctime }
+                FileChangeStamp::Present { inode: metadata.ino(), bytes: metadata.len(), ctime }
             }
-            Err(error) if error.kind() == ErrorKind::NotFound => FileVersion::Missing,
-            Err(_) => FileVersion::Unknown,
+            Err(error) if error.kind() == ErrorKind::NotFound => FileChangeStamp::Missing,
+            Err(_) => FileChangeStamp::Unknown,
         }
     }
 
-    fn stat_key_files(directory: &Path) -> [FileVersion; 2] {
-        [CLUSTER_KEY_FILE, OLD_KEYS_FILE].map(|name| FileVersion::stat(&directory.join(name)))
+    fn stat_key_files(directory: &Path) -> [FileChangeStamp; 2] {
+        [CLUSTER_KEY_FILE, OLD_KEYS_FILE].map(|name| FileChangeStamp::stat(&directory.join(name)))
     }
 }
 
-impl KeyCache {
+impl ClusterKeyCache {
     /// Loads the keys from `directory`.
     ///
     /// # Errors
     /// Fails if a file is missing, corrupt or has insecure permissions, or if the current key is retired.
-    pub fn open(directory: &Path) -> Result<KeyCache, SecretsError> {
-        let (checked_at, files) = (time::now(), FileVersion::stat_key_files(directory));
-        let cached = CachedKeys { checked_at, files, unreadable: None, ring: Arc::new(read_ring(directory)?) };
-        Ok(KeyCache { directory: directory.to_owned(), cached: Mutex::new(cached) })
+    pub fn open(directory: &Path) -> Result<ClusterKeyCache, SecretsError> {
+        let (checked_at, files) = (time::now(), FileChangeStamp::stat_key_files(directory));
+        let cached = CachedClusterKeys { checked_at, files, unreadable: None, ring: Arc::new(read_ring(directory)?) };
+        Ok(ClusterKeyCache { directory: directory.to_owned(), cached: Mutex::new(cached) })
     }
 
     /// Returns the keys currently on disk. If they are unreadable, logs the error once and returns the previous keys.
@@ -86,7 +86,7 @@ impl KeyCache {
     ///
     /// # Errors
     /// Fails if no key opens the header.
-    pub fn open_header(&self, header: &Header) -> Result<Wrap, ImageError> {
+    pub fn open_header(&self, header: &SealedImageHeader) -> Result<ImageKeyWrap, ImageError> {
         self.ring_with_max_age(KEY_CACHE_TTL).open(header).or_else(|_| self.ring().open(header))
     }
 
@@ -99,7 +99,7 @@ impl KeyCache {
         }
         cached.checked_at = now;
         // Stat the files before reading them, so that the next check detects a concurrent change.
-        let files = FileVersion::stat_key_files(&self.directory);
+        let files = FileChangeStamp::stat_key_files(&self.directory);
         if files != cached.files {
             match read_ring(&self.directory) {
                 Ok(ring) => {
@@ -138,7 +138,7 @@ impl KeyCache {
 }
 
 fn read_ring(directory: &Path) -> Result<KeyRing, SecretsError> {
-    let ClusterKeys { current, old, retired } = read_cluster_keys(&directory.join(CLUSTER_KEY_FILE))?;
+    let ClusterKeyRing { current, old, retired } = read_cluster_keys(&directory.join(CLUSTER_KEY_FILE))?;
     Ok(KeyRing::new(ClusterKey::new(current.0), old.into_iter().map(|key| ClusterKey::new(key.0)), retired))
 }
 
@@ -146,18 +146,21 @@ fn read_ring(directory: &Path) -> Result<KeyRing, SecretsError> {
 mod tests {
     use image_cloud_base::config::secrets::{self, key_ring};
     use image_cloud_base::id::{ClusterId, NodeId};
-    use image_cloud_image::{AccessTerms, DataKey, Header, ImageError, ImageNonce, Limits, Wrap};
+    use image_cloud_image::{
+        DataKey, ImageAccessTerms, ImageError, ImageKeyWrap, ImageNonce, ImageSizeLimits, SealedImageHeader,
+    };
 
     use super::*;
 
-    fn make_header(key: &ClusterKey) -> Header {
-        let wrap = Wrap {
+    fn make_header(key: &ClusterKey) -> SealedImageHeader {
+        let wrap = ImageKeyWrap {
             data_key: DataKey([9; 32]),
-            terms: AccessTerms::default(),
+            terms: ImageAccessTerms::default(),
             media_type: String::new(),
             name: "cat".into(),
         };
-        Header::create(&wrap, key, ClusterId([1; 32]), ImageNonce([2; 32]), 5, &Limits::default()).unwrap()
+        SealedImageHeader::create(&wrap, key, ClusterId([1; 32]), ImageNonce([2; 32]), 5, &ImageSizeLimits::default())
+            .unwrap()
     }
 
     #[test]
@@ -165,7 +168,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().join("cluster");
         secrets::load_or_create(&directory, NodeId(1)).unwrap();
-        let keys = KeyCache::open(&directory).unwrap();
+        let keys = ClusterKeyCache::open(&directory).unwrap();
         let first = keys.current();
         let image = make_header(&first);
         let second = key_ring::rotate(&directory).unwrap();
@@ -181,7 +184,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().join("cluster");
         secrets::load_or_create(&directory, NodeId(1)).unwrap();
-        let [keys, peer_keys] = [(); 2].map(|()| KeyCache::open(&directory).unwrap());
+        let [keys, peer_keys] = [(); 2].map(|()| ClusterKeyCache::open(&directory).unwrap());
         for _ in 0..10 {
             keys.open_header(&make_header(&keys.current())).unwrap();
             key_ring::rotate(&directory).unwrap();
@@ -194,12 +197,12 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().join("cluster");
         secrets::load_or_create(&directory, NodeId(1)).unwrap();
-        let keys = KeyCache::open(&directory).unwrap();
+        let keys = ClusterKeyCache::open(&directory).unwrap();
         let first = keys.current();
         let text = fs::read(directory.join(CLUSTER_KEY_FILE)).unwrap();
         fs::write(directory.join(CLUSTER_KEY_FILE), "half").unwrap();
         assert_eq!(keys.current(), first);
-        assert!(KeyCache::open(&directory).is_err(), "a node must not start with unreadable keys");
+        assert!(ClusterKeyCache::open(&directory).is_err(), "a node must not start with unreadable keys");
         fs::write(directory.join(CLUSTER_KEY_FILE), text).unwrap();
         assert_eq!(keys.current(), first);
     }

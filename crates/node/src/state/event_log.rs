@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::event::{Event, EventKind};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time;
 use parking_lot::Mutex;
@@ -14,24 +14,24 @@ const CAPACITY: usize = 1024;
 #[derive(Debug)]
 pub struct EventLog {
     node: NodeId,
-    ring: Mutex<EventRing>,
+    ring: Mutex<EventRingBuffer>,
 }
 
 #[derive(Debug)]
-struct EventRing {
+struct EventRingBuffer {
     next_seq: u64,
-    events: VecDeque<Event>,
+    events: VecDeque<NodeEvent>,
 }
 
 impl EventLog {
     pub fn new(node: NodeId) -> Self {
-        EventLog { node, ring: Mutex::new(EventRing { next_seq: 1, events: VecDeque::new() }) }
+        EventLog { node, ring: Mutex::new(EventRingBuffer { next_seq: 1, events: VecDeque::new() }) }
     }
 
-    pub fn push(&self, term: Term, state: NodeState, kind: EventKind) {
+    pub fn push(&self, term: Term, state: NodeState, kind: NodeEventKind) {
         let mut ring = self.ring.lock();
         let event =
-            Event { seq: ring.next_seq, at_unix_ms: time::unix_millis(), node: self.node, term, state, what: kind };
+            NodeEvent { seq: ring.next_seq, at_unix_ms: time::unix_millis(), node: self.node, term, state, what: kind };
         ring.next_seq += 1;
         if ring.events.len() == CAPACITY {
             ring.events.pop_front();
@@ -40,7 +40,7 @@ impl EventLog {
     }
 
     /// Returns the retained events with a sequence number of at least `since`, oldest first.
-    pub fn since(&self, since: u64) -> Vec<Event> {
+    pub fn since(&self, since: u64) -> Vec<NodeEvent> {
         let ring = self.ring.lock();
         ring.events.iter().filter(|event| event.seq >= since).cloned().collect()
     }
@@ -54,7 +54,7 @@ mod tests {
     fn ring_is_bounded_and_evicts_oldest_events() {
         let events = EventLog::new(NodeId(1));
         for number in 0..CAPACITY + 5 {
-            events.push(Term(1), NodeState::Active, EventKind::Alarm { text: number.to_string() });
+            events.push(Term(1), NodeState::Active, NodeEventKind::Alarm { text: number.to_string() });
         }
         let retained = events.since(0);
         assert_eq!((retained.len(), retained[0].seq), (CAPACITY, 6));

@@ -6,5 +6,5 @@ mod shared;
 
 pub mod quorum;
 
-pub use cluster_keys::{KEY_CACHE_TTL, KeyCache};
-pub use shared::{NodeView, SharedState};
+pub use cluster_keys::{ClusterKeyCache, KEY_CACHE_TTL};
+pub use shared::{NodeLeadershipView, SharedNodeState};

@@ -6,7 +6,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::time;
 use image_cloud_core::membership;
 
-use super::shared::SharedState;
+use super::shared::SharedNodeState;
 use crate::raft::RaftNode;
 use crate::transport::PeerPool;
 
@@ -21,7 +21,7 @@ const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// A node that was offline also sees unknown incarnations until the leader updates its membership. The result is
 /// therefore empty unless there has been no leader for `QUORUM_LOSS_TIMEOUT`.
-pub fn lost_majority(peers: &PeerPool, raft: &RaftNode, shared: &SharedState) -> Vec<NodeId> {
+pub fn lost_majority(peers: &PeerPool, raft: &RaftNode, shared: &SharedNodeState) -> Vec<NodeId> {
     match time_without_quorum(shared) {
         Some(leaderless) if leaderless >= QUORUM_LOSS_TIMEOUT => {
             membership::lost_majority(&raft.group().membership().voters, &peers.lost_members().borrow())
@@ -32,7 +32,7 @@ pub fn lost_majority(peers: &PeerPool, raft: &RaftNode, shared: &SharedState) ->
 
 /// Returns how long this node has had no quorum-confirmed leader, or `None` if it had one within the last second. A
 /// leader without a quorum does not count.
-pub fn time_without_quorum(shared: &SharedState) -> Option<Duration> {
+pub fn time_without_quorum(shared: &SharedNodeState) -> Option<Duration> {
     let leaderless = time::now().since(shared.leaderless_since()?);
     (leaderless >= NO_QUORUM_TIMEOUT).then_some(leaderless)
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{MemberId, NodeId, Term};
-use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::status::{Leadership, NodeResources, NodeState, Warning};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeResourceWarning, NodeResources, NodeState};
 use image_cloud_base::time::{self, MonotonicTime};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -19,17 +19,17 @@ use super::event_log::EventLog;
 
 /// The node's state and its current coordinator. The actor publishes every change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeView {
+pub struct NodeLeadershipView {
     /// The state reported to clients.
     pub state: NodeState,
     pub term: Term,
     /// The confirmed coordinator, if one is known.
-    pub coordinator: Option<Leadership>,
+    pub coordinator: Option<ElectedCoordinator>,
 }
 
 /// State that the node actor shares with other threads.
 #[derive(Debug)]
-pub struct SharedState {
+pub struct SharedNodeState {
     /// This node's ID and incarnation.
     pub member: MemberId,
     /// The node's HTTP address.
@@ -37,7 +37,7 @@ pub struct SharedState {
     /// The addresses that this node advertises. For an initial member, they are recorded in the membership.
     pub place: MemberAddresses,
     pub events: EventLog,
-    view: watch::Sender<NodeView>,
+    view: watch::Sender<NodeLeadershipView>,
     failures: AtomicU64,
     /// Time at which the coordinator was lost, in microseconds plus one. Zero while a coordinator is known.
     leaderless_since: AtomicU64,
@@ -45,19 +45,19 @@ pub struct SharedState {
     last_heartbeats: Mutex<BTreeMap<MemberId, MonotonicTime>>,
     last_auth_failure: Mutex<Option<MonotonicTime>>,
     /// The latest resource measurements and the health warnings derived from them.
-    pub signs: Mutex<(NodeResources, Vec<Warning>)>,
+    pub signs: Mutex<(NodeResources, Vec<NodeResourceWarning>)>,
     /// Number of readiness probes and the time of the last one, used to detect a load balancer.
     pub asked_ready: Mutex<(u64, MonotonicTime)>,
 }
 
 const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-impl SharedState {
+impl SharedNodeState {
     pub fn new(member: MemberId, address: SocketAddr, advertised: MemberAddresses) -> Self {
-        let view = NodeView { state: NodeState::Recovering, term: Term(0), coordinator: None };
+        let view = NodeLeadershipView { state: NodeState::Recovering, term: Term(0), coordinator: None };
         let events = EventLog::new(member.node);
         let leaderless_since = AtomicU64::new(time::now().0 + 1);
-        SharedState {
+        SharedNodeState {
             member,
             address,
             place: advertised,
@@ -76,16 +76,16 @@ impl SharedState {
         self.member.node
     }
 
-    pub fn view(&self) -> NodeView {
+    pub fn view(&self) -> NodeLeadershipView {
         *self.view.borrow()
     }
 
     /// Subscribes to view changes.
-    pub fn views(&self) -> watch::Receiver<NodeView> {
+    pub fn views(&self) -> watch::Receiver<NodeLeadershipView> {
         self.view.subscribe()
     }
 
-    pub fn publish(&self, view: NodeView) {
+    pub fn publish(&self, view: NodeLeadershipView) {
         self.view.send_if_modified(|old| {
             let is_new_failure = view.state == NodeState::Failed && old.state != NodeState::Failed;
             if is_new_failure {
@@ -158,12 +158,12 @@ impl SharedState {
         let mut last = self.last_auth_failure.lock();
         if last.is_none_or(|last| now.since(last) >= AUTH_FAILURE_LOG_INTERVAL) {
             *last = Some(now);
-            self.record(log::Level::Warn, EventKind::TokenRefused { from: client_ip });
+            self.record(log::Level::Warn, NodeEventKind::TokenRefused { from: client_ip });
         }
     }
 
     /// Records an event with the current term and state, and also writes it to the log.
-    pub fn record(&self, level: log::Level, event: EventKind) {
+    pub fn record(&self, level: log::Level, event: NodeEventKind) {
         let view = self.view();
         log::log!(level, "node {} term {} {}: {event}", self.node(), view.term, view.state);
         self.events.push(view.term, view.state, event);

@@ -6,28 +6,28 @@ use std::time::Duration;
 
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{Incarnation, MemberId, NodeId, Term};
-use image_cloud_base::protocol::address::Address;
-use image_cloud_base::protocol::frame::{ConnectionKind, HandshakeRejection, VersionMismatchError};
-use image_cloud_base::protocol::membership::NodeInfo;
+use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::protocol::frame::{HandshakeRejection, PeerTrafficClass, VersionMismatchError};
+use image_cloud_base::protocol::membership::HandshakeNodeStatus;
 use image_cloud_base::time::{self, MonotonicTime};
 
-use crate::transport::dial::{Connection, DialError, DialTarget, dial};
+use crate::transport::dial::{DialError, DialTarget, OutboundPeerConnection, dial};
 use crate::transport::faults::{FaultInjector, NetworkFaults};
-use crate::transport::framing::WireError;
-use crate::transport::log_position::LogStatus;
+use crate::transport::framing::PeerProtocolError;
+use crate::transport::log_position::LogPositionSource;
 use crate::transport::peer_registry::PeerRegistry;
-use crate::transport::tls::NodeTls;
+use crate::transport::tls::NodeTlsConfig;
 
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(20);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Opens and reopens the connection to one peer for one purpose.
 #[derive(Debug)]
-pub(crate) struct Connector {
+pub(crate) struct PeerConnector {
     pub peer_id: NodeId,
-    pub purpose: ConnectionKind,
+    pub purpose: PeerTrafficClass,
     pub faults: NetworkFaults,
-    dialer: Dialer,
+    dialer: PeerDialContext,
     addresses: Arc<PeerAddresses>,
     /// The peer's incarnation, set once it appears in a membership.
     incarnation: Arc<OnceLock<Incarnation>>,
@@ -39,23 +39,23 @@ pub(crate) struct Connector {
 
 /// Configuration and state shared by all of this node's outbound connections.
 #[derive(Clone, Debug)]
-pub(crate) struct Dialer {
+pub(crate) struct PeerDialContext {
     pub local_id: MemberId,
     pub connect_timeout: Duration,
-    pub tls: NodeTls,
-    pub log_status: Arc<dyn LogStatus>,
+    pub tls: NodeTlsConfig,
+    pub log_status: Arc<dyn LogPositionSource>,
     pub registry: PeerRegistry,
 }
 
-impl Dialer {
+impl PeerDialContext {
     /// Connects within `timeout`, or twice that if it must redial with a newer cluster version. A leader rejects a
     /// member whose log is shorter than it previously acknowledged, because Raft would send it the wrong entries.
     pub async fn connect(
         &self,
         target: DialTarget,
-        purpose: ConnectionKind,
+        purpose: PeerTrafficClass,
         timeout: Duration,
-    ) -> Result<Connection, DialError> {
+    ) -> Result<OutboundPeerConnection, DialError> {
         let confirmed = self.log_status.confirmed().await;
         // A node with stale data keeps connecting so that it can detect its removal. Its Raft instance has stopped, so
         // it reports the recorded log position.
@@ -69,7 +69,7 @@ impl Dialer {
             // The cluster version change has not reached this node's log yet. Redial with the version that the peer
             // reported.
             Err(DialError::Wire {
-                error: WireError::OtherLevel(VersionMismatchError::TooOldHere { cluster: cluster_version }),
+                error: PeerProtocolError::OtherLevel(VersionMismatchError::TooOldHere { cluster: cluster_version }),
                 ..
             }) if cluster_version <= max_supported_version() => {
                 dial(
@@ -84,7 +84,7 @@ impl Dialer {
             }
             result => result,
         }?;
-        let NodeInfo { member, last_log, .. } = connection.introduction;
+        let HandshakeNodeStatus { member, last_log, .. } = connection.introduction;
         // The handshake response does not include the peer's term. If that term is higher, this node is no longer the
         // leader and rejects the peer only briefly.
         match confirmed.check_stale_data(member, Term::default(), last_log) {
@@ -96,7 +96,7 @@ impl Dialer {
 
 /// The remote end of a connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Peer {
+pub(crate) struct PeerEndpoint {
     pub node: NodeId,
     pub addresses: Arc<PeerAddresses>,
     pub incarnation: Arc<OnceLock<Incarnation>>,
@@ -107,13 +107,13 @@ pub(crate) struct Peer {
 pub(crate) struct PeerAddresses {
     /// The address from the membership, followed by the configured one if it differs, in case all nodes have moved at
     /// the same time.
-    candidates: Vec<Address>,
+    candidates: Vec<HostAndPort>,
     /// Index of the address that last connected successfully.
     last_index: AtomicUsize,
 }
 
 impl PeerAddresses {
-    pub fn new(registered: Address, configured: Option<&Address>) -> Self {
+    pub fn new(registered: HostAndPort, configured: Option<&HostAndPort>) -> Self {
         let fallback = configured.filter(|configured| **configured != registered).cloned();
         PeerAddresses {
             candidates: [registered].into_iter().chain(fallback).collect(),
@@ -122,12 +122,12 @@ impl PeerAddresses {
     }
 
     /// Returns the address from the membership.
-    pub fn registered(&self) -> &Address {
+    pub fn registered(&self) -> &HostAndPort {
         &self.candidates[0]
     }
 
     /// Returns the address that last connected successfully, defaulting to the one from the membership.
-    pub fn last_reached(&self) -> &Address {
+    pub fn last_reached(&self) -> &HostAndPort {
         &self.candidates[self.last_index.load(Ordering::Relaxed)]
     }
 
@@ -137,10 +137,15 @@ impl PeerAddresses {
     }
 }
 
-impl Connector {
-    pub fn new(dialer: &Dialer, peer: &Peer, purpose: ConnectionKind, faults: NetworkFaults) -> Self {
-        let Peer { node, addresses, incarnation } = peer.clone();
-        Connector {
+impl PeerConnector {
+    pub fn new(
+        dialer: &PeerDialContext,
+        peer: &PeerEndpoint,
+        purpose: PeerTrafficClass,
+        faults: NetworkFaults,
+    ) -> Self {
+        let PeerEndpoint { node, addresses, incarnation } = peer.clone();
+        PeerConnector {
             peer_id: node,
             purpose,
             faults,
@@ -164,8 +169,8 @@ impl Connector {
     }
 
     /// Makes a single connection attempt.
-    pub async fn connect(&mut self) -> Result<Connection, DialError> {
-        let Dialer { local_id, connect_timeout, ref registry, .. } = self.dialer;
+    pub async fn connect(&mut self) -> Result<OutboundPeerConnection, DialError> {
+        let PeerDialContext { local_id, connect_timeout, ref registry, .. } = self.dialer;
         let index = self.addresses.next_index(self.failures);
         let address = self.addresses.candidates[index].clone();
         let result = if self.faults.is_cut(self.peer_id) {
@@ -196,7 +201,7 @@ impl Connector {
         if is_conclusive {
             registry.record_handshake(self.peer_id, &result);
         }
-        if is_conclusive && self.purpose == ConnectionKind::Heartbeat {
+        if is_conclusive && self.purpose == PeerTrafficClass::Heartbeat {
             registry.record_dial_result(self.peer_id, &result);
         }
         match &result {
@@ -231,13 +236,13 @@ impl Connector {
         // The heartbeat connection is representative of all connections to the peer, so the others log only at debug
         // level.
         let level = match self.purpose {
-            ConnectionKind::Heartbeat if error.is_misconfiguration() => log::Level::Warn,
-            ConnectionKind::Heartbeat => log::Level::Info,
-            ConnectionKind::Control
-            | ConnectionKind::Raft(_)
-            | ConnectionKind::Admission
-            | ConnectionKind::Kept
-            | ConnectionKind::Pieces => log::Level::Debug,
+            PeerTrafficClass::Heartbeat if error.is_misconfiguration() => log::Level::Warn,
+            PeerTrafficClass::Heartbeat => log::Level::Info,
+            PeerTrafficClass::Control
+            | PeerTrafficClass::Raft(_)
+            | PeerTrafficClass::Admission
+            | PeerTrafficClass::Kept
+            | PeerTrafficClass::Pieces => log::Level::Debug,
         };
         log::log!(
             level,

@@ -9,35 +9,36 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::frame::{
-    self, ConnectionKind, HandshakeRejection, Hello, HelloResponse, MAX_HANDSHAKE_BYTES, VersionMismatchError,
+    self, HandshakeRejection, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass,
+    VersionMismatchError,
 };
-use image_cloud_base::protocol::membership::NodeInfo;
-use image_cloud_core::failure_detector::ProbeOutcome;
+use image_cloud_base::protocol::membership::HandshakeNodeStatus;
+use image_cloud_core::failure_detector::PortProbeOutcome;
 use rustix::net::sockopt;
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 
-use crate::transport::dns::{ResolveError, pending_lookup_error, resolve};
-use crate::transport::framing::{FrameReader, WireError, encode_frame, write_with_timeout};
-use crate::transport::tls::{NodeTls, PeerStream};
+use crate::transport::dns::{DnsLookupError, pending_lookup_error, resolve};
+use crate::transport::framing::{FrameReader, PeerProtocolError, encode_frame, write_with_timeout};
+use crate::transport::tls::{NodeTlsConfig, PeerTlsStream};
 
 /// A failed connection attempt.
 #[derive(Debug, Error)]
 pub enum DialError {
     #[error(transparent)]
-    NoAddress(#[from] ResolveError),
+    NoAddress(#[from] DnsLookupError),
     #[error("connection refused by {address} (no node is running there)")]
-    Refused { address: Address },
+    Refused { address: HostAndPort },
     #[error("{address} did not respond within {} ms", .limit.as_millis())]
-    Silent { address: Address, limit: Duration },
+    Silent { address: HostAndPort, limit: Duration },
     #[error("{address}: {refusal}")]
-    Unwelcome { address: Address, refusal: HandshakeRejection },
+    Unwelcome { address: HostAndPort, refusal: HandshakeRejection },
     #[error("{address}: {error}")]
-    Wire { address: Address, error: WireError },
+    Wire { address: HostAndPort, error: PeerProtocolError },
 }
 
 impl DialError {
@@ -51,7 +52,10 @@ impl DialError {
             } => false,
             DialError::NoAddress(_) | DialError::Unwelcome { .. } => true,
             DialError::Wire { error, .. } => {
-                matches!(error, WireError::Foreign(_) | WireError::OtherLevel(_) | WireError::Tls(_))
+                matches!(
+                    error,
+                    PeerProtocolError::Foreign(_) | PeerProtocolError::OtherLevel(_) | PeerProtocolError::Tls(_)
+                )
             }
             DialError::Refused { .. } | DialError::Silent { .. } => false,
         }
@@ -60,11 +64,11 @@ impl DialError {
 
 /// A connection that has completed the handshake.
 #[derive(Debug)]
-pub struct Connection {
-    pub reader: FrameReader<ReadHalf<PeerStream>>,
-    pub writer: WriteHalf<PeerStream>,
+pub struct OutboundPeerConnection {
+    pub reader: FrameReader<ReadHalf<PeerTlsStream>>,
+    pub writer: WriteHalf<PeerTlsStream>,
     /// The peer's identity, addresses and log position from the handshake.
-    pub introduction: NodeInfo,
+    pub introduction: HandshakeNodeStatus,
 }
 
 /// The node to connect to.
@@ -74,7 +78,7 @@ pub struct DialTarget {
     /// The expected incarnation; `None` accepts any.
     pub incarnation: Option<Incarnation>,
     /// The peer's node protocol address.
-    pub address: Address,
+    pub address: HostAndPort,
     /// The cluster version to use on this connection.
     pub level: ClusterVersion,
 }
@@ -90,15 +94,15 @@ const TCP_USER_TIMEOUT_MS: u32 = 2_000;
 /// Connects and completes the handshake within `timeout`.
 ///
 /// `log_position` resolves to this node's current term and last log position. It must be polled only after the TLS
-/// handshake: see [`Confirmed::check_stale_data`](image_cloud_core::membership::connection_policy::AckedPositions::check_stale_data).
+/// handshake: see [`Confirmed::check_stale_data`](image_cloud_core::membership::connection_policy::AckedLogPositions::check_stale_data).
 pub async fn dial(
-    tls: &NodeTls,
+    tls: &NodeTlsConfig,
     local_id: MemberId,
     target: DialTarget,
-    purpose: ConnectionKind,
+    purpose: PeerTrafficClass,
     timeout: Duration,
     log_position: impl Future<Output = (Term, LogPosition)>,
-) -> Result<Connection, DialError> {
+) -> Result<OutboundPeerConnection, DialError> {
     let address = target.address.clone();
     match tokio::time::timeout(timeout, handshake(tls, local_id, target, purpose, timeout, log_position)).await {
         Ok(result) => result,
@@ -110,15 +114,15 @@ pub async fn dial(
 }
 
 async fn handshake(
-    tls: &NodeTls,
+    tls: &NodeTlsConfig,
     local_id: MemberId,
     target: DialTarget,
-    purpose: ConnectionKind,
+    purpose: PeerTrafficClass,
     timeout: Duration,
     log_position: impl Future<Output = (Term, LogPosition)>,
-) -> Result<Connection, DialError> {
+) -> Result<OutboundPeerConnection, DialError> {
     let DialTarget { node, incarnation, address, level: version } = target;
-    let wire_error = |error: WireError| DialError::Wire { address: address.clone(), error };
+    let wire_error = |error: PeerProtocolError| DialError::Wire { address: address.clone(), error };
     let stream = connect(&address).await?;
     stream.set_nodelay(true).map_err(|error| wire_error(error.into()))?;
     sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS)
@@ -129,11 +133,11 @@ async fn handshake(
 
     let mut request = frame::preamble(version).to_vec();
     let (term, last_log) = log_position.await;
-    let hello = Hello { member: local_id, to: node, incarnation, purpose, term, last_log };
+    let hello = PeerHandshakeRequest { member: local_id, to: node, incarnation, purpose, term, last_log };
     request.extend(encode_frame(&hello).map_err(|error| wire_error(error.into()))?);
     write_with_timeout(&mut writer, &request, timeout).await.map_err(|error| wire_error(error.into()))?;
     match reader.preamble().await.map_err(wire_error)? {
-        None => return Err(wire_error(WireError::Truncated)),
+        None => return Err(wire_error(PeerProtocolError::Truncated)),
         Some(peer_version) if peer_version == version => {}
         Some(peer_version) if peer_version < version => {
             return Err(wire_error(VersionMismatchError::TooOldThere { cluster: version }.into()));
@@ -143,7 +147,7 @@ async fn handshake(
         }
     }
     match reader.message(MAX_HANDSHAKE_BYTES).await.map_err(wire_error)? {
-        Some(HelloResponse::Accepted(introduction)) => {
+        Some(PeerHandshakeResponse::Accepted(introduction)) => {
             let actual = introduction.member;
             let expected = incarnation.map(|incarnation| MemberId { node, incarnation });
             match expected.filter(|expected| *expected != actual) {
@@ -155,18 +159,18 @@ async fn handshake(
                     address,
                     refusal: HandshakeRejection::AnotherIncarnation { asked: expected, here: actual },
                 }),
-                None => Ok(Connection { reader, writer, introduction }),
+                None => Ok(OutboundPeerConnection { reader, writer, introduction }),
             }
         }
-        Some(HelloResponse::Refused(refusal)) => Err(DialError::Unwelcome { address, refusal }),
-        None => Err(wire_error(WireError::Truncated)),
+        Some(PeerHandshakeResponse::Refused(refusal)) => Err(DialError::Unwelcome { address, refusal }),
+        None => Err(wire_error(PeerProtocolError::Truncated)),
     }
 }
 
 /// Connects to the first of the host's IP addresses that responds (Happy Eyeballs, RFC 8305). The next address is tried
 /// when an attempt fails or is slow. If all fail, returns the first error, because the resolver sorts unreachable
 /// addresses last.
-async fn connect(address: &Address) -> Result<TcpStream, DialError> {
+async fn connect(address: &HostAndPort) -> Result<TcpStream, DialError> {
     let mut socket_addrs = resolve(address).await?.into_iter();
     let (mut attempts, mut first_error) = (FuturesUnordered::new(), None);
     loop {
@@ -191,10 +195,10 @@ async fn connect(address: &Address) -> Result<TcpStream, DialError> {
 }
 
 /// Checks whether `address` accepts TCP connections, without sending any data.
-pub async fn probe(address: &Address, timeout: Duration) -> ProbeOutcome {
+pub async fn probe(address: &HostAndPort, timeout: Duration) -> PortProbeOutcome {
     match tokio::time::timeout(timeout, connect(address)).await {
-        Ok(Ok(_)) => ProbeOutcome::Connected,
-        Ok(Err(DialError::Refused { .. })) => ProbeOutcome::Refused,
-        Ok(Err(_)) | Err(_) => ProbeOutcome::NoAnswer,
+        Ok(Ok(_)) => PortProbeOutcome::Connected,
+        Ok(Err(DialError::Refused { .. })) => PortProbeOutcome::Refused,
+        Ok(Err(_)) | Err(_) => PortProbeOutcome::NoAnswer,
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -12,24 +12,24 @@ use tokio::sync::watch;
 /// A failed DNS lookup.
 #[derive(Clone, Debug, Error)]
 #[error("cannot resolve {host}: {reason}")]
-pub struct ResolveError {
+pub struct DnsLookupError {
     host: String,
     reason: String,
 }
 
-type LookupResult = Result<Vec<SocketAddr>, ResolveError>;
-type PendingLookups = BTreeMap<Address, watch::Receiver<Option<LookupResult>>>;
+type DnsLookupResult = Result<Vec<SocketAddr>, DnsLookupError>;
+type PendingDnsLookups = BTreeMap<HostAndPort, watch::Receiver<Option<DnsLookupResult>>>;
 
 /// In-flight lookups. Concurrent lookups of the same name are deduplicated, so a hung resolver ties up one thread per
 /// name rather than one per attempt.
-static PENDING_LOOKUPS: Mutex<PendingLookups> = Mutex::new(BTreeMap::new());
+static PENDING_LOOKUPS: Mutex<PendingDnsLookups> = Mutex::new(BTreeMap::new());
 
-fn pending_lookups() -> MutexGuard<'static, PendingLookups> {
+fn pending_lookups() -> MutexGuard<'static, PendingDnsLookups> {
     PENDING_LOOKUPS.lock()
 }
 
 /// Resolves an address, with the preferred result first. Blocks the calling thread, possibly for many seconds.
-pub fn resolve_blocking(address: &Address) -> LookupResult {
+pub fn resolve_blocking(address: &HostAndPort) -> DnsLookupResult {
     match address.to_socket_addr() {
         Some(socket_addr) => Ok(vec![socket_addr]),
         None => {
@@ -40,7 +40,7 @@ pub fn resolve_blocking(address: &Address) -> LookupResult {
 }
 
 /// Async version of [`resolve_blocking`]. The caller is responsible for the timeout.
-pub async fn resolve(address: &Address) -> LookupResult {
+pub async fn resolve(address: &HostAndPort) -> DnsLookupResult {
     if let Some(socket_addr) = address.to_socket_addr() {
         return Ok(vec![socket_addr]);
     }
@@ -50,14 +50,14 @@ pub async fn resolve(address: &Address) -> LookupResult {
 }
 
 /// Returns an error if `address` is still being resolved. Used to attribute a connect timeout to DNS.
-pub fn pending_lookup_error(address: &Address) -> Option<ResolveError> {
+pub fn pending_lookup_error(address: &HostAndPort) -> Option<DnsLookupError> {
     let is_pending = pending_lookups().contains_key(address);
-    is_pending.then(|| ResolveError { host: address.host(), reason: "DNS lookup is still pending".to_owned() })
+    is_pending.then(|| DnsLookupError { host: address.host(), reason: "DNS lookup is still pending".to_owned() })
 }
 
 /// Starts a lookup on a dedicated thread, or joins the one in flight. On tokio's blocking pool, a hung lookup would
 /// delay shutdown.
-fn start_lookup(address: &Address) -> io::Result<watch::Receiver<Option<LookupResult>>> {
+fn start_lookup(address: &HostAndPort) -> io::Result<watch::Receiver<Option<DnsLookupResult>>> {
     let mut lookups = pending_lookups();
     if let Some(receiver) = lookups.get(address) {
         return Ok(receiver.clone());
@@ -73,6 +73,6 @@ fn start_lookup(address: &Address) -> io::Result<watch::Receiver<Option<LookupRe
     Ok(receiver)
 }
 
-fn resolve_error(address: &Address, error: &io::Error) -> ResolveError {
-    ResolveError { host: address.host(), reason: error.to_string() }
+fn resolve_error(address: &HostAndPort, error: &io::Error) -> DnsLookupError {
+    DnsLookupError { host: address.host(), reason: error.to_string() }
 }

@@ -7,17 +7,17 @@ use tokio::sync::watch;
 /// While the gate is closed, the node sends nothing and ignores all inbound traffic, but its connections stay open.
 /// Clones share the same state.
 #[derive(Clone, Debug)]
-pub struct NetworkGate {
+pub struct FailureGate {
     closed: Arc<watch::Sender<bool>>,
 }
 
-impl Default for NetworkGate {
+impl Default for FailureGate {
     fn default() -> Self {
-        NetworkGate { closed: Arc::new(watch::Sender::new(false)) }
+        FailureGate { closed: Arc::new(watch::Sender::new(false)) }
     }
 }
 
-impl NetworkGate {
+impl FailureGate {
     /// Isolates the node from the network.
     pub fn close(&self) {
         self.closed.send_replace(true);

@@ -41,12 +41,12 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::network_faults::{FaultError, LinkFault};
+use image_cloud_base::protocol::network_faults::{InvalidLinkFaultError, NetworkLinkFault};
 use image_cloud_base::time::{self, MonotonicTime};
-use image_cloud_core::network_faults::{self as core, DeliveryVerdict, Direction};
+use image_cloud_core::network_faults::{self as core, MessageDirection, MessageFaultVerdict};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::transport::failure_gate::NetworkGate;
+use crate::transport::failure_gate::FailureGate;
 
 /// Maximum number of delayed frames per connection. Further frames are dropped, as in a router queue. Heartbeats at 20
 /// ms intervals fill it in 20 s, which is the maximum delay plus jitter.
@@ -68,11 +68,11 @@ const HEAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// one atomic load. Delay and loss affect only messages, while a cut also blocks new connections.
 #[derive(Clone, Debug)]
 pub struct NetworkFaults {
-    shared: Arc<FaultState>,
+    shared: Arc<NetworkFaultState>,
 }
 
 #[derive(Debug)]
-struct FaultState {
+struct NetworkFaultState {
     has_faults: AtomicBool,
     table: Mutex<core::LinkFaultTable>,
 }
@@ -81,7 +81,7 @@ impl NetworkFaults {
     /// Creates a fault-free set of links to `peers`. `seed` determines message loss and jitter.
     pub fn new(peers: impl IntoIterator<Item = NodeId>, seed: u64) -> Self {
         let table = Mutex::new(core::LinkFaultTable::new(peers, seed));
-        NetworkFaults { shared: Arc::new(FaultState { has_faults: AtomicBool::new(false), table }) }
+        NetworkFaults { shared: Arc::new(NetworkFaultState { has_faults: AtomicBool::new(false), table }) }
     }
 
     /// Replaces the set of peers after a membership change. Remaining peers keep their faults.
@@ -94,8 +94,8 @@ impl NetworkFaults {
     /// Replaces all faults. An empty list heals every link.
     ///
     /// # Errors
-    /// Returns [`FaultError`] without changing anything if a fault is invalid.
-    pub fn replace(&self, faults: &[LinkFault]) -> Result<(), FaultError> {
+    /// Returns [`InvalidLinkFaultError`] without changing anything if a fault is invalid.
+    pub fn replace(&self, faults: &[NetworkLinkFault]) -> Result<(), InvalidLinkFaultError> {
         let mut table = self.lock_table();
         table.replace(faults)?;
         self.shared.has_faults.store(!table.active_faults().is_empty(), Ordering::Release);
@@ -103,18 +103,18 @@ impl NetworkFaults {
     }
 
     /// Returns the active faults.
-    pub fn active_faults(&self) -> Vec<LinkFault> {
+    pub fn active_faults(&self) -> Vec<NetworkLinkFault> {
         self.lock_table().active_faults()
     }
 
     /// Returns whether messages from `peer` must be dropped.
     pub fn is_inbound_cut(&self, peer: NodeId) -> bool {
-        self.has_faults() && self.lock_table().is_cut(peer, Direction::In)
+        self.has_faults() && self.lock_table().is_cut(peer, MessageDirection::In)
     }
 
     /// Returns whether messages to `peer` must be dropped.
     pub fn is_outbound_cut(&self, peer: NodeId) -> bool {
-        self.has_faults() && self.lock_table().is_cut(peer, Direction::Out)
+        self.has_faults() && self.lock_table().is_cut(peer, MessageDirection::Out)
     }
 
     /// Returns whether the link is cut in either direction, which blocks both new connections and request/response
@@ -124,15 +124,19 @@ impl NetworkFaults {
     }
 
     /// Waits until the gate is open and the link to `peer` is not cut.
-    pub async fn wait_until_healed(&self, gate: &NetworkGate, peer: NodeId) {
+    pub async fn wait_until_healed(&self, gate: &FailureGate, peer: NodeId) {
         while gate.is_closed() || self.is_cut(peer) {
             tokio::time::sleep(HEAL_POLL_INTERVAL).await;
         }
     }
 
     /// Decides whether a message sent to `peer` at `now` is delivered, delayed or dropped.
-    pub(crate) fn verdict(&self, now: MonotonicTime, peer: NodeId) -> DeliveryVerdict {
-        if self.has_faults() { self.lock_table().verdict(now, peer, Direction::Out) } else { DeliveryVerdict::Pass }
+    pub(crate) fn verdict(&self, now: MonotonicTime, peer: NodeId) -> MessageFaultVerdict {
+        if self.has_faults() {
+            self.lock_table().verdict(now, peer, MessageDirection::Out)
+        } else {
+            MessageFaultVerdict::Pass
+        }
     }
 
     fn has_faults(&self) -> bool {
@@ -178,9 +182,9 @@ impl FaultInjector {
         let now = time::now();
         let send_times = (0..max_attempts).map(|attempt| now + RETRANSMISSION_DELAY * attempt);
         let mut verdicts = send_times.map(|sent_at| (sent_at, self.faults.verdict(sent_at, self.peer)));
-        let due = match verdicts.find(|(_, verdict)| *verdict != DeliveryVerdict::Drop)? {
-            (sent_at, DeliveryVerdict::Pass) if sent_at == now && self.delayed.is_empty() => return Some(frame),
-            (_, DeliveryVerdict::Late { due }) => due,
+        let due = match verdicts.find(|(_, verdict)| *verdict != MessageFaultVerdict::Drop)? {
+            (sent_at, MessageFaultVerdict::Pass) if sent_at == now && self.delayed.is_empty() => return Some(frame),
+            (_, MessageFaultVerdict::Late { due }) => due,
             (sent_at, _) => sent_at,
         };
         if self.delayed.len() < MAX_DELAYED_FRAMES && self.delayed_bytes + frame.len() <= MAX_DELAYED_BYTES {

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::transport::tls_error::{HandshakeError, TlsFault};
+use crate::transport::tls_error::{PeerTlsFailure, TlsHandshakeError};
 
 /// Time allowed from a frame's first byte to its last, on top of its transfer time. Protects against peers that trickle
 /// data.
@@ -24,7 +24,7 @@ const MAX_READ_BYTES: usize = 64 << 10;
 
 /// A fatal error on a node protocol connection.
 #[derive(Debug, Error)]
-pub enum WireError {
+pub enum PeerProtocolError {
     /// The peer does not use the node protocol.
     #[error(transparent)]
     Foreign(#[from] UnknownProtocolError),
@@ -50,23 +50,23 @@ pub enum WireError {
     Codec(#[from] CodecError),
     /// The peer could not be authenticated, or its data was modified in transit.
     #[error(transparent)]
-    Tls(#[from] TlsFault),
+    Tls(#[from] PeerTlsFailure),
     /// A socket error.
     #[error("{0}")]
     Io(io::Error),
 }
 
-impl From<io::Error> for WireError {
+impl From<io::Error> for PeerProtocolError {
     fn from(error: io::Error) -> Self {
-        TlsFault::from_io_error(&error).map_or_else(|| WireError::Io(error), WireError::Tls)
+        PeerTlsFailure::from_io_error(&error).map_or_else(|| PeerProtocolError::Io(error), PeerProtocolError::Tls)
     }
 }
 
-impl From<HandshakeError> for WireError {
-    fn from(error: HandshakeError) -> Self {
+impl From<TlsHandshakeError> for PeerProtocolError {
+    fn from(error: TlsHandshakeError) -> Self {
         match error {
-            HandshakeError::Fault(fault) => WireError::Tls(fault),
-            HandshakeError::Io(error) => WireError::Io(error),
+            TlsHandshakeError::Fault(fault) => PeerProtocolError::Tls(fault),
+            TlsHandshakeError::Io(error) => PeerProtocolError::Io(error),
         }
     }
 }
@@ -94,7 +94,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// Reads the preamble and returns its cluster version, or `None` on EOF before the first byte.
-    pub async fn preamble(&mut self) -> Result<Option<ClusterVersion>, WireError> {
+    pub async fn preamble(&mut self) -> Result<Option<ClusterVersion>, PeerProtocolError> {
         while self.buffer.len() < PREAMBLE_BYTES {
             if !self.fill(PREAMBLE_BYTES).await? {
                 return Ok(None);
@@ -107,7 +107,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// Reads the next message, which may be at most `limit` bytes long. Returns `None` on EOF at a frame boundary.
-    pub async fn message<T: DeserializeOwned>(&mut self, limit: usize) -> Result<Option<T>, WireError> {
+    pub async fn message<T: DeserializeOwned>(&mut self, limit: usize) -> Result<Option<T>, PeerProtocolError> {
         while self.buffer.len() < 4 {
             if !self.fill(4).await? {
                 return Ok(None);
@@ -117,7 +117,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         length.copy_from_slice(&self.buffer[..4]);
         let length = u32::from_be_bytes(length) as usize;
         if length > limit {
-            return Err(WireError::TooLong { have: length, limit });
+            return Err(PeerProtocolError::TooLong { have: length, limit });
         }
         while self.buffer.len() < 4 + length {
             self.fill(4 + length).await?;
@@ -128,7 +128,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// Performs one read toward a total of `needed` buffered bytes. Returns `false` on EOF with an empty buffer.
-    async fn fill(&mut self, needed: usize) -> Result<bool, WireError> {
+    async fn fill(&mut self, needed: usize) -> Result<bool, PeerProtocolError> {
         let read_size = (needed - self.buffer.len()).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
         self.buffer.reserve(read_size);
         let mut stream = (&mut self.stream).take(read_size as u64);
@@ -139,11 +139,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 let remaining = limit.saturating_sub(time::now().since(started_at));
                 tokio::time::timeout(remaining, stream.read_buf(&mut self.buffer))
                     .await
-                    .map_err(|_| WireError::Slow { limit })??
+                    .map_err(|_| PeerProtocolError::Slow { limit })??
             }
         };
         if n == 0 {
-            return if self.buffer.is_empty() { Ok(false) } else { Err(WireError::Truncated) };
+            return if self.buffer.is_empty() { Ok(false) } else { Err(PeerProtocolError::Truncated) };
         }
         self.frame_started_at.get_or_insert_with(time::now);
         Ok(true)

@@ -7,19 +7,23 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::frame::NodeFrame;
+use image_cloud_base::protocol::frame::PeerWireFrame;
 use tokio::sync::watch;
 
-use crate::transport::connector::Connector;
-use crate::transport::dial::Connection;
-use crate::transport::failure_gate::NetworkGate;
+use crate::transport::connector::PeerConnector;
+use crate::transport::dial::OutboundPeerConnection;
+use crate::transport::failure_gate::FailureGate;
 use crate::transport::faults::FaultInjector;
 use crate::transport::framing::{encode_frame, write_with_timeout};
 
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs until the sender of `latest` is dropped.
-pub(crate) async fn run(mut connector: Connector, gate: NetworkGate, mut latest: watch::Receiver<Option<Heartbeat>>) {
+pub(crate) async fn run(
+    mut connector: PeerConnector,
+    gate: FailureGate,
+    mut latest: watch::Receiver<Option<Heartbeat>>,
+) {
     while latest.has_changed().is_ok() {
         gate.wait_until_open().await;
         tokio::time::sleep(connector.retry_delay()).await;
@@ -31,12 +35,12 @@ pub(crate) async fn run(mut connector: Connector, gate: NetworkGate, mut latest:
 
 /// Sends heartbeats until the connection closes or the sender is dropped. Superseded heartbeats are skipped.
 async fn send_heartbeats(
-    connection: Connection,
-    gate: &NetworkGate,
+    connection: OutboundPeerConnection,
+    gate: &FailureGate,
     mut injector: FaultInjector,
     latest: &mut watch::Receiver<Option<Heartbeat>>,
 ) {
-    let Connection { mut reader, mut writer, .. } = connection;
+    let OutboundPeerConnection { mut reader, mut writer, .. } = connection;
     latest.mark_changed();
     loop {
         let frame = tokio::select! {
@@ -46,12 +50,12 @@ async fn send_heartbeats(
                 }
                 let heartbeat = latest.borrow_and_update().clone();
                 let Some(heartbeat) = heartbeat.filter(|_| !gate.is_closed()) else { continue };
-                let Ok(frame) = encode_frame(&NodeFrame::Heartbeat(heartbeat)) else { continue };
+                let Ok(frame) = encode_frame(&PeerWireFrame::Heartbeat(heartbeat)) else { continue };
                 injector.submit_once(frame)
             }
             delayed = injector.next_delayed() => Some(delayed).filter(|_| !gate.is_closed()),
             // The peer never writes to this connection, so close it on any input or EOF.
-            _ = reader.message::<NodeFrame>(MAX_MESSAGE_BYTES) => return,
+            _ = reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES) => return,
         };
         if let Some(frame) = frame
             && write_with_timeout(&mut writer, &frame, WRITE_TIMEOUT).await.is_err()

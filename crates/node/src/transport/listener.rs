@@ -18,14 +18,14 @@ use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::frame::{
-    self, ConnectionKind, HandshakeRejection, Hello, HelloResponse, MAX_HANDSHAKE_BYTES, NodeFrame, OpaqueBytes,
-    VersionMismatchError,
+    self, HandshakeRejection, MAX_HANDSHAKE_BYTES, OpaqueBytes, PeerHandshakeRequest, PeerHandshakeResponse,
+    PeerTrafficClass, PeerWireFrame, VersionMismatchError,
 };
-use image_cloud_base::protocol::membership::{MemberAddresses, NodeInfo};
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::membership::Membership;
-use image_cloud_core::membership::connection_policy::{AckedPositions, AdmissionContext, should_disconnect};
+use image_cloud_core::membership::connection_policy::{AckedLogPositions, AdmissionContext, should_disconnect};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
@@ -33,11 +33,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::transport::faults::{FaultInjector, NetworkFaults};
-use crate::transport::framing::{FrameReader, WireError, encode_frame, write_with_timeout};
-use crate::transport::log_position::LogStatus;
+use crate::transport::framing::{FrameReader, PeerProtocolError, encode_frame, write_with_timeout};
+use crate::transport::log_position::LogPositionSource;
 use crate::transport::rate_limited_log::WarningLimiter;
-use crate::transport::tls::{AuthenticatedStream, NodeTls, PeerStream};
-use crate::transport::{MembershipStatus, NetworkGate};
+use crate::transport::tls::{AuthenticatedStream, NodeTlsConfig, PeerTlsStream};
+use crate::transport::{FailureGate, OwnMembershipStatus};
 
 /// Maximum number of requests handled concurrently per connection. Further requests stay in the socket buffer.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -71,7 +71,7 @@ pub trait PeerMessageHandler: Send + Sync + 'static {
 }
 
 #[derive(Clone, Debug)]
-pub struct ListenerConfig {
+pub struct PeerListenerConfig {
     pub me: MemberId,
     /// This node's addresses, advertised in the handshake.
     pub place: MemberAddresses,
@@ -80,25 +80,25 @@ pub struct ListenerConfig {
     pub nodes: Vec<NodeId>,
     pub membership: watch::Receiver<Membership>,
     /// This node's status as reported by its peers. A node with stale data rejects all connections.
-    pub own_status: watch::Receiver<MembershipStatus>,
+    pub own_status: watch::Receiver<OwnMembershipStatus>,
     /// Source of this node's log position and the positions that peers have acknowledged.
-    pub logs: Arc<dyn LogStatus>,
+    pub logs: Arc<dyn LogPositionSource>,
     /// Maximum number of concurrent connections (default: 256). Further connections wait in the accept backlog.
     pub connections: usize,
     /// Handshake timeout, including TLS (default: 1 s).
     pub greeting_timeout: Duration,
     /// This node's certificate, private key and trusted CA.
-    pub tls: NodeTls,
+    pub tls: NodeTlsConfig,
 }
 
-type Reader = FrameReader<ReadHalf<PeerStream>>;
-type Writer = WriteHalf<PeerStream>;
+type PeerFrameReader = FrameReader<ReadHalf<PeerTlsStream>>;
+type PeerWriteHalf = WriteHalf<PeerTlsStream>;
 
 /// The reason an inbound connection was closed.
 #[derive(Debug, Error)]
-enum CloseReason {
+enum ConnectionCloseReason {
     #[error(transparent)]
-    Wire(#[from] WireError),
+    Wire(#[from] PeerProtocolError),
     #[error("peer did not complete the handshake within {} ms", .0.as_millis())]
     HandshakeTimeout(Duration),
     #[error("local Raft instance did not respond within {} ms", .0.as_millis())]
@@ -106,7 +106,7 @@ enum CloseReason {
     #[error("{0}")]
     Rejected(HandshakeRejection),
     #[error("unexpected {frame_type} on a {purpose} connection")]
-    UnexpectedFrame { frame_type: &'static str, purpose: ConnectionKind },
+    UnexpectedFrame { frame_type: &'static str, purpose: PeerTrafficClass },
     #[error("the link to node {0} is cut")]
     LinkCut(NodeId),
     #[error("peer is no longer a member")]
@@ -115,14 +115,14 @@ enum CloseReason {
     IdentityMismatch { claimed: MemberId, authenticated: MemberId },
 }
 
-struct Listener<I> {
-    config: ListenerConfig,
-    gate: NetworkGate,
+struct PeerListener<I> {
+    config: PeerListenerConfig,
+    gate: FailureGate,
     faults: NetworkFaults,
     handler: Arc<I>,
     /// One slot per peer and purpose, so that a single peer cannot use up all connections. A new connection evicts the
     /// old one: the peer detects a lost connection first, so the newer one is the one in use.
-    slots: Mutex<BTreeMap<(MemberId, ConnectionKind), ConnectionSlot>>,
+    slots: Mutex<BTreeMap<(MemberId, PeerTrafficClass), ConnectionSlot>>,
     /// Warnings about authenticated peers. Unauthenticated ones are rate-limited separately so that they cannot crowd
     /// these out.
     peer_warnings: WarningLimiter,
@@ -138,13 +138,13 @@ struct ConnectionSlot {
 /// Accepts connections until the returned future is dropped. Spawns tasks on the tokio runtime that polls it.
 pub async fn serve<I: PeerMessageHandler>(
     socket: TcpListener,
-    config: ListenerConfig,
-    gate: NetworkGate,
+    config: PeerListenerConfig,
+    gate: FailureGate,
     faults: NetworkFaults,
     handler: Arc<I>,
 ) {
     let permits = Arc::new(Semaphore::new(config.connections));
-    let listener = Arc::new(Listener {
+    let listener = Arc::new(PeerListener {
         config,
         gate,
         faults,
@@ -174,7 +174,7 @@ pub async fn serve<I: PeerMessageHandler>(
     }
 }
 
-impl<I: PeerMessageHandler> Listener<I> {
+impl<I: PeerMessageHandler> PeerListener<I> {
     async fn handle_connection(&self, stream: TcpStream, remote_addr: SocketAddr, connection_id: u64) {
         let local_id = self.config.me.node;
         if stream.set_nodelay(true).is_err() {
@@ -185,7 +185,7 @@ impl<I: PeerMessageHandler> Listener<I> {
             return FrameReader::new(stream).discard().await;
         }
         let start = time::now();
-        // Must be read before the TLS handshake: see `AckedPositions::check_stale_data`.
+        // Must be read before the TLS handshake: see `AckedLogPositions::check_stale_data`.
         let confirmed = self.config.logs.confirmed().await;
         let Some(AuthenticatedStream { stream, node }) = self.authenticate(stream, remote_addr).await else { return };
         let (reader, mut writer) = tokio::io::split(stream);
@@ -195,7 +195,7 @@ impl<I: PeerMessageHandler> Listener<I> {
             Ok(None) => return,
             Err(_) if self.gate.is_closed() => return reader.discard().await,
             // Over a cut link, the peer must not see anything, not even the connection closing.
-            Err(CloseReason::LinkCut(_)) => return reader.discard().await,
+            Err(ConnectionCloseReason::LinkCut(_)) => return reader.discard().await,
             Err(reason) => {
                 self.peer_warnings.warn_closed(local_id, remote_addr, reason.to_string(), "a connection", &reason);
                 return;
@@ -207,10 +207,10 @@ impl<I: PeerMessageHandler> Listener<I> {
         let result = tokio::select! {
             result = self.serve_frames(&hello, reader, writer) => result,
             _ = close_rx => Ok(()),
-            () = self.wait_for_eviction(&hello) => Err(CloseReason::Evicted),
+            () = self.wait_for_eviction(&hello) => Err(ConnectionCloseReason::Evicted),
         };
         match result {
-            Ok(()) | Err(CloseReason::Wire(WireError::Io(_) | WireError::Truncated)) => {
+            Ok(()) | Err(ConnectionCloseReason::Wire(PeerProtocolError::Io(_) | PeerProtocolError::Truncated)) => {
                 verbose!("node {local_id}: node {} closed its {} connection", hello.member, hello.purpose);
             }
             Err(reason) => {
@@ -227,14 +227,14 @@ impl<I: PeerMessageHandler> Listener<I> {
         let is_latest = self.release_slot(key, connection_id);
         // In a real partition, this node would not see the connection close either.
         let is_isolated = self.gate.is_closed() || self.faults.is_cut(hello.member.node);
-        if hello.purpose == ConnectionKind::Heartbeat && is_latest && !is_isolated {
+        if hello.purpose == PeerTrafficClass::Heartbeat && is_latest && !is_isolated {
             self.handler.closed(hello.member);
         }
     }
 
     /// Releases the slot. Returns `false` if a newer connection holds it, in which case this disconnect does not
     /// indicate a peer failure.
-    fn release_slot(&self, key: (MemberId, ConnectionKind), connection_id: u64) -> bool {
+    fn release_slot(&self, key: (MemberId, PeerTrafficClass), connection_id: u64) -> bool {
         let mut slots = self.lock_slots();
         let is_latest = slots.get(&key).is_some_and(|slot| slot.connection_id == connection_id);
         if is_latest {
@@ -243,7 +243,7 @@ impl<I: PeerMessageHandler> Listener<I> {
         is_latest
     }
 
-    fn lock_slots(&self) -> MutexGuard<'_, BTreeMap<(MemberId, ConnectionKind), ConnectionSlot>> {
+    fn lock_slots(&self) -> MutexGuard<'_, BTreeMap<(MemberId, PeerTrafficClass), ConnectionSlot>> {
         self.slots.lock()
     }
 
@@ -268,7 +268,7 @@ impl<I: PeerMessageHandler> Listener<I> {
                 remote_addr,
                 "mute".to_owned(),
                 "a connection",
-                &CloseReason::HandshakeTimeout(timeout),
+                &ConnectionCloseReason::HandshakeTimeout(timeout),
             ),
         }
         None
@@ -280,17 +280,20 @@ impl<I: PeerMessageHandler> Listener<I> {
     async fn handshake(
         &self,
         certified_id: NodeId,
-        confirmed: &AckedPositions,
+        confirmed: &AckedLogPositions,
         start: MonotonicTime,
-        reader: &mut Reader,
-        writer: &mut Writer,
-    ) -> Result<Option<Hello>, CloseReason> {
+        reader: &mut PeerFrameReader,
+        writer: &mut PeerWriteHalf,
+    ) -> Result<Option<PeerHandshakeRequest>, ConnectionCloseReason> {
         let timeout = self.config.greeting_timeout;
         let cluster_version = self.config.logs.level();
         let hello = async {
             let Some(version) = reader.preamble().await? else { return Ok(None) };
             if (cluster_version..=max_supported_version()).contains(&version) {
-                return Ok(reader.message::<Hello>(MAX_HANDSHAKE_BYTES).await?.map(|hello| (version, hello)));
+                return Ok(reader
+                    .message::<PeerHandshakeRequest>(MAX_HANDSHAKE_BYTES)
+                    .await?
+                    .map(|hello| (version, hello)));
             }
             write_with_timeout(writer, &frame::preamble(cluster_version), WRITE_TIMEOUT).await?;
             if version < cluster_version {
@@ -300,41 +303,42 @@ impl<I: PeerMessageHandler> Listener<I> {
             }
         };
         let remaining = timeout.saturating_sub(time::now().since(start));
-        let hello: Result<_, WireError> =
-            tokio::time::timeout(remaining, hello).await.map_err(|_| CloseReason::HandshakeTimeout(timeout))?;
+        let hello: Result<_, PeerProtocolError> = tokio::time::timeout(remaining, hello)
+            .await
+            .map_err(|_| ConnectionCloseReason::HandshakeTimeout(timeout))?;
         let Some((version, hello)) = hello? else { return Ok(None) };
 
         if self.faults.is_cut(hello.member.node) {
-            return Err(CloseReason::LinkCut(hello.member.node));
+            return Err(ConnectionCloseReason::LinkCut(hello.member.node));
         }
         let rejection = self.check_admission(&hello, certified_id, confirmed);
         let last_log = async { self.config.logs.end().await.1 };
         let welcome = match &rejection {
-            None => HelloResponse::Accepted(NodeInfo {
+            None => PeerHandshakeResponse::Accepted(HandshakeNodeStatus {
                 member: self.config.me,
                 place: self.config.place.clone(),
                 last_log: tokio::time::timeout(timeout, last_log)
                     .await
-                    .map_err(|_| CloseReason::RaftStalled(timeout))?,
+                    .map_err(|_| ConnectionCloseReason::RaftStalled(timeout))?,
             }),
-            Some(rejection) => HelloResponse::Refused(rejection.clone()),
+            Some(rejection) => PeerHandshakeResponse::Refused(rejection.clone()),
         };
         let mut response = frame::preamble(version).to_vec();
-        response.extend(encode_frame(&welcome).map_err(WireError::from)?);
-        write_with_timeout(writer, &response, WRITE_TIMEOUT).await.map_err(WireError::from)?;
+        response.extend(encode_frame(&welcome).map_err(PeerProtocolError::from)?);
+        write_with_timeout(writer, &response, WRITE_TIMEOUT).await.map_err(PeerProtocolError::from)?;
         match rejection {
             None => Ok(Some(hello)),
-            Some(rejection) => Err(CloseReason::Rejected(rejection)),
+            Some(rejection) => Err(ConnectionCloseReason::Rejected(rejection)),
         }
     }
 
     fn check_admission(
         &self,
-        hello: &Hello,
+        hello: &PeerHandshakeRequest,
         certified_id: NodeId,
-        confirmed: &AckedPositions,
+        confirmed: &AckedLogPositions,
     ) -> Option<HandshakeRejection> {
-        let ListenerConfig { me, nodes, membership, own_status, .. } = &self.config;
+        let PeerListenerConfig { me, nodes, membership, own_status, .. } = &self.config;
         let stale_data = own_status.borrow().stale_data();
         AdmissionContext { me: *me, nodes, membership: &membership.borrow(), confirmed, old_copy: stale_data }
             .check_handshake(hello, certified_id)
@@ -342,7 +346,7 @@ impl<I: PeerMessageHandler> Listener<I> {
 
     /// Resolves when the peer must be disconnected, either because it was removed or because this node's data is stale.
     /// A removed peer is notified when its next handshake is rejected.
-    async fn wait_for_eviction(&self, hello: &Hello) {
+    async fn wait_for_eviction(&self, hello: &PeerHandshakeRequest) {
         let (mut membership, mut own_status) = (self.config.membership.clone(), self.config.own_status.clone());
         let removed = membership.wait_for(|membership| should_disconnect(membership, hello));
         let stale_data = own_status.wait_for(|status| status.stale_data().is_some());
@@ -354,7 +358,12 @@ impl<I: PeerMessageHandler> Listener<I> {
     }
 
     /// Handles frames until the peer closes the connection.
-    async fn serve_frames(&self, hello: &Hello, mut reader: Reader, mut writer: Writer) -> Result<(), CloseReason> {
+    async fn serve_frames(
+        &self,
+        hello: &PeerHandshakeRequest,
+        mut reader: PeerFrameReader,
+        mut writer: PeerWriteHalf,
+    ) -> Result<(), ConnectionCloseReason> {
         let peer = hello.member.node;
         let mut injector = FaultInjector::new(self.faults.clone(), peer);
         let mut responses = FuturesUnordered::new();
@@ -363,7 +372,7 @@ impl<I: PeerMessageHandler> Listener<I> {
         let mut has_dropped_frames = false;
         loop {
             let frame = tokio::select! {
-                frame = reader.message::<NodeFrame>(MAX_MESSAGE_BYTES), if responses.len() < MAX_CONCURRENT_REQUESTS => {
+                frame = reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES), if responses.len() < MAX_CONCURRENT_REQUESTS => {
                     let Some(frame) = frame? else { return Ok(()) };
                     if self.gate.is_closed() || self.faults.is_inbound_cut(peer) {
                         has_dropped_frames |= is_request(&frame);
@@ -377,66 +386,70 @@ impl<I: PeerMessageHandler> Listener<I> {
                 () = self.faults.wait_until_healed(&self.gate, peer), if has_dropped_frames => return Ok(()),
                 Some(response) = responses.next() => {
                     has_dropped_frames |= self.gate.is_closed() || self.faults.is_outbound_cut(peer);
-                    injector.submit(encode_frame(&response).map_err(WireError::from)?)
+                    injector.submit(encode_frame(&response).map_err(PeerProtocolError::from)?)
                 }
                 delayed = injector.next_delayed() => Some(delayed),
             };
             if let Some(frame) = frame.filter(|_| !self.gate.is_closed()) {
-                write_with_timeout(&mut writer, &frame, WRITE_TIMEOUT).await.map_err(WireError::from)?;
+                write_with_timeout(&mut writer, &frame, WRITE_TIMEOUT).await.map_err(PeerProtocolError::from)?;
             }
         }
     }
 
     /// Passes a one-way message to the handler, or returns the request if the frame needs a response.
-    fn dispatch(&self, hello: &Hello, frame: NodeFrame) -> Result<Option<InboundRequest>, CloseReason> {
+    fn dispatch(
+        &self,
+        hello: &PeerHandshakeRequest,
+        frame: PeerWireFrame,
+    ) -> Result<Option<InboundPeerRequest>, ConnectionCloseReason> {
         let purpose = hello.purpose;
         match (purpose, frame) {
-            (ConnectionKind::Heartbeat, NodeFrame::Heartbeat(heartbeat)) if heartbeat.member == hello.member => {
+            (PeerTrafficClass::Heartbeat, PeerWireFrame::Heartbeat(heartbeat)) if heartbeat.member == hello.member => {
                 self.handler.heartbeat(heartbeat);
                 Ok(None)
             }
-            (ConnectionKind::Heartbeat, NodeFrame::Heartbeat(heartbeat)) => {
-                Err(CloseReason::IdentityMismatch { claimed: heartbeat.member, authenticated: hello.member })
+            (PeerTrafficClass::Heartbeat, PeerWireFrame::Heartbeat(heartbeat)) => {
+                Err(ConnectionCloseReason::IdentityMismatch { claimed: heartbeat.member, authenticated: hello.member })
             }
-            (ConnectionKind::Control, NodeFrame::Election(message)) => {
+            (PeerTrafficClass::Control, PeerWireFrame::Election(message)) => {
                 self.handler.election(hello.member, message);
                 Ok(None)
             }
-            (ConnectionKind::Control, NodeFrame::StateSync { id, request }) => {
-                Ok(Some(InboundRequest::StateSync { id, request }))
+            (PeerTrafficClass::Control, PeerWireFrame::StateSync { id, request }) => {
+                Ok(Some(InboundPeerRequest::StateSync { id, request }))
             }
-            (ConnectionKind::Control, NodeFrame::Change { id, request }) => {
-                Ok(Some(InboundRequest::MembershipChange { id, request: request.0 }))
+            (PeerTrafficClass::Control, PeerWireFrame::Change { id, request }) => {
+                Ok(Some(InboundPeerRequest::MembershipChange { id, request: request.0 }))
             }
-            (ConnectionKind::Raft(_), NodeFrame::Raft { id, request }) => {
-                Ok(Some(InboundRequest::Raft { id, request: request.0 }))
+            (PeerTrafficClass::Raft(_), PeerWireFrame::Raft { id, request }) => {
+                Ok(Some(InboundPeerRequest::Raft { id, request: request.0 }))
             }
-            (ConnectionKind::Kept | ConnectionKind::Pieces, NodeFrame::Kept { id, request }) => {
-                Ok(Some(InboundRequest::Blob { id, request }))
+            (PeerTrafficClass::Kept | PeerTrafficClass::Pieces, PeerWireFrame::Kept { id, request }) => {
+                Ok(Some(InboundPeerRequest::Blob { id, request }))
             }
-            (_, frame) => Err(CloseReason::UnexpectedFrame { frame_type: frame_type(&frame), purpose }),
+            (_, frame) => Err(ConnectionCloseReason::UnexpectedFrame { frame_type: frame_type(&frame), purpose }),
         }
     }
 
-    async fn handle_request(&self, from: MemberId, request: InboundRequest) -> NodeFrame {
+    async fn handle_request(&self, from: MemberId, request: InboundPeerRequest) -> PeerWireFrame {
         match request {
-            InboundRequest::StateSync { id, request } => {
-                NodeFrame::StateSyncResponse { id, response: self.handler.state_sync(request).await }
+            InboundPeerRequest::StateSync { id, request } => {
+                PeerWireFrame::StateSyncResponse { id, response: self.handler.state_sync(request).await }
             }
-            InboundRequest::MembershipChange { id, request } => {
-                NodeFrame::ChangeResponse { id, response: OpaqueBytes(self.handler.change(request).await) }
+            InboundPeerRequest::MembershipChange { id, request } => {
+                PeerWireFrame::ChangeResponse { id, response: OpaqueBytes(self.handler.change(request).await) }
             }
-            InboundRequest::Raft { id, request } => {
-                NodeFrame::RaftResponse { id, response: OpaqueBytes(self.handler.raft(from, request).await) }
+            InboundPeerRequest::Raft { id, request } => {
+                PeerWireFrame::RaftResponse { id, response: OpaqueBytes(self.handler.raft(from, request).await) }
             }
-            InboundRequest::Blob { id, request } => {
-                NodeFrame::KeptResponse { id, response: self.handler.kept(from, request).await }
+            InboundPeerRequest::Blob { id, request } => {
+                PeerWireFrame::KeptResponse { id, response: self.handler.kept(from, request).await }
             }
         }
     }
 }
 
-enum InboundRequest {
+enum InboundPeerRequest {
     StateSync { id: u64, request: StateSync },
     MembershipChange { id: u64, request: Vec<u8> },
     Raft { id: u64, request: Vec<u8> },
@@ -444,24 +457,27 @@ enum InboundRequest {
 }
 
 /// Returns whether the frame expects a response.
-fn is_request(frame: &NodeFrame) -> bool {
+fn is_request(frame: &PeerWireFrame) -> bool {
     matches!(
         frame,
-        NodeFrame::Raft { .. } | NodeFrame::StateSync { .. } | NodeFrame::Change { .. } | NodeFrame::Kept { .. }
+        PeerWireFrame::Raft { .. }
+            | PeerWireFrame::StateSync { .. }
+            | PeerWireFrame::Change { .. }
+            | PeerWireFrame::Kept { .. }
     )
 }
 
-fn frame_type(frame: &NodeFrame) -> &'static str {
+fn frame_type(frame: &PeerWireFrame) -> &'static str {
     match frame {
-        NodeFrame::Heartbeat(_) => "heartbeat",
-        NodeFrame::Election(_) => "election message",
-        NodeFrame::StateSync { .. } => "state sync",
-        NodeFrame::StateSyncResponse { .. } => "state sync response",
-        NodeFrame::Raft { .. } => "Raft request",
-        NodeFrame::RaftResponse { .. } => "Raft response",
-        NodeFrame::Change { .. } => "membership change request",
-        NodeFrame::ChangeResponse { .. } => "membership change response",
-        NodeFrame::Kept { .. } => "blob request",
-        NodeFrame::KeptResponse { .. } => "blob response",
+        PeerWireFrame::Heartbeat(_) => "heartbeat",
+        PeerWireFrame::Election(_) => "election message",
+        PeerWireFrame::StateSync { .. } => "state sync",
+        PeerWireFrame::StateSyncResponse { .. } => "state sync response",
+        PeerWireFrame::Raft { .. } => "Raft request",
+        PeerWireFrame::RaftResponse { .. } => "Raft response",
+        PeerWireFrame::Change { .. } => "membership change request",
+        PeerWireFrame::ChangeResponse { .. } => "membership change response",
+        PeerWireFrame::Kept { .. } => "blob request",
+        PeerWireFrame::KeptResponse { .. } => "blob response",
     }
 }

@@ -6,13 +6,13 @@ use std::fmt::Debug;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{LogPosition, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_core::membership::connection_policy::AckedPositions;
+use image_cloud_core::membership::connection_policy::AckedLogPositions;
 
-/// Provides the handshake with log positions from the local Raft instance. [`confirmed`](LogStatus::confirmed) and
-/// [`end`](LogStatus::end) wait until Raft has started, so no handshake completes before then.
-pub trait LogStatus: Debug + Send + Sync + 'static {
+/// Provides the handshake with log positions from the local Raft instance. [`confirmed`](LogPositionSource::confirmed) and
+/// [`end`](LogPositionSource::end) wait until Raft has started, so no handshake completes before then.
+pub trait LogPositionSource: Debug + Send + Sync + 'static {
     /// Returns the log positions that members have acknowledged. Empty unless this node is the leader.
-    fn confirmed(&self) -> BoxFuture<'_, AckedPositions>;
+    fn confirmed(&self) -> BoxFuture<'_, AckedLogPositions>;
 
     /// Returns the current term and last log position. The values must be fresh: a stale position would look to the
     /// leader as if just-acknowledged entries had been lost.
@@ -25,12 +25,12 @@ pub trait LogStatus: Debug + Send + Sync + 'static {
 /// Test stub for a follower with an empty log.
 #[cfg(test)]
 #[derive(Debug)]
-pub(crate) struct EmptyLog;
+pub(crate) struct EmptyLogStub;
 
 #[cfg(test)]
-impl LogStatus for EmptyLog {
-    fn confirmed(&self) -> BoxFuture<'_, AckedPositions> {
-        Box::pin(async { AckedPositions::default() })
+impl LogPositionSource for EmptyLogStub {
+    fn confirmed(&self) -> BoxFuture<'_, AckedLogPositions> {
+        Box::pin(async { AckedLogPositions::default() })
     }
 
     fn end(&self) -> BoxFuture<'_, (Term, LogPosition)> {

@@ -1,5 +1,5 @@
 //! The node protocol transport. This module manages outbound connections, and `listener.rs` handles inbound ones. A
-//! node has one TLS connection per peer and [`ConnectionKind`]. Connections needed by elections or by a new leader are opened
+//! node has one TLS connection per peer and [`PeerTrafficClass`]. Connections needed by elections or by a new leader are opened
 //! eagerly, and the rest on first use.
 
 pub mod dial;
@@ -30,29 +30,29 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub use self::dial::{DialError, probe};
-pub use self::failure_gate::NetworkGate;
+pub use self::failure_gate::FailureGate;
 pub use self::faults::NetworkFaults;
-pub use self::peer_registry::MembershipStatus;
+pub use self::peer_registry::OwnMembershipStatus;
 pub use self::rpc::RpcError;
-pub use self::tls::NodeTls;
+pub use self::tls::NodeTlsConfig;
 
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
-use image_cloud_base::protocol::frame::{ConnectionKind, NodeFrame, OpaqueBytes, RaftLane};
-use image_cloud_base::protocol::membership::{MemberAddresses, NodeInfo};
+use image_cloud_base::protocol::frame::{OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind};
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::StaleData;
 use image_cloud_base::time::{self, MonotonicTime};
-use image_cloud_core::failure_detector::ProbeOutcome;
+use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_core::membership::Membership;
-use image_cloud_core::network_faults::DeliveryVerdict;
+use image_cloud_core::network_faults::MessageFaultVerdict;
 
-use self::connector::{Connector, Dialer, Peer, PeerAddresses};
+use self::connector::{PeerAddresses, PeerConnector, PeerDialContext, PeerEndpoint};
 use self::dial::DialTarget;
-use self::log_position::LogStatus;
+use self::log_position::LogPositionSource;
 use self::peer_registry::PeerRegistry;
 use self::rpc::{OutgoingFrame, SEND_QUEUE_CAPACITY};
 
@@ -73,50 +73,50 @@ pub struct TransportConfig {
     pub me: MemberId,
     /// The configured node protocol address of every other node. Used until the first membership exists, and then as a
     /// fallback when a member is unreachable at its registered address.
-    pub peers: BTreeMap<NodeId, Address>,
+    pub peers: BTreeMap<NodeId, HostAndPort>,
     /// Connect timeout, including the TLS and protocol handshakes (default: 1.5 s).
     pub connect_timeout: Duration,
     /// This node's certificate, private key and trusted CA.
-    pub tls: NodeTls,
+    pub tls: NodeTlsConfig,
     /// Source of this node's log position and the positions that other members have acknowledged.
-    pub logs: Arc<dyn LogStatus>,
+    pub logs: Arc<dyn LogPositionSource>,
 }
 
 /// A node's outbound connections. Clones share them, and they close when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct PeerPool {
-    shared: Arc<PoolState>,
+    shared: Arc<PeerPoolState>,
 }
 
 #[derive(Debug)]
-struct PoolState {
-    gate: NetworkGate,
+struct PeerPoolState {
+    gate: FailureGate,
     faults: NetworkFaults,
-    dialer: Dialer,
-    configured_addresses: BTreeMap<NodeId, Address>,
+    dialer: PeerDialContext,
+    configured_addresses: BTreeMap<NodeId, HostAndPort>,
     heartbeat: watch::Sender<Option<Heartbeat>>,
     /// While muted, the time of muting or of the last heartbeat, whichever is later.
     muted_since: Mutex<Option<MonotonicTime>>,
-    peers: RwLock<PeerTable>,
+    peers: RwLock<PeerConnectionTable>,
     next_id: AtomicU64,
 }
 
 /// Connections by member. While a node is being replaced, both of its incarnations are present.
 #[derive(Debug, Default)]
-struct PeerTable {
+struct PeerConnectionTable {
     /// Keys have no incarnation until the first membership exists.
-    connections: BTreeMap<PeerKey, PeerConnections>,
+    connections: BTreeMap<PeerIncarnationKey, PeerConnections>,
     /// The incarnation that receives messages addressed only by node ID.
-    by_node: BTreeMap<NodeId, PeerKey>,
+    by_node: BTreeMap<NodeId, PeerIncarnationKey>,
 }
 
-type PeerKey = (NodeId, Option<Incarnation>);
+type PeerIncarnationKey = (NodeId, Option<Incarnation>);
 
 /// The connections to one peer, which close on drop.
 #[derive(Debug)]
 struct PeerConnections {
-    peer: Peer,
-    queues: BTreeMap<ConnectionKind, mpsc::Sender<OutgoingFrame>>,
+    peer: PeerEndpoint,
+    queues: BTreeMap<PeerTrafficClass, mpsc::Sender<OutgoingFrame>>,
     /// The heartbeat task must be aborted, because its channel is shared by all peers. The other tasks exit when their
     /// queue closes.
     heartbeat_task: tokio::task::AbortHandle,
@@ -128,22 +128,22 @@ impl Drop for PeerConnections {
     }
 }
 
-impl PoolState {
-    fn connect(&self, node: NodeId, incarnation: Option<Incarnation>, address: &Address) -> PeerConnections {
-        let peer = Peer {
+impl PeerPoolState {
+    fn connect(&self, node: NodeId, incarnation: Option<Incarnation>, address: &HostAndPort) -> PeerConnections {
+        let peer = PeerEndpoint {
             node,
             addresses: Arc::new(PeerAddresses::new(address.clone(), self.configured_addresses.get(&node))),
             incarnation: Arc::new(incarnation.map_or_else(OnceLock::new, OnceLock::from)),
         };
-        let connector = |purpose| Connector::new(&self.dialer, &peer, purpose, self.faults.clone());
+        let connector = |purpose| PeerConnector::new(&self.dialer, &peer, purpose, self.faults.clone());
         let heartbeat_task =
-            heartbeat::run(connector(ConnectionKind::Heartbeat), self.gate.clone(), self.heartbeat.subscribe());
+            heartbeat::run(connector(PeerTrafficClass::Heartbeat), self.gate.clone(), self.heartbeat.subscribe());
         let heartbeat_task = tokio::spawn(heartbeat_task).abort_handle();
         let mut queues = BTreeMap::new();
-        for purpose in RaftLane::ALL.map(ConnectionKind::Raft).into_iter().chain([
-            ConnectionKind::Control,
-            ConnectionKind::Kept,
-            ConnectionKind::Pieces,
+        for purpose in RaftConnectionKind::ALL.map(PeerTrafficClass::Raft).into_iter().chain([
+            PeerTrafficClass::Control,
+            PeerTrafficClass::Kept,
+            PeerTrafficClass::Pieces,
         ]) {
             let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
             tokio::spawn(rpc::run(connector(purpose), self.gate.clone(), receiver));
@@ -152,25 +152,27 @@ impl PoolState {
         PeerConnections { peer, queues, heartbeat_task }
     }
 
-    fn peers(&self) -> RwLockReadGuard<'_, PeerTable> {
+    fn peers(&self) -> RwLockReadGuard<'_, PeerConnectionTable> {
         self.peers.read()
     }
 }
 
 impl PeerPool {
     /// Opens the connections to the configured nodes. Spawns tasks on the current tokio runtime.
-    pub fn open(config: &TransportConfig, gate: NetworkGate, faults: NetworkFaults) -> PeerPool {
+    pub fn open(config: &TransportConfig, gate: FailureGate, faults: NetworkFaults) -> PeerPool {
         let TransportConfig { me: local_id, connect_timeout, .. } = *config;
         let (tls, log_status) = (config.tls.clone(), config.logs.clone());
-        let dialer = Dialer { local_id, connect_timeout, tls, log_status, registry: PeerRegistry::new(local_id) };
+        let dialer =
+            PeerDialContext { local_id, connect_timeout, tls, log_status, registry: PeerRegistry::new(local_id) };
         let (heartbeat, next_id) = (watch::Sender::new(None), AtomicU64::new(1));
         let (muted_since, peers) = (Mutex::default(), RwLock::default());
         let configured_addresses = config.peers.clone();
-        let shared = PoolState { gate, faults, dialer, configured_addresses, heartbeat, muted_since, peers, next_id };
+        let shared =
+            PeerPoolState { gate, faults, dialer, configured_addresses, heartbeat, muted_since, peers, next_id };
         let keys = config.peers.keys().map(|node| (*node, (*node, None)));
         let connections =
             config.peers.iter().map(|(node, address)| ((*node, None), shared.connect(*node, None, address)));
-        let peers = PeerTable { by_node: keys.collect(), connections: connections.collect() };
+        let peers = PeerConnectionTable { by_node: keys.collect(), connections: connections.collect() };
         *shared.peers.write() = peers;
         PeerPool { shared: Arc::new(shared) }
     }
@@ -217,12 +219,12 @@ impl PeerPool {
     pub async fn identify(
         &self,
         to: NodeId,
-        address: Address,
+        address: HostAndPort,
         version: ClusterVersion,
         timeout: Duration,
-    ) -> Result<NodeInfo, DialError> {
+    ) -> Result<HandshakeNodeStatus, DialError> {
         let target = DialTarget { node: to, incarnation: None, address, level: version };
-        let connection = self.shared.dialer.connect(target, ConnectionKind::Admission, timeout).await?;
+        let connection = self.shared.dialer.connect(target, PeerTrafficClass::Admission, timeout).await?;
         Ok(connection.introduction)
     }
 
@@ -244,13 +246,13 @@ impl PeerPool {
 
     /// Subscribes to this node's membership status, which changes when a peer reports that it is not a member or has
     /// stale data.
-    pub fn membership_status(&self) -> watch::Receiver<MembershipStatus> {
+    pub fn membership_status(&self) -> watch::Receiver<OwnMembershipStatus> {
         self.shared.dialer.registry.membership_status()
     }
 
     /// Marks this node's data as stale, as detected by a previous run.
     pub fn mark_stale(&self, stale_data: StaleData) {
-        self.shared.dialer.registry.report_status(MembershipStatus::OldCopy(stale_data));
+        self.shared.dialer.registry.report_status(OwnMembershipStatus::OldCopy(stale_data));
     }
 
     /// Broadcasts a heartbeat, limited to about one per second while muted. A slow peer receives only the latest one.
@@ -284,10 +286,10 @@ impl PeerPool {
         if self.shared.gate.is_closed() {
             return Ok(());
         }
-        let frame = framing::encode_frame(&NodeFrame::Election(message))?;
+        let frame = framing::encode_frame(&PeerWireFrame::Election(message))?;
         self.enqueue(
-            Destination::Node(to),
-            ConnectionKind::Control,
+            MessageDestination::Node(to),
+            PeerTrafficClass::Control,
             OutgoingFrame { frame, waiter: None, timeout: SEND_TIMEOUT },
         )
     }
@@ -300,10 +302,15 @@ impl PeerPool {
         timeout: Duration,
     ) -> Result<StateSyncResponse, RpcError> {
         match self
-            .call(Destination::Node(to), ConnectionKind::Control, |id| NodeFrame::StateSync { id, request }, timeout)
+            .call(
+                MessageDestination::Node(to),
+                PeerTrafficClass::Control,
+                |id| PeerWireFrame::StateSync { id, request },
+                timeout,
+            )
             .await?
         {
-            NodeFrame::StateSyncResponse { response, .. } => Ok(response),
+            PeerWireFrame::StateSyncResponse { response, .. } => Ok(response),
             _ => Err(RpcError::WrongAnswer),
         }
     }
@@ -315,9 +322,9 @@ impl PeerPool {
         request: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, RpcError> {
-        let frame = |id| NodeFrame::Change { id, request: OpaqueBytes(request) };
-        match self.call(Destination::Node(to), ConnectionKind::Control, frame, timeout).await? {
-            NodeFrame::ChangeResponse { response, .. } => Ok(response.0),
+        let frame = |id| PeerWireFrame::Change { id, request: OpaqueBytes(request) };
+        match self.call(MessageDestination::Node(to), PeerTrafficClass::Control, frame, timeout).await? {
+            PeerWireFrame::ChangeResponse { response, .. } => Ok(response.0),
             _ => Err(RpcError::WrongAnswer),
         }
     }
@@ -326,13 +333,13 @@ impl PeerPool {
     pub async fn raft(
         &self,
         to: MemberId,
-        lane: RaftLane,
+        lane: RaftConnectionKind,
         request: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, RpcError> {
-        let frame = |id| NodeFrame::Raft { id, request: OpaqueBytes(request) };
-        match self.call(Destination::Member(to), ConnectionKind::Raft(lane), frame, timeout).await? {
-            NodeFrame::RaftResponse { response, .. } => Ok(response.0),
+        let frame = |id| PeerWireFrame::Raft { id, request: OpaqueBytes(request) };
+        match self.call(MessageDestination::Member(to), PeerTrafficClass::Raft(lane), frame, timeout).await? {
+            PeerWireFrame::RaftResponse { response, .. } => Ok(response.0),
             _ => Err(RpcError::WrongAnswer),
         }
     }
@@ -345,10 +352,10 @@ impl PeerPool {
         timeout: Duration,
     ) -> Result<BlobResponse, RpcError> {
         let purpose =
-            if matches!(request, BlobRequest::Take(_)) { ConnectionKind::Kept } else { ConnectionKind::Pieces };
-        let frame = |id| NodeFrame::Kept { id, request };
-        match self.call(Destination::Member(to), purpose, frame, timeout).await? {
-            NodeFrame::KeptResponse { response, .. } => Ok(response),
+            if matches!(request, BlobRequest::Take(_)) { PeerTrafficClass::Kept } else { PeerTrafficClass::Pieces };
+        let frame = |id| PeerWireFrame::Kept { id, request };
+        match self.call(MessageDestination::Member(to), purpose, frame, timeout).await? {
+            PeerWireFrame::KeptResponse { response, .. } => Ok(response),
             _ => Err(RpcError::WrongAnswer),
         }
     }
@@ -363,24 +370,24 @@ impl PeerPool {
     }
 
     /// Checks whether a peer's port accepts connections, without sending any data. Always times out over a cut link.
-    pub async fn probe(&self, to: NodeId, timeout: Duration) -> ProbeOutcome {
+    pub async fn probe(&self, to: NodeId, timeout: Duration) -> PortProbeOutcome {
         let address = {
             let peers = self.shared.peers();
-            let key = peers.key(Destination::Node(to));
+            let key = peers.key(MessageDestination::Node(to));
             peers.connections.get(&key).map(|entry| entry.peer.addresses.last_reached().clone())
         };
-        let Some(address) = address else { return ProbeOutcome::NoAnswer };
+        let Some(address) = address else { return PortProbeOutcome::NoAnswer };
         let faults = &self.shared.faults;
         let now = time::now();
         let delay = match faults.verdict(now, to) {
             _ if faults.is_cut(to) => timeout,
-            DeliveryVerdict::Drop => timeout,
-            DeliveryVerdict::Late { due } => due.since(now).min(timeout),
-            DeliveryVerdict::Pass => Duration::ZERO,
+            MessageFaultVerdict::Drop => timeout,
+            MessageFaultVerdict::Late { due } => due.since(now).min(timeout),
+            MessageFaultVerdict::Pass => Duration::ZERO,
         };
         tokio::time::sleep(delay).await;
         match timeout - delay {
-            Duration::ZERO => ProbeOutcome::NoAnswer,
+            Duration::ZERO => PortProbeOutcome::NoAnswer,
             remaining => probe(&address, remaining).await,
         }
     }
@@ -391,11 +398,11 @@ impl PeerPool {
 
     async fn call(
         &self,
-        to: Destination,
-        purpose: ConnectionKind,
-        frame: impl FnOnce(u64) -> NodeFrame,
+        to: MessageDestination,
+        purpose: PeerTrafficClass,
+        frame: impl FnOnce(u64) -> PeerWireFrame,
         timeout: Duration,
-    ) -> Result<NodeFrame, RpcError> {
+    ) -> Result<PeerWireFrame, RpcError> {
         let attempt = async {
             let result = self.call_once(to, purpose, frame, timeout).await;
             if self.shared.gate.is_closed() || self.shared.faults.is_cut(to.node()) {
@@ -411,11 +418,11 @@ impl PeerPool {
 
     async fn call_once(
         &self,
-        to: Destination,
-        purpose: ConnectionKind,
-        frame: impl FnOnce(u64) -> NodeFrame,
+        to: MessageDestination,
+        purpose: PeerTrafficClass,
+        frame: impl FnOnce(u64) -> PeerWireFrame,
         timeout: Duration,
-    ) -> Result<NodeFrame, RpcError> {
+    ) -> Result<PeerWireFrame, RpcError> {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         let frame = framing::encode_frame(&frame(id))?;
@@ -426,7 +433,12 @@ impl PeerPool {
         }
     }
 
-    fn enqueue(&self, to: Destination, purpose: ConnectionKind, outgoing: OutgoingFrame) -> Result<(), RpcError> {
+    fn enqueue(
+        &self,
+        to: MessageDestination,
+        purpose: PeerTrafficClass,
+        outgoing: OutgoingFrame,
+    ) -> Result<(), RpcError> {
         let peers = self.shared.peers();
         let entry = peers.connections.get(&peers.key(to)).ok_or(RpcError::UnknownNode)?;
         let queue = entry.queues.get(&purpose).ok_or(RpcError::UnknownNode)?;
@@ -436,28 +448,28 @@ impl PeerPool {
 
 /// The destination of a message.
 #[derive(Clone, Copy, Debug)]
-enum Destination {
+enum MessageDestination {
     /// The node's current incarnation.
     Node(NodeId),
     /// A specific incarnation.
     Member(MemberId),
 }
 
-impl Destination {
+impl MessageDestination {
     fn node(self) -> NodeId {
         match self {
-            Destination::Node(node) => node,
-            Destination::Member(member) => member.node,
+            MessageDestination::Node(node) => node,
+            MessageDestination::Member(member) => member.node,
         }
     }
 }
 
-impl PeerTable {
+impl PeerConnectionTable {
     /// Returns the connection key for a destination. It has no incarnation until the first membership exists.
-    fn key(&self, to: Destination) -> PeerKey {
+    fn key(&self, to: MessageDestination) -> PeerIncarnationKey {
         match to {
-            Destination::Node(node) => self.by_node.get(&node).copied().unwrap_or((node, None)),
-            Destination::Member(member) => {
+            MessageDestination::Node(node) => self.by_node.get(&node).copied().unwrap_or((node, None)),
+            MessageDestination::Member(member) => {
                 let key = (member.node, Some(member.incarnation));
                 if self.connections.contains_key(&key) { key } else { (member.node, None) }
             }

@@ -11,12 +11,12 @@ use image_cloud_base::protocol::status::StaleData;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::transport::dial::{Connection, DialError};
+use crate::transport::dial::{DialError, OutboundPeerConnection};
 
 /// This node's membership status as reported by its peers. Variants are ordered by severity, and later ones override
 /// earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MembershipStatus {
+pub enum OwnMembershipStatus {
     /// No peer has disputed this node's membership.
     #[default]
     Undisputed,
@@ -28,9 +28,9 @@ pub enum MembershipStatus {
     Removed,
 }
 
-impl MembershipStatus {
+impl OwnMembershipStatus {
     pub fn stale_data(self) -> Option<StaleData> {
-        if let MembershipStatus::OldCopy(stale_data) = self { Some(stale_data) } else { None }
+        if let OwnMembershipStatus::OldCopy(stale_data) = self { Some(stale_data) } else { None }
     }
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct PeerRegistry {
     /// The error from the last failed connection attempt to each node.
     dial_errors: Arc<Mutex<BTreeMap<NodeId, String>>>,
     lost_members: watch::Sender<BTreeSet<MemberId>>,
-    membership_status: watch::Sender<MembershipStatus>,
+    membership_status: watch::Sender<OwnMembershipStatus>,
 }
 
 impl PeerRegistry {
@@ -56,7 +56,7 @@ impl PeerRegistry {
         }
     }
 
-    pub fn record_handshake(&self, node: NodeId, result: &Result<Connection, DialError>) {
+    pub fn record_handshake(&self, node: NodeId, result: &Result<OutboundPeerConnection, DialError>) {
         match result {
             Ok(connection) => {
                 let member = connection.introduction.member;
@@ -65,10 +65,10 @@ impl PeerRegistry {
                 self.lost_members.send_if_modified(|lost| lost.remove(&member));
             }
             Err(DialError::Unwelcome { refusal, .. }) => match *refusal {
-                HandshakeRejection::NotAMember { .. } => self.report_status(MembershipStatus::Unknown),
-                HandshakeRejection::Removed { .. } => self.report_status(MembershipStatus::Removed),
+                HandshakeRejection::NotAMember { .. } => self.report_status(OwnMembershipStatus::Unknown),
+                HandshakeRejection::Removed { .. } => self.report_status(OwnMembershipStatus::Removed),
                 HandshakeRejection::OldCopy { caller, has, had } if caller == self.local_id => {
-                    self.report_status(MembershipStatus::OldCopy(StaleData { has, had }));
+                    self.report_status(OwnMembershipStatus::OldCopy(StaleData { has, had }));
                 }
                 HandshakeRejection::OldCopy { caller: member, .. }
                 | HandshakeRejection::AnotherIncarnation { asked: member, .. } => {
@@ -81,7 +81,7 @@ impl PeerRegistry {
     }
 
     /// Records a status reported by a peer, unless a more severe one is already recorded.
-    pub fn report_status(&self, status: MembershipStatus) {
+    pub fn report_status(&self, status: OwnMembershipStatus) {
         self.membership_status.send_if_modified(|current| {
             let changed = status > *current;
             *current = status.max(*current);
@@ -95,7 +95,7 @@ impl PeerRegistry {
     }
 
     /// Records the result of opening the heartbeat connection to `node`.
-    pub fn record_dial_result(&self, node: NodeId, result: &Result<Connection, DialError>) {
+    pub fn record_dial_result(&self, node: NodeId, result: &Result<OutboundPeerConnection, DialError>) {
         let mut dial_errors = self.dial_errors.lock();
         match result {
             Ok(_) => dial_errors.remove(&node),
@@ -116,7 +116,7 @@ impl PeerRegistry {
 
     /// Subscribes to this node's membership status, which changes when a peer reports that it is not a member or has
     /// stale data.
-    pub fn membership_status(&self) -> watch::Receiver<MembershipStatus> {
+    pub fn membership_status(&self) -> watch::Receiver<OwnMembershipStatus> {
         self.membership_status.subscribe()
     }
 }

@@ -18,9 +18,9 @@ const MAX_DISTINCT_WARNINGS: usize = 64;
 
 /// Tracks when each warning was last logged and how many repeats have been suppressed since.
 #[derive(Default)]
-pub(super) struct WarningLimiter(Mutex<BTreeMap<(IpAddr, String), LoggedWarning>>);
+pub(super) struct WarningLimiter(Mutex<BTreeMap<(IpAddr, String), WarningRepeatState>>);
 
-struct LoggedWarning {
+struct WarningRepeatState {
     logged_at: MonotonicTime,
     suppressed: u64,
 }
@@ -57,7 +57,7 @@ impl WarningLimiter {
         if entries.len() >= MAX_DISTINCT_WARNINGS {
             return None;
         }
-        entries.insert(key, LoggedWarning { logged_at: now, suppressed: 0 });
+        entries.insert(key, WarningRepeatState { logged_at: now, suppressed: 0 });
         Some(0)
     }
 }

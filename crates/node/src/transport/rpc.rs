@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::protocol::codec::{CodecError, MAX_MESSAGE_BYTES};
-use image_cloud_base::protocol::frame::{NodeFrame, max_transfer_time};
+use image_cloud_base::protocol::frame::{PeerWireFrame, max_transfer_time};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::transport::connector::Connector;
-use crate::transport::dial::Connection;
-use crate::transport::failure_gate::NetworkGate;
+use crate::transport::connector::PeerConnector;
+use crate::transport::dial::OutboundPeerConnection;
+use crate::transport::failure_gate::FailureGate;
 use crate::transport::faults::FaultInjector;
-use crate::transport::framing::{WireError, write_with_timeout};
+use crate::transport::framing::{PeerProtocolError, write_with_timeout};
 
 /// Maximum number of messages queued per connection.
 pub(crate) const SEND_QUEUE_CAPACITY: usize = 64;
@@ -52,11 +52,11 @@ pub(crate) struct OutgoingFrame {
     pub timeout: Duration,
 }
 
-pub(crate) type ResponseSender = oneshot::Sender<Result<NodeFrame, String>>;
+pub(crate) type ResponseSender = oneshot::Sender<Result<PeerWireFrame, String>>;
 
 /// Runs until the sender of `queue` is dropped.
-pub(crate) async fn run(mut connector: Connector, gate: NetworkGate, mut queue: mpsc::Receiver<OutgoingFrame>) {
-    let mut connection: Option<Connection> = None;
+pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut queue: mpsc::Receiver<OutgoingFrame>) {
+    let mut connection: Option<OutboundPeerConnection> = None;
     let mut waiters: BTreeMap<u64, ResponseSender> = BTreeMap::new();
     let mut injector = connector.fault_injector();
     // Set when fault injection drops a request or response. Real TCP would retransmit it or close the connection, so
@@ -98,7 +98,9 @@ pub(crate) async fn run(mut connector: Connector, gate: NetworkGate, mut queue: 
 }
 
 /// Reads the next frame from the peer. Never resolves while disconnected.
-async fn read_response(connection: &mut Option<Connection>) -> Result<Option<NodeFrame>, WireError> {
+async fn read_response(
+    connection: &mut Option<OutboundPeerConnection>,
+) -> Result<Option<PeerWireFrame>, PeerProtocolError> {
     match connection {
         Some(connection) => connection.reader.message(MAX_MESSAGE_BYTES).await,
         None => std::future::pending().await,
@@ -107,10 +109,10 @@ async fn read_response(connection: &mut Option<Connection>) -> Result<Option<Nod
 
 /// Sends a frame, unless fault injection delays or drops it. Returns the reason if the connection was lost.
 async fn send(
-    connector: &mut Connector,
-    gate: &NetworkGate,
+    connector: &mut PeerConnector,
+    gate: &FailureGate,
     injector: &mut FaultInjector,
-    connection: &mut Option<Connection>,
+    connection: &mut Option<OutboundPeerConnection>,
     waiters: &mut BTreeMap<u64, ResponseSender>,
     outgoing: OutgoingFrame,
 ) -> Option<String> {
@@ -144,7 +146,7 @@ async fn send(
 }
 
 /// Writes a frame. Returns the reason if the connection was lost.
-async fn write(connection: &mut Connection, frame: &[u8], timeout: Duration) -> Option<String> {
+async fn write(connection: &mut OutboundPeerConnection, frame: &[u8], timeout: Duration) -> Option<String> {
     write_with_timeout(&mut connection.writer, frame, timeout).await.err().map(|error| error.to_string())
 }
 
@@ -157,10 +159,10 @@ fn fail_request(outgoing: OutgoingFrame, reason: &str) {
 
 /// Routes a response to the waiting caller. Returns the reason if the connection was lost.
 fn deliver_response(
-    connector: &Connector,
-    gate: &NetworkGate,
+    connector: &PeerConnector,
+    gate: &FailureGate,
     waiters: &mut BTreeMap<u64, ResponseSender>,
-    response: Result<Option<NodeFrame>, WireError>,
+    response: Result<Option<PeerWireFrame>, PeerProtocolError>,
 ) -> Option<String> {
     let frame = match response {
         Ok(Some(frame)) => frame,
@@ -170,10 +172,10 @@ fn deliver_response(
     if connector.faults.is_inbound_cut(connector.peer_id) {
         return None;
     }
-    let (NodeFrame::StateSyncResponse { id, .. }
-    | NodeFrame::RaftResponse { id, .. }
-    | NodeFrame::ChangeResponse { id, .. }
-    | NodeFrame::KeptResponse { id, .. }) = &frame
+    let (PeerWireFrame::StateSyncResponse { id, .. }
+    | PeerWireFrame::RaftResponse { id, .. }
+    | PeerWireFrame::ChangeResponse { id, .. }
+    | PeerWireFrame::KeptResponse { id, .. }) = &frame
     else {
         return Some("the peer sent a frame that is not a response".to_owned());
     };

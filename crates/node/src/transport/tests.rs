@@ -7,19 +7,21 @@ use std::time::Duration;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::election::{ElectionMessage, RoundId};
-use image_cloud_base::protocol::frame::{self, ConnectionKind, Hello, HelloResponse, MAX_HANDSHAKE_BYTES, RaftLane};
-use image_cloud_base::protocol::membership::{MemberAddresses, NodeInfo};
-use image_cloud_core::failure_detector::ProbeOutcome;
+use image_cloud_base::protocol::election::{ElectionMessage, ElectionRoundId};
+use image_cloud_base::protocol::frame::{
+    self, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, RaftConnectionKind,
+};
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_core::failure_detector::PortProbeOutcome;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
 use super::dial::{DialError, DialTarget, dial, probe};
-use super::framing::{FrameReader, WireError, encode_frame};
-use super::log_position::{EmptyLog, LogStatus};
+use super::framing::{FrameReader, PeerProtocolError, encode_frame};
+use super::log_position::{EmptyLogStub, LogPositionSource};
 use super::tls::test_util::{new_ca, node_tls};
-use super::tls::{AuthenticatedStream, TlsFault};
-use super::{NetworkFaults, NetworkGate, NodeTls, PeerPool, RpcError, TransportConfig};
+use super::tls::{AuthenticatedStream, PeerTlsFailure};
+use super::{FailureGate, NetworkFaults, NodeTlsConfig, PeerPool, RpcError, TransportConfig};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -35,10 +37,11 @@ fn open_pool(address: std::net::SocketAddr) -> PeerPool {
     open_pool_with_tls(node_tls(&new_ca(), 1), address)
 }
 
-fn open_pool_with_tls(tls: NodeTls, address: std::net::SocketAddr) -> PeerPool {
+fn open_pool_with_tls(tls: NodeTlsConfig, address: std::net::SocketAddr) -> PeerPool {
     let peers = BTreeMap::from([(NodeId(2), address.into())]);
-    let config = TransportConfig { me: member(1), peers, connect_timeout: TEST_TIMEOUT, tls, logs: Arc::new(EmptyLog) };
-    PeerPool::open(&config, NetworkGate::default(), NetworkFaults::new([NodeId(2)], 1))
+    let config =
+        TransportConfig { me: member(1), peers, connect_timeout: TEST_TIMEOUT, tls, logs: Arc::new(EmptyLogStub) };
+    PeerPool::open(&config, FailureGate::default(), NetworkFaults::new([NodeId(2)], 1))
 }
 
 #[tokio::test]
@@ -74,7 +77,7 @@ async fn length_prefix_does_not_preallocate() {
     writer.write_all(&(MAX_MESSAGE_BYTES as u32).to_be_bytes()).await.unwrap();
     writer.write_all(b"little").await.unwrap();
     drop(writer);
-    assert!(matches!(reader.message::<String>(MAX_MESSAGE_BYTES).await, Err(WireError::Truncated)));
+    assert!(matches!(reader.message::<String>(MAX_MESSAGE_BYTES).await, Err(PeerProtocolError::Truncated)));
     assert!(reader.capacity() <= 128 << 10, "{}", reader.capacity());
 }
 
@@ -83,21 +86,21 @@ async fn incomplete_frame_times_out() {
     let (mut writer, reader) = tokio::io::duplex(64);
     writer.write_all(&[0, 0]).await.unwrap();
     let mut reader = FrameReader::new(reader).with_frame_timeout(Duration::from_millis(30));
-    assert!(matches!(reader.message::<String>(MAX_MESSAGE_BYTES).await, Err(WireError::Slow { .. })));
+    assert!(matches!(reader.message::<String>(MAX_MESSAGE_BYTES).await, Err(PeerProtocolError::Slow { .. })));
 }
 
 #[tokio::test]
 async fn calls_to_stopped_peer_fail_fast() {
     let closed_port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    assert_eq!(probe(&closed_port.into(), TEST_TIMEOUT).await, ProbeOutcome::Refused);
+    assert_eq!(probe(&closed_port.into(), TEST_TIMEOUT).await, PortProbeOutcome::Refused);
     let pool = open_pool(closed_port);
     let start = image_cloud_base::time::now();
     for _ in 0..1_000 {
-        let result = pool.raft(member(2), RaftLane::Vote, vec![1], TEST_TIMEOUT).await;
+        let result = pool.raft(member(2), RaftConnectionKind::Vote, vec![1], TEST_TIMEOUT).await;
         assert!(matches!(result, Err(RpcError::Unreachable(_))), "{result:?}");
     }
     assert!(image_cloud_base::time::now().since(start) < TEST_TIMEOUT);
-    let unknown = pool.raft(member(9), RaftLane::Vote, vec![1], TEST_TIMEOUT).await;
+    let unknown = pool.raft(member(9), RaftConnectionKind::Vote, vec![1], TEST_TIMEOUT).await;
     assert!(matches!(unknown, Err(RpcError::UnknownNode)), "{unknown:?}");
 }
 
@@ -108,9 +111,12 @@ async fn reconnects_are_throttled_when_peer_closes_immediately() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (ca, mut welcome) = (new_ca(), frame::preamble(ClusterVersion::OLDEST).to_vec());
-    let introduction =
-        NodeInfo { member: member(2), place: MemberAddresses::new(address, address), last_log: LogPosition::default() };
-    welcome.extend(encode_frame(&HelloResponse::Accepted(introduction)).unwrap());
+    let introduction = HandshakeNodeStatus {
+        member: member(2),
+        place: MemberAddresses::new(address, address),
+        last_log: LogPosition::default(),
+    };
+    welcome.extend(encode_frame(&PeerHandshakeResponse::Accepted(introduction)).unwrap());
     let server_tls = node_tls(&ca, 2);
     let _pool = open_pool_with_tls(node_tls(&ca, 1), address);
 
@@ -124,7 +130,7 @@ async fn reconnects_are_throttled_when_peer_closes_immediately() {
             let (reader, mut writer) = tokio::io::split(stream);
             let mut reader = FrameReader::new(reader);
             assert_eq!(reader.preamble().await.unwrap(), Some(ClusterVersion::OLDEST));
-            reader.message::<Hello>(MAX_HANDSHAKE_BYTES).await.unwrap();
+            reader.message::<PeerHandshakeRequest>(MAX_HANDSHAKE_BYTES).await.unwrap();
             writer.write_all(&welcome).await.unwrap();
             writer.shutdown().await.unwrap();
             connections += 1;
@@ -139,12 +145,12 @@ async fn unresponsive_peer_times_out_and_queue_is_bounded() {
     // The socket listens but never accepts, so connections are established but never read.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    assert_eq!(probe(&address.into(), TEST_TIMEOUT).await, ProbeOutcome::Connected);
+    assert_eq!(probe(&address.into(), TEST_TIMEOUT).await, PortProbeOutcome::Connected);
     let pool = open_pool(address);
-    let result = pool.raft(member(2), RaftLane::Append, vec![1], Duration::from_millis(50)).await;
+    let result = pool.raft(member(2), RaftConnectionKind::Append, vec![1], Duration::from_millis(50)).await;
     assert!(matches!(result, Err(RpcError::Timeout(_))), "{result:?}");
 
-    let message = ElectionMessage::Ok { round: RoundId { caller: NodeId(1), number: 1 } };
+    let message = ElectionMessage::Ok { round: ElectionRoundId { caller: NodeId(1), number: 1 } };
     let rejected = (0..1_000).filter(|_| pool.election(NodeId(2), message.clone()).is_err()).count();
     assert!(rejected > 900, "only {rejected} of 1000 messages were rejected");
 }
@@ -159,8 +165,8 @@ async fn plaintext_response_is_reported() {
         FrameReader::new(stream).discard().await;
     });
     let tls = node_tls(&new_ca(), 1);
-    match dial(&tls, member(1), target(address), ConnectionKind::Control, TEST_TIMEOUT, EmptyLog.end()).await {
-        Err(error @ DialError::Wire { error: WireError::Tls(TlsFault::Altered(_)), .. }) => {
+    match dial(&tls, member(1), target(address), PeerTrafficClass::Control, TEST_TIMEOUT, EmptyLogStub.end()).await {
+        Err(error @ DialError::Wire { error: PeerProtocolError::Tls(PeerTlsFailure::Altered(_)), .. }) => {
             assert!(error.is_misconfiguration() && error.to_string().contains("no TLS"), "{error}");
         }
         other => panic!("{other:?}"),
@@ -191,7 +197,7 @@ async fn protocol_or_version_mismatch_is_reported() {
             tokio::spawn(FrameReader::new(stream).discard());
         }
     });
-    let call = || dial(&tls, member(1), target(address), ConnectionKind::Control, TEST_TIMEOUT, EmptyLog.end());
+    let call = || dial(&tls, member(1), target(address), PeerTrafficClass::Control, TEST_TIMEOUT, EmptyLogStub.end());
     for expected in [
         "(its first bytes are \"HTTP\")",
         "the cluster works like a release of level 99",

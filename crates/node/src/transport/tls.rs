@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::transport::framing::FrameReader;
-pub use crate::transport::tls_error::{HandshakeError, TlsFault};
-use image_cloud_base::config::secrets::{Credentials, node_name, parse_node_name};
+pub use crate::transport::tls_error::{PeerTlsFailure, TlsHandshakeError};
+use image_cloud_base::config::secrets::{NodeTlsCredentials, node_name, parse_node_name};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::time::unix_millis;
 use parking_lot::RwLock;
@@ -30,12 +30,12 @@ use webpki::EndEntityCert;
 const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// An authenticated connection to or from another node.
-pub type PeerStream = TlsStream<TcpStream>;
+pub type PeerTlsStream = TlsStream<TcpStream>;
 
 /// TLS configuration for a node's inbound and outbound connections. Clones share the session cache, which speeds up
 /// reconnects, and see certificate renewals.
 #[derive(Clone)]
-pub struct NodeTls {
+pub struct NodeTlsConfig {
     cluster: Arc<str>,
     state: Arc<RwLock<TlsState>>,
 }
@@ -49,7 +49,7 @@ struct TlsState {
     client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
-impl fmt::Debug for NodeTls {
+impl fmt::Debug for NodeTlsConfig {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "NodeTls({})", self.cluster)
     }
@@ -57,19 +57,19 @@ impl fmt::Debug for NodeTls {
 
 /// An inbound connection with a verified client certificate.
 pub struct AuthenticatedStream {
-    pub stream: PeerStream,
+    pub stream: PeerTlsStream,
     /// The node that the certificate identifies.
     pub node: NodeId,
 }
 
 /// An inbound connection that failed the TLS handshake.
-pub struct RejectedStream {
-    pub why: HandshakeError,
+pub struct FailedTlsConnection {
+    pub why: TlsHandshakeError,
     /// The socket, if the peer has yet to read the TLS alert.
     pub stream: Option<TcpStream>,
 }
 
-impl RejectedStream {
+impl FailedTlsConnection {
     /// Closes the connection after draining it, so that the peer can read the TLS alert. Closing a socket with unread
     /// data would reset the connection and discard the alert.
     pub async fn close_gracefully(self, timeout: Duration) {
@@ -84,12 +84,12 @@ impl RejectedStream {
     }
 }
 
-impl NodeTls {
+impl NodeTlsConfig {
     /// Builds the TLS configuration from a node's credentials.
     ///
     /// # Errors
     /// Fails if the private key does not match the certificate.
-    pub fn new(credentials: &Credentials) -> Result<NodeTls, rustls::Error> {
+    pub fn new(credentials: &NodeTlsCredentials) -> Result<NodeTlsConfig, rustls::Error> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let mut roots = RootCertStore::empty();
         roots.add(credentials.authority.clone())?;
@@ -99,10 +99,10 @@ impl NodeTls {
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
         let cluster: Arc<str> = credentials.cluster.as_str().into();
         let client_verifier =
-            DiagnosticVerifier { cluster: cluster.clone(), inner: client_verifier.build().map_err(to_tls_error)? };
+            DiagnosticCertVerifier { cluster: cluster.clone(), inner: client_verifier.build().map_err(to_tls_error)? };
         let client_verifier: Arc<dyn ClientCertVerifier> = Arc::new(client_verifier);
         let server_verifier =
-            DiagnosticVerifier { cluster: cluster.clone(), inner: server_verifier.build().map_err(to_tls_error)? };
+            DiagnosticCertVerifier { cluster: cluster.clone(), inner: server_verifier.build().map_err(to_tls_error)? };
         let chain = || vec![credentials.certificate.clone()];
 
         let server = ServerConfig::builder_with_provider(provider.clone())
@@ -115,15 +115,15 @@ impl NodeTls {
             .with_custom_certificate_verifier(Arc::new(server_verifier))
             .with_client_auth_cert(chain(), credentials.key.clone_key())?;
         let (connector, acceptor) = (TlsConnector::from(Arc::new(client)), TlsAcceptor::from(Arc::new(server)));
-        Ok(NodeTls { cluster, state: Arc::new(RwLock::new(TlsState { connector, acceptor, client_verifier })) })
+        Ok(NodeTlsConfig { cluster, state: Arc::new(RwLock::new(TlsState { connector, acceptor, client_verifier })) })
     }
 
     /// Replaces the node's credentials for all future connections.
     ///
     /// # Errors
     /// See [`new`](Self::new).
-    pub fn renew(&self, credentials: &Credentials) -> Result<(), rustls::Error> {
-        let renewed = NodeTls::new(credentials)?.state();
+    pub fn renew(&self, credentials: &NodeTlsCredentials) -> Result<(), rustls::Error> {
+        let renewed = NodeTlsConfig::new(credentials)?.state();
         *self.state.write() = renewed;
         Ok(())
     }
@@ -133,16 +133,16 @@ impl NodeTls {
     }
 
     /// Performs the TLS handshake on an outbound connection. Fails if the peer is not node `to`.
-    pub async fn connect(&self, to: NodeId, stream: TcpStream) -> Result<PeerStream, HandshakeError> {
-        let name =
-            ServerName::try_from(node_name(to, &self.cluster)).map_err(|error| TlsFault::Other(error.to_string()))?;
+    pub async fn connect(&self, to: NodeId, stream: TcpStream) -> Result<PeerTlsStream, TlsHandshakeError> {
+        let name = ServerName::try_from(node_name(to, &self.cluster))
+            .map_err(|error| PeerTlsFailure::Other(error.to_string()))?;
         Ok(self.state().connector.connect(name, stream).await?.into())
     }
 
     /// Performs the TLS handshake on an inbound connection and identifies the peer. Returns `None` if the peer
     /// disconnects without sending data, as probes do.
-    pub async fn accept(&self, stream: TcpStream) -> Result<Option<AuthenticatedStream>, RejectedStream> {
-        let reject = |error: HandshakeError| RejectedStream { why: error, stream: None };
+    pub async fn accept(&self, stream: TcpStream) -> Result<Option<AuthenticatedStream>, FailedTlsConnection> {
+        let reject = |error: TlsHandshakeError| FailedTlsConnection { why: error, stream: None };
         let mut buffer = [0; 4];
         let prefix = match stream.peek(&mut buffer).await {
             Ok(0) => return Ok(None),
@@ -150,7 +150,7 @@ impl NodeTls {
             Err(error) => return Err(reject(error.into())),
         };
         if prefix[0] != HANDSHAKE_RECORD {
-            return Err(reject(TlsFault::Plain { found: prefix.to_vec() }.into()));
+            return Err(reject(PeerTlsFailure::Plain { found: prefix.to_vec() }.into()));
         }
         let TlsState { acceptor, client_verifier, .. } = self.state();
         match acceptor.accept(stream).into_fallible().await {
@@ -163,14 +163,14 @@ impl NodeTls {
                 {
                     let now = UnixTime::since_unix_epoch(Duration::from_millis(unix_millis()));
                     let result = client_verifier.verify_client_cert(certificate, &[], now);
-                    result.map_err(|error| reject(TlsFault::from(&error).into()))?;
+                    result.map_err(|error| reject(PeerTlsFailure::from(&error).into()))?;
                 }
                 match certificate.and_then(|certificate| self.node_id_from_certificate(certificate)) {
                     Some(node) => Ok(Some(AuthenticatedStream { stream: stream.into(), node })),
-                    None => Err(reject(TlsFault::NoNode.into())),
+                    None => Err(reject(PeerTlsFailure::NoNode.into())),
                 }
             }
-            Err((error, stream)) => Err(RejectedStream { why: error.into(), stream: Some(stream) }),
+            Err((error, stream)) => Err(FailedTlsConnection { why: error.into(), stream: Some(stream) }),
         }
     }
 
@@ -184,12 +184,12 @@ impl NodeTls {
 
 /// Wraps a rustls verifier so that errors identify the cluster and node of a rejected certificate.
 #[derive(Debug)]
-struct DiagnosticVerifier<V: ?Sized> {
+struct DiagnosticCertVerifier<V: ?Sized> {
     cluster: Arc<str>,
     inner: Arc<V>,
 }
 
-impl<V: ?Sized> DiagnosticVerifier<V> {
+impl<V: ?Sized> DiagnosticCertVerifier<V> {
     fn refine_error(&self, certificate: &CertificateDer<'_>, error: rustls::Error) -> rustls::Error {
         let rustls::Error::InvalidCertificate(certificate_error) = &error else { return error };
         let Ok(certificate) = EndEntityCert::try_from(certificate) else { return error };
@@ -198,10 +198,10 @@ impl<V: ?Sized> DiagnosticVerifier<V> {
             (CertificateError::UnknownIssuer | CertificateError::BadSignature, Some((_, peer_cluster)))
                 if *peer_cluster != *self.cluster =>
             {
-                TlsFault::OtherCluster { theirs: peer_cluster.to_owned(), ours: self.cluster.as_ref().to_owned() }
+                PeerTlsFailure::OtherCluster { theirs: peer_cluster.to_owned(), ours: self.cluster.as_ref().to_owned() }
             }
             (CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }, subject) => {
-                TlsFault::OtherNode(subject.map(|(node, _)| node).unwrap_or_default())
+                PeerTlsFailure::OtherNode(subject.map(|(node, _)| node).unwrap_or_default())
             }
             _ => return error,
         };
@@ -209,7 +209,7 @@ impl<V: ?Sized> DiagnosticVerifier<V> {
     }
 }
 
-impl ClientCertVerifier for DiagnosticVerifier<dyn ClientCertVerifier> {
+impl ClientCertVerifier for DiagnosticCertVerifier<dyn ClientCertVerifier> {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.inner.root_hint_subjects()
     }
@@ -247,7 +247,7 @@ impl ClientCertVerifier for DiagnosticVerifier<dyn ClientCertVerifier> {
     }
 }
 
-impl ServerCertVerifier for DiagnosticVerifier<WebPkiServerVerifier> {
+impl ServerCertVerifier for DiagnosticCertVerifier<WebPkiServerVerifier> {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -287,7 +287,7 @@ impl ServerCertVerifier for DiagnosticVerifier<WebPkiServerVerifier> {
 pub(crate) mod test_util {
     //! In-memory certificates for tests.
 
-    use image_cloud_base::config::secrets::{CertificateAuthority, Validity};
+    use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity};
 
     use super::*;
 
@@ -296,18 +296,23 @@ pub(crate) mod test_util {
     }
 
     pub(crate) fn new_ca() -> CertificateAuthority {
-        CertificateAuthority::generate(Validity::for_ca(now_secs())).unwrap()
+        CertificateAuthority::generate(CertificateValidity::for_ca(now_secs())).unwrap()
     }
 
-    pub(crate) fn node_tls(ca: &CertificateAuthority, node: u16) -> NodeTls {
-        node_tls_with_validity(ca, node, Validity::for_node(now_secs()))
+    pub(crate) fn node_tls(ca: &CertificateAuthority, node: u16) -> NodeTlsConfig {
+        node_tls_with_validity(ca, node, CertificateValidity::for_node(now_secs()))
     }
 
-    pub(crate) fn node_tls_with_validity(ca: &CertificateAuthority, node: u16, validity: Validity) -> NodeTls {
+    pub(crate) fn node_tls_with_validity(
+        ca: &CertificateAuthority,
+        node: u16,
+        validity: CertificateValidity,
+    ) -> NodeTlsConfig {
         let issued = ca.issue(NodeId(node), &[], validity).unwrap();
         // Load the certificate as of its validity period, so that tests can use expired ones.
         let (certificate, key) = (&issued.certificate_pem, &issued.key_pem);
-        let credentials = Credentials::new(NodeId(node), ca.certificate_pem(), certificate, key, validity.from_s + 1);
-        NodeTls::new(&credentials.unwrap()).unwrap()
+        let credentials =
+            NodeTlsCredentials::new(NodeId(node), ca.certificate_pem(), certificate, key, validity.from_s + 1);
+        NodeTlsConfig::new(&credentials.unwrap()).unwrap()
     }
 }

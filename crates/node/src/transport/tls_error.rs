@@ -9,7 +9,7 @@ use thiserror::Error;
 
 /// A TLS failure attributed to the remote end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum TlsFault {
+pub enum PeerTlsFailure {
     #[error(
         "peer is not using TLS (first bytes: \"{}\"); this may be an HTTP request to the node port, or a node \
          running an older release",
@@ -44,11 +44,11 @@ pub enum TlsFault {
     Other(String),
 }
 
-impl From<&rustls::Error> for TlsFault {
+impl From<&rustls::Error> for PeerTlsFailure {
     fn from(error: &rustls::Error) -> Self {
         match error {
             rustls::Error::InvalidCertificate(error) => certificate_fault(error),
-            rustls::Error::NoCertificatesPresented => TlsFault::NoCertificate,
+            rustls::Error::NoCertificatesPresented => PeerTlsFailure::NoCertificate,
             rustls::Error::AlertReceived(
                 alert @ (AlertDescription::CertificateExpired
                 | AlertDescription::CertificateUnknown
@@ -56,64 +56,66 @@ impl From<&rustls::Error> for TlsFault {
                 | AlertDescription::BadCertificate
                 | AlertDescription::UnknownCA
                 | AlertDescription::AccessDenied),
-            ) => TlsFault::RefusesUs(format!("{alert:?}")),
+            ) => PeerTlsFailure::RefusesUs(format!("{alert:?}")),
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-                TlsFault::Altered("not a TLS record".to_owned())
+                PeerTlsFailure::Altered("not a TLS record".to_owned())
             }
             rustls::Error::DecryptError
             | rustls::Error::InvalidMessage(_)
             | rustls::Error::PeerMisbehaved(_)
-            | rustls::Error::AlertReceived(AlertDescription::BadRecordMac) => TlsFault::Altered(error.to_string()),
-            other => TlsFault::Other(other.to_string()),
+            | rustls::Error::AlertReceived(AlertDescription::BadRecordMac) => {
+                PeerTlsFailure::Altered(error.to_string())
+            }
+            other => PeerTlsFailure::Other(other.to_string()),
         }
     }
 }
 
-fn certificate_fault(error: &CertificateError) -> TlsFault {
+fn certificate_fault(error: &CertificateError) -> PeerTlsFailure {
     match error {
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => TlsFault::Expired,
-        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => TlsFault::NotYetValid,
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => TlsFault::Stranger,
-        // rustls passes through the `TlsFault` returned by our verifiers.
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => PeerTlsFailure::Expired,
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => PeerTlsFailure::NotYetValid,
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => PeerTlsFailure::Stranger,
+        // rustls passes through the `PeerTlsFailure` returned by our verifiers.
         CertificateError::Other(OtherError(other)) => {
-            other.downcast_ref().cloned().unwrap_or_else(|| TlsFault::Other(other.to_string()))
+            other.downcast_ref().cloned().unwrap_or_else(|| PeerTlsFailure::Other(other.to_string()))
         }
-        other => TlsFault::Other(other.to_string()),
+        other => PeerTlsFailure::Other(other.to_string()),
     }
 }
 
-impl TlsFault {
+impl PeerTlsFailure {
     /// Extracts the TLS fault from an I/O error, if rustls caused it.
-    pub fn from_io_error(error: &io::Error) -> Option<TlsFault> {
+    pub fn from_io_error(error: &io::Error) -> Option<PeerTlsFailure> {
         let inner: &(dyn Error + 'static) = error.get_ref()?;
-        inner.downcast_ref::<rustls::Error>().map(TlsFault::from)
+        inner.downcast_ref::<rustls::Error>().map(PeerTlsFailure::from)
     }
 }
 
 /// A failed TLS handshake.
 #[derive(Debug, Error)]
-pub enum HandshakeError {
+pub enum TlsHandshakeError {
     /// The peer could not be authenticated.
     #[error(transparent)]
-    Fault(#[from] TlsFault),
+    Fault(#[from] PeerTlsFailure),
     /// A socket error.
     #[error("{0}")]
     Io(io::Error),
 }
 
-impl HandshakeError {
+impl TlsHandshakeError {
     /// Returns a low-cardinality key for the kind of error. The message is unsuitable as a key because it may contain
     /// untrusted bytes.
     pub fn kind(&self) -> String {
         match self {
-            HandshakeError::Fault(fault) => format!("{:?}", std::mem::discriminant(fault)),
-            HandshakeError::Io(_) => "socket".to_owned(),
+            TlsHandshakeError::Fault(fault) => format!("{:?}", std::mem::discriminant(fault)),
+            TlsHandshakeError::Io(_) => "socket".to_owned(),
         }
     }
 }
 
-impl From<io::Error> for HandshakeError {
+impl From<io::Error> for TlsHandshakeError {
     fn from(error: io::Error) -> Self {
-        TlsFault::from_io_error(&error).map_or_else(|| HandshakeError::Io(error), HandshakeError::Fault)
+        PeerTlsFailure::from_io_error(&error).map_or_else(|| TlsHandshakeError::Io(error), TlsHandshakeError::Fault)
     }
 }

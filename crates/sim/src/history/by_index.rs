@@ -11,13 +11,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::KvOperation;
 
-use super::inference::ReadConstraints;
-use super::model::ReferenceStore;
-use super::{Call, KvRequest, KvResponse, LinearizabilityError, NEVER, ResponsePayload};
+use super::inference::InferredWriteConstraints;
+use super::model::ReferenceKvStore;
+use super::{KvRequest, KvResponse, KvResponsePayload, LinearizabilityError, NEVER, RecordedKvCall};
 
 /// Call counts for a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HistorySummary {
+pub struct CallHistoryStats {
     pub changes: usize,
     pub rejections: usize,
     pub reads: usize,
@@ -29,8 +29,8 @@ pub struct HistorySummary {
 /// Search budget: the maximum number of attempts to place an indeterminate write in a gap.
 const MAX_ATTEMPTS: usize = 1_000_000;
 
-struct CompletedCall<'a> {
-    call: &'a Call,
+struct CompletedKvCall<'a> {
+    call: &'a RecordedKvCall,
     response: &'a KvResponse,
 }
 
@@ -46,7 +46,7 @@ struct IndeterminateWrite<'a> {
 }
 
 /// A dead end in the search, given the writes chosen so far.
-struct Conflict {
+struct LinearizationDeadEnd {
     /// The position reached in the completed calls.
     position: usize,
     error: LinearizabilityError,
@@ -55,15 +55,15 @@ struct Conflict {
 }
 
 /// A write that failed to fill a gap.
-struct FailedCandidate {
+struct RejectedWriteCandidate {
     keys: BTreeSet<Bytes>,
     /// The write's keys, plus those of the resulting conflict.
     conflict_keys: BTreeSet<Bytes>,
 }
 
-struct Replay<'a> {
-    constraints: ReadConstraints,
-    completed: Vec<CompletedCall<'a>>,
+struct HistoryReplaySearch<'a> {
+    constraints: InferredWriteConstraints,
+    completed: Vec<CompletedKvCall<'a>>,
     indeterminate: Vec<IndeterminateWrite<'a>>,
     attempts: usize,
     /// Hashes of known dead-end states, indexed by revision and key set.
@@ -71,15 +71,15 @@ struct Replay<'a> {
 }
 
 /// Checks whether a history is linearizable.
-pub fn check(history: &[Call]) -> Result<HistorySummary, LinearizabilityError> {
+pub fn check(history: &[RecordedKvCall]) -> Result<CallHistoryStats, LinearizabilityError> {
     let lower_bounds = check_real_time_order(history)?;
     let mut completed: Vec<_> = history
         .iter()
-        .filter_map(|call| call.response.as_ref().map(|response| CompletedCall { call, response }))
+        .filter_map(|call| call.response.as_ref().map(|response| CompletedKvCall { call, response }))
         .collect();
     // Order the writes within an entry by revision. A no-op write follows the change that created its revision. Reads
     // observe whole entries, so they come last.
-    completed.sort_by_key(|CompletedCall { call, response }| {
+    completed.sort_by_key(|CompletedKvCall { call, response }| {
         (response.commit, call.request.is_read(), response.revision, !response.payload.is_change())
     });
     check_one_revision_per_commit(&completed)?;
@@ -93,8 +93,8 @@ pub fn check(history: &[Call]) -> Result<HistorySummary, LinearizabilityError> {
             _ => None,
         })
         .collect();
-    let mut summary = HistorySummary { unknown: indeterminate_writes.len(), ..HistorySummary::default() };
-    for CompletedCall { call, response } in &completed {
+    let mut summary = CallHistoryStats { unknown: indeterminate_writes.len(), ..CallHistoryStats::default() };
+    for CompletedKvCall { call, response } in &completed {
         match (call.request.is_read(), response.payload.is_change()) {
             (true, _) => summary.reads += 1,
             (false, true) => summary.changes += 1,
@@ -102,8 +102,10 @@ pub fn check(history: &[Call]) -> Result<HistorySummary, LinearizabilityError> {
         }
     }
     let writes: Vec<_> = indeterminate_writes.iter().map(|(operations, _)| *operations).collect();
-    let constraints =
-        ReadConstraints::from_history(completed.iter().map(|completed| (completed.call, completed.response)), &writes);
+    let constraints = InferredWriteConstraints::from_history(
+        completed.iter().map(|completed| (completed.call, completed.response)),
+        &writes,
+    );
     let indeterminate = indeterminate_writes.into_iter().map(|(operations, after_commit)| {
         let keys = operations.iter().map(|operation| operation.key().clone()).collect();
         IndeterminateWrite {
@@ -115,21 +117,22 @@ pub fn check(history: &[Call]) -> Result<HistorySummary, LinearizabilityError> {
         }
     });
     let indeterminate = indeterminate.collect();
-    let mut replay = Replay { constraints, completed, indeterminate, attempts: 0, nogoods: BTreeMap::new() };
-    match replay.replay_from(0, ReferenceStore::default()) {
+    let mut replay =
+        HistoryReplaySearch { constraints, completed, indeterminate, attempts: 0, nogoods: BTreeMap::new() };
+    match replay.replay_from(0, ReferenceKvStore::default()) {
         Ok(()) => {
             summary.unknown_applied = replay.indeterminate.iter().filter(|write| write.is_used).count();
             Ok(summary)
         }
-        Err(Conflict { error, .. }) if replay.attempts <= MAX_ATTEMPTS => Err(error),
-        Err(Conflict { error, .. }) => {
+        Err(LinearizationDeadEnd { error, .. }) if replay.attempts <= MAX_ATTEMPTS => Err(error),
+        Err(LinearizationDeadEnd { error, .. }) => {
             Err(LinearizabilityError(format!("undecided after {MAX_ATTEMPTS} attempts: {}", error.0)))
         }
     }
 }
 
 /// Checks that all reads at the same commit index see the same revision.
-fn check_one_revision_per_commit(completed: &[CompletedCall<'_>]) -> Result<(), LinearizabilityError> {
+fn check_one_revision_per_commit(completed: &[CompletedKvCall<'_>]) -> Result<(), LinearizabilityError> {
     for pair in completed.windows(2) {
         let [before, after] = [&pair[0], &pair[1]];
         let both_are_reads = before.call.request.is_read() && after.call.request.is_read();
@@ -147,13 +150,13 @@ fn check_one_revision_per_commit(completed: &[CompletedCall<'_>]) -> Result<(), 
 
 /// Checks that a call that started after another one finished is ordered after it. Returns the lower bound on each
 /// call's commit index.
-fn check_real_time_order(history: &[Call]) -> Result<Vec<u64>, LinearizabilityError> {
+fn check_real_time_order(history: &[RecordedKvCall]) -> Result<Vec<u64>, LinearizabilityError> {
     let mut by_end: Vec<_> = history.iter().filter(|call| call.end != NEVER).collect();
     by_end.sort_by_key(|call| call.end);
     let mut by_start: Vec<_> = (0..history.len()).collect();
     by_start.sort_by_key(|index| history[*index].start);
     let mut by_end = by_end.into_iter().peekable();
-    let mut latest: Option<(&Call, u64)> = None;
+    let mut latest: Option<(&RecordedKvCall, u64)> = None;
     let mut lower_bounds = vec![0; history.len()];
     for index in by_start {
         let call = &history[index];
@@ -176,10 +179,10 @@ fn check_real_time_order(history: &[Call]) -> Result<Vec<u64>, LinearizabilityEr
     Ok(lower_bounds)
 }
 
-impl Replay<'_> {
+impl HistoryReplaySearch<'_> {
     /// Replays the completed calls, starting at index `position`.
-    fn replay_from(&mut self, mut position: usize, mut model: ReferenceStore) -> Result<(), Conflict> {
-        while let Some(CompletedCall { call, response }) = self.completed.get(position) {
+    fn replay_from(&mut self, mut position: usize, mut model: ReferenceKvStore) -> Result<(), LinearizationDeadEnd> {
+        while let Some(CompletedKvCall { call, response }) = self.completed.get(position) {
             let revision_before = response.revision - u64::from(response.payload.is_change());
             if model.revision < revision_before {
                 return self.fill_gap(position, &model);
@@ -194,7 +197,7 @@ impl Replay<'_> {
                 };
                 let message =
                     format!("{call:?}: at this position the model returns {actual:?} at revision {}", model.revision);
-                return Err(Conflict { position, error: LinearizabilityError(message), keys });
+                return Err(LinearizationDeadEnd { position, error: LinearizabilityError(message), keys });
             }
             position += 1;
         }
@@ -207,12 +210,13 @@ impl Replay<'_> {
     /// never revisits a dead end whose state differs only in other keys. These techniques are conflict-directed
     /// backjumping (Prosser, "Hybrid Algorithms for the Constraint Satisfaction Problem", 1993) and nogood learning
     /// (Dechter, "Enhancement Schemes for Constraint Processing", 1990).
-    fn fill_gap(&mut self, position: usize, model: &ReferenceStore) -> Result<(), Conflict> {
-        let CompletedCall { call, response } = &self.completed[position];
+    fn fill_gap(&mut self, position: usize, model: &ReferenceKvStore) -> Result<(), LinearizationDeadEnd> {
+        let CompletedKvCall { call, response } = &self.completed[position];
         let commit = response.commit;
         let revision = model.revision + 1;
         let message = format!("{call:?}: no call in this history created the preceding revision {revision}");
-        let mut conflict = Conflict { position, error: LinearizabilityError(message), keys: BTreeSet::new() };
+        let mut conflict =
+            LinearizationDeadEnd { position, error: LinearizabilityError(message), keys: BTreeSet::new() };
         let mut nogoods = self.nogoods.get(&revision).into_iter().flatten();
         if let Some((keys, _)) = nogoods.find(|(keys, hashes)| hashes.contains(&self.hash_state(model, keys))) {
             conflict.keys.clone_from(keys);
@@ -222,7 +226,7 @@ impl Replay<'_> {
         // Key sets of conflicts that were independent of the candidate. Any other write that does not touch these keys
         // hits the same conflict.
         let mut independent_conflicts: Vec<BTreeSet<Bytes>> = Vec::new();
-        let mut failed_candidates: Vec<FailedCandidate> = Vec::new();
+        let mut failed_candidates: Vec<RejectedWriteCandidate> = Vec::new();
         for index in 0..self.indeterminate.len() {
             let IndeterminateWrite { operations, ref keys, after_commit, revision: known_revision, is_used } =
                 self.indeterminate[index];
@@ -238,7 +242,7 @@ impl Replay<'_> {
             let keys = keys.clone();
             if is_used {
                 // This write could have filled the gap if it had not been placed earlier.
-                failed_candidates.push(FailedCandidate { conflict_keys: keys.clone(), keys });
+                failed_candidates.push(RejectedWriteCandidate { conflict_keys: keys.clone(), keys });
                 continue;
             }
             tried.push(operations);
@@ -254,7 +258,8 @@ impl Replay<'_> {
             if candidate_conflict.keys.is_disjoint(&keys) {
                 independent_conflicts.push(candidate_conflict.keys);
             } else {
-                failed_candidates.push(FailedCandidate { conflict_keys: &candidate_conflict.keys | &keys, keys });
+                failed_candidates
+                    .push(RejectedWriteCandidate { conflict_keys: &candidate_conflict.keys | &keys, keys });
             }
             if candidate_conflict.position > conflict.position {
                 (conflict.position, conflict.error) = (candidate_conflict.position, candidate_conflict.error);
@@ -273,7 +278,12 @@ impl Replay<'_> {
     }
 
     /// Continues the replay, assuming that write `index` created the next revision.
-    fn try_candidate(&mut self, position: usize, model: &ReferenceStore, index: usize) -> Result<(), Conflict> {
+    fn try_candidate(
+        &mut self,
+        position: usize,
+        model: &ReferenceKvStore,
+        index: usize,
+    ) -> Result<(), LinearizationDeadEnd> {
         let IndeterminateWrite { operations, ref keys, .. } = self.indeterminate[index];
         let mut next = model.clone();
         let keys = if next.write(operations).is_err() || next.revision == model.revision {
@@ -285,11 +295,11 @@ impl Replay<'_> {
                 Some(key) => BTreeSet::from([key.clone()]),
             }
         };
-        Err(Conflict { position, error: LinearizabilityError(String::new()), keys })
+        Err(LinearizationDeadEnd { position, error: LinearizabilityError(String::new()), keys })
     }
 
     /// Hashes the state of `keys` and the set of already placed writes that touch them.
-    fn hash_state(&self, model: &ReferenceStore, keys: &BTreeSet<Bytes>) -> u64 {
+    fn hash_state(&self, model: &ReferenceKvStore, keys: &BTreeSet<Bytes>) -> u64 {
         let mut hasher = DefaultHasher::new();
         for key in keys {
             model.get(key).hash(&mut hasher);
@@ -304,10 +314,14 @@ impl Replay<'_> {
 }
 
 /// Returns the keys responsible for a mismatched response. For a read, one differing key is enough.
-fn find_conflict_keys(request: &KvRequest, actual: &ResponsePayload, expected: &ResponsePayload) -> BTreeSet<Bytes> {
+fn find_conflict_keys(
+    request: &KvRequest,
+    actual: &KvResponsePayload,
+    expected: &KvResponsePayload,
+) -> BTreeSet<Bytes> {
     match (request, actual, expected) {
         (KvRequest::Write(operations), ..) => operations.iter().map(|operation| operation.key().clone()).collect(),
-        (_, ResponsePayload::Found(actual), ResponsePayload::Found(expected)) => {
+        (_, KvResponsePayload::Found(actual), KvResponsePayload::Found(expected)) => {
             let first_missing_key = |left: &[(Bytes, _)], right: &[(Bytes, _)]| {
                 left.iter().find(|entry| !right.contains(entry)).map(|(key, _)| Bytes::clone(key))
             };

@@ -9,10 +9,10 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{Expectation, KvOperation};
+use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition};
 
-use super::model::ReferenceStore;
-use super::{Call, KvRequest, LinearizabilityError, NEVER, ResponsePayload, VersionedValue};
+use super::model::ReferenceKvStore;
+use super::{KvRequest, KvResponsePayload, LinearizabilityError, NEVER, RecordedKvCall, VersionedValue};
 
 /// Maximum number of calls in one partition of related keys.
 pub const MAX_CALLS: usize = 128;
@@ -21,12 +21,12 @@ pub const MAX_CALLS: usize = 128;
 const MAX_STATES: usize = 2_000_000;
 
 /// Checks a history with at most [`MAX_CALLS`] calls per partition of related keys.
-pub fn check(history: &[Call]) -> Result<(), LinearizabilityError> {
+pub fn check(history: &[RecordedKvCall]) -> Result<(), LinearizabilityError> {
     partition_by_key(history).into_iter().try_for_each(|partition| LinearizationSearch::new(partition).run())
 }
 
 /// Splits a history into partitions with disjoint key sets.
-fn partition_by_key(history: &[Call]) -> Vec<Vec<&Call>> {
+fn partition_by_key(history: &[RecordedKvCall]) -> Vec<Vec<&RecordedKvCall>> {
     let mut keys: Vec<&Bytes> = history.iter().flat_map(|call| keys_of(&call.request)).flatten().collect();
     keys.sort();
     keys.dedup();
@@ -41,7 +41,7 @@ fn partition_by_key(history: &[Call]) -> Vec<Vec<&Call>> {
             *partition = linked[0];
         }
     }
-    let mut partitions: BTreeMap<usize, Vec<&Call>> = BTreeMap::new();
+    let mut partitions: BTreeMap<usize, Vec<&RecordedKvCall>> = BTreeMap::new();
     for call in history {
         let first = match keys_of(&call.request) {
             Some(keys) => keys.first().map(|key| partition_of[*key]),
@@ -63,18 +63,18 @@ fn keys_of(request: &KvRequest) -> Option<Vec<&Bytes>> {
 }
 
 /// Store contents as (key, value, version) tuples.
-type StoreContents = Vec<(Bytes, Bytes, u64)>;
+type KvStoreContents = Vec<(Bytes, Bytes, u64)>;
 
 struct LinearizationSearch<'a> {
-    calls: Vec<&'a Call>,
+    calls: Vec<&'a RecordedKvCall>,
     /// Visited states: a bitset of linearized calls and the resulting store contents.
-    visited: HashSet<(u128, StoreContents)>,
+    visited: HashSet<(u128, KvStoreContents)>,
     /// The largest set of calls linearized so far, for the error message.
     best_prefix: u128,
 }
 
 impl<'a> LinearizationSearch<'a> {
-    fn new(calls: Vec<&'a Call>) -> Self {
+    fn new(calls: Vec<&'a RecordedKvCall>) -> Self {
         // A read without a response imposes no constraint.
         let mut calls: Vec<_> = calls
             .into_iter()
@@ -86,10 +86,10 @@ impl<'a> LinearizationSearch<'a> {
     }
 
     fn run(mut self) -> Result<(), LinearizabilityError> {
-        let has_response = |call: &&Call| call.response.is_some();
+        let has_response = |call: &&RecordedKvCall| call.response.is_some();
         let required: u128 =
             self.calls.iter().enumerate().filter(|(_, call)| has_response(call)).map(|(index, _)| 1 << index).sum();
-        let mut stack = vec![(0u128, ReferenceStore::default())];
+        let mut stack = vec![(0u128, ReferenceKvStore::default())];
         while let Some((linearized, store)) = stack.pop() {
             if linearized & required == required {
                 return Ok(());
@@ -138,15 +138,15 @@ impl<'a> LinearizationSearch<'a> {
 }
 
 /// Returns `true` if two responses are equal, ignoring revisions.
-fn eq_ignoring_revisions(left: &ResponsePayload, right: &ResponsePayload) -> bool {
-    let strip_revisions = |entries: &[(Bytes, VersionedValue)]| -> StoreContents {
+fn eq_ignoring_revisions(left: &KvResponsePayload, right: &KvResponsePayload) -> bool {
+    let strip_revisions = |entries: &[(Bytes, VersionedValue)]| -> KvStoreContents {
         entries.iter().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.version)).collect()
     };
     match (left, right) {
-        (ResponsePayload::Found(left), ResponsePayload::Found(right)) => {
+        (KvResponsePayload::Found(left), KvResponsePayload::Found(right)) => {
             strip_revisions(left) == strip_revisions(right)
         }
-        (ResponsePayload::Rejected(left), ResponsePayload::Rejected(right)) => {
+        (KvResponsePayload::Rejected(left), KvResponsePayload::Rejected(right)) => {
             without_revision(left) == without_revision(right)
         }
         (left, right) => left == right,
@@ -160,7 +160,8 @@ fn without_revision(reason: &str) -> &str {
 /// Returns `false` if the operations require a specific revision, which depends on the global order and cannot be
 /// checked by this search.
 pub fn is_searchable(operations: &[KvOperation]) -> bool {
-    let needs_revision =
-        |operation: &KvOperation| matches!(operation, KvOperation::Require { expect: Expectation::ModRevision(_), .. });
+    let needs_revision = |operation: &KvOperation| {
+        matches!(operation, KvOperation::Require { expect: KvPrecondition::ModRevision(_), .. })
+    };
     !operations.iter().any(needs_revision)
 }

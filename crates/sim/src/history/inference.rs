@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::KvOperation;
 
-use super::model::ReferenceStore;
-use super::{Call, KvRequest, KvResponse, ResponsePayload, VersionedValue};
+use super::model::ReferenceKvStore;
+use super::{KvRequest, KvResponse, KvResponsePayload, RecordedKvCall, VersionedValue};
 
 /// Returns the keys that these operations set.
 fn put_keys(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
@@ -34,7 +34,7 @@ struct KeyHistory {
     deletes: Vec<u64>,
 }
 
-pub struct ReadConstraints {
+pub struct InferredWriteConstraints {
     /// Revisions not created by any completed call.
     gaps: Vec<u64>,
     /// Maximum number of puts to one key within a single indeterminate write.
@@ -48,16 +48,16 @@ fn count_between(revisions: &[u64], after: u64, until: u64) -> usize {
     count_up_to(until).saturating_sub(count_up_to(after))
 }
 
-impl ReadConstraints {
+impl InferredWriteConstraints {
     /// Builds the constraints from the completed calls, in revision order, and the indeterminate writes.
     pub fn from_history<'a>(
-        completed: impl Iterator<Item = (&'a Call, &'a KvResponse)>,
+        completed: impl Iterator<Item = (&'a RecordedKvCall, &'a KvResponse)>,
         indeterminate: &[&[KvOperation]],
-    ) -> ReadConstraints {
+    ) -> InferredWriteConstraints {
         let count_puts = |operations, key| put_keys(operations).filter(|other| *other == key).count();
         let put_counts =
             indeterminate.iter().flat_map(|operations| put_keys(operations).map(|key| count_puts(operations, key)));
-        let mut constraints = ReadConstraints {
+        let mut constraints = InferredWriteConstraints {
             gaps: Vec::new(),
             max_puts_per_write: put_counts.max().unwrap_or(0),
             keys: BTreeMap::new(),
@@ -72,7 +72,7 @@ impl ReadConstraints {
                     put_keys(operations).for_each(|key| constraints.key_history_mut(key).puts.push(revision));
                     deleted_keys(operations).for_each(|key| constraints.key_history_mut(key).deletes.push(revision));
                 }
-                (request, ResponsePayload::Found(entries)) => {
+                (request, KvResponsePayload::Found(entries)) => {
                     if let KvRequest::Get(key) = request {
                         constraints.key_history_mut(key).reads.insert(revision, None);
                     }
@@ -86,8 +86,8 @@ impl ReadConstraints {
         constraints
     }
 
-    fn key_history_mut(&mut self, key_history_mut: &Bytes) -> &mut KeyHistory {
-        self.keys.entry(key_history_mut.clone()).or_default()
+    fn key_history_mut(&mut self, key: &Bytes) -> &mut KeyHistory {
+        self.keys.entry(key.clone()).or_default()
     }
 
     /// Returns the revision that an indeterminate write created, if a read returned a value that no other indeterminate
@@ -108,7 +108,7 @@ impl ReadConstraints {
     /// writes are applied before that read.
     pub fn find_unsatisfiable_key<'a>(
         &self,
-        model: &ReferenceStore,
+        model: &ReferenceKvStore,
         remaining: impl Iterator<Item = &'a [KvOperation]> + Clone,
     ) -> Option<&Bytes> {
         let since = model.revision;

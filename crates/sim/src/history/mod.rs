@@ -11,14 +11,14 @@ pub mod model;
 use std::fmt;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{KvOperation, KvResult, LedgerError};
+use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, LedgerError};
 
 /// The end time of a call that got no response.
 pub const NEVER: u64 = u64::MAX;
 
 /// One client call, from invocation to response. Times are in microseconds on a single clock.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct RecordedKvCall {
     pub client: usize,
     pub start: u64,
     pub end: u64,
@@ -47,12 +47,12 @@ impl KvRequest {
 pub struct KvResponse {
     pub commit: u64,
     pub revision: u64,
-    pub payload: ResponsePayload,
+    pub payload: KvResponsePayload,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum ResponsePayload {
-    Applied(Vec<KvResult>),
+pub enum KvResponsePayload {
+    Applied(Vec<KvOperationResult>),
     /// The write was rejected. Holds the display text of the [`LedgerError`].
     Rejected(String),
     /// The requested keys that exist, in key order.
@@ -68,21 +68,23 @@ pub struct VersionedValue {
     pub version: u64,
 }
 
-impl ResponsePayload {
+impl KvResponsePayload {
     /// Creates the payload for a write's outcome.
-    pub fn from_write(outcome: Result<Vec<KvResult>, LedgerError>) -> ResponsePayload {
-        outcome.map_or_else(|error| ResponsePayload::Rejected(error.to_string()), ResponsePayload::Applied)
+    pub fn from_write(outcome: Result<Vec<KvOperationResult>, LedgerError>) -> KvResponsePayload {
+        outcome.map_or_else(|error| KvResponsePayload::Rejected(error.to_string()), KvResponsePayload::Applied)
     }
 
     /// Creates the payload for a single-key read.
-    pub fn from_get(key: &Bytes, value: Option<VersionedValue>) -> ResponsePayload {
-        ResponsePayload::Found(value.map(|value| (key.clone(), value)).into_iter().collect())
+    pub fn from_get(key: &Bytes, value: Option<VersionedValue>) -> KvResponsePayload {
+        KvResponsePayload::Found(value.map(|value| (key.clone(), value)).into_iter().collect())
     }
 
     /// Returns `true` for a write that modified the store and therefore created a revision.
     pub fn is_change(&self) -> bool {
-        let ResponsePayload::Applied(results) = self else { return false };
-        results.iter().any(|result| !matches!(result, KvResult::AsExpected | KvResult::Deleted(false)))
+        let KvResponsePayload::Applied(results) = self else { return false };
+        results
+            .iter()
+            .any(|result| !matches!(result, KvOperationResult::AsExpected | KvOperationResult::Deleted(false)))
     }
 }
 

@@ -3,26 +3,26 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{Expectation, KvOperation, KvResult, LedgerError};
+use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition, LedgerError};
 
-use super::{KvRequest, ResponsePayload, VersionedValue};
+use super::{KvRequest, KvResponsePayload, VersionedValue};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReferenceStore {
+pub struct ReferenceKvStore {
     pub revision: u64,
     keys: BTreeMap<Bytes, VersionedValue>,
 }
 
-impl ReferenceStore {
+impl ReferenceKvStore {
     /// Executes a request, which may modify the store.
-    pub fn execute(&mut self, request: &KvRequest) -> ResponsePayload {
+    pub fn execute(&mut self, request: &KvRequest) -> KvResponsePayload {
         match request {
-            KvRequest::Write(operations) => ResponsePayload::from_write(self.write(operations)),
-            KvRequest::Get(key) => ResponsePayload::Found(
+            KvRequest::Write(operations) => KvResponsePayload::from_write(self.write(operations)),
+            KvRequest::Get(key) => KvResponsePayload::Found(
                 self.keys.get_key_value(key).map(|(key, entry)| (key.clone(), entry.clone())).into_iter().collect(),
             ),
             KvRequest::List => {
-                ResponsePayload::Found(self.keys.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect())
+                KvResponsePayload::Found(self.keys.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect())
             }
         }
     }
@@ -32,7 +32,7 @@ impl ReferenceStore {
     }
 
     /// Applies all operations atomically.
-    pub fn write(&mut self, operations: &[KvOperation]) -> Result<Vec<KvResult>, LedgerError> {
+    pub fn write(&mut self, operations: &[KvOperation]) -> Result<Vec<KvOperationResult>, LedgerError> {
         let backup = (operations.len() > 1).then(|| self.keys.clone());
         let mut results = Vec::with_capacity(operations.len());
         for operation in operations {
@@ -46,28 +46,34 @@ impl ReferenceStore {
                 }
             }
         }
-        self.revision += u64::from(ResponsePayload::Applied(results.clone()).is_change());
+        self.revision += u64::from(KvResponsePayload::Applied(results.clone()).is_change());
         Ok(results)
     }
 
-    fn apply_operation(&mut self, operation: &KvOperation) -> Result<KvResult, LedgerError> {
+    fn apply_operation(&mut self, operation: &KvOperation) -> Result<KvOperationResult, LedgerError> {
         let current = self.keys.get(operation.key());
         match operation {
             KvOperation::Put { key, value, expires_in_ms } => {
                 assert!(expires_in_ms.is_none(), "the model does not support expiry");
                 self.put(key, value.clone());
-                Ok(KvResult::Put)
+                Ok(KvOperationResult::Put)
             }
-            KvOperation::Delete { key } => Ok(KvResult::Deleted(self.keys.remove(key).is_some())),
+            KvOperation::Delete { key } => Ok(KvOperationResult::Deleted(self.keys.remove(key).is_some())),
             KvOperation::Require { expect, .. } => {
                 let is_met = match expect {
-                    Expectation::Absent => current.is_none(),
-                    Expectation::Present => current.is_some(),
-                    Expectation::ModRevision(revision) => current.is_some_and(|entry| entry.mod_revision == *revision),
-                    Expectation::Value(value) => current.is_some_and(|entry| entry.value == value),
+                    KvPrecondition::Absent => current.is_none(),
+                    KvPrecondition::Present => current.is_some(),
+                    KvPrecondition::ModRevision(revision) => {
+                        current.is_some_and(|entry| entry.mod_revision == *revision)
+                    }
+                    KvPrecondition::Value(value) => current.is_some_and(|entry| entry.value == value),
                 };
                 let mod_revision = current.map(|entry| entry.mod_revision);
-                if is_met { Ok(KvResult::AsExpected) } else { Err(LedgerError::NotAsExpected { mod_revision }) }
+                if is_met {
+                    Ok(KvOperationResult::AsExpected)
+                } else {
+                    Err(LedgerError::NotAsExpected { mod_revision })
+                }
             }
             KvOperation::Add { key, by, floor } => {
                 let value = match current {
@@ -82,7 +88,7 @@ impl ReferenceStore {
                     Some(floor) if sum < *floor => Err(LedgerError::BelowFloor { value, floor: *floor }),
                     _ => {
                         self.put(key, Bytes::from(sum.to_string()));
-                        Ok(KvResult::Sum(sum))
+                        Ok(KvOperationResult::Sum(sum))
                     }
                 }
             }

@@ -15,7 +15,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{AdminToken, read_certificates};
-use image_cloud_base::protocol::status::Leadership;
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::now;
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster};
 use rustix::process::{Pid, Signal, kill_process};
@@ -118,13 +118,13 @@ pub fn address(machine: u16) -> String {
     format!("10.77.0.{machine}")
 }
 
-/// Returns a machine's hostname, which resolves through `/etc/hosts` after [`NamespaceCluster::set_dns_records`].
+/// Returns a machine's hostname, which resolves through `/etc/hosts` after [`NetworkNamespaceCluster::set_dns_records`].
 pub fn hostname(machine: u16) -> String {
     format!("node-{machine}.example")
 }
 
 /// Three simulated machines, each running one node.
-pub struct NamespaceCluster {
+pub struct NetworkNamespaceCluster {
     home: tempfile::TempDir,
     /// Maps a machine to the host used for it in the configuration.
     host: fn(u16) -> String,
@@ -134,16 +134,21 @@ pub struct NamespaceCluster {
     nodes: BTreeMap<u16, Child>,
 }
 
-impl NamespaceCluster {
+impl NetworkNamespaceCluster {
     /// Creates machines with `delay` between them and starts a node on each. `extra_config` is appended to the configuration.
-    pub fn start(delay: Duration, binary: &Path, extra_config: &str) -> NamespaceCluster {
-        let mut cluster = NamespaceCluster::configure(delay, binary, extra_config, address);
+    pub fn start(delay: Duration, binary: &Path, extra_config: &str) -> NetworkNamespaceCluster {
+        let mut cluster = NetworkNamespaceCluster::configure(delay, binary, extra_config, address);
         NODES.into_iter().for_each(|node| cluster.spawn(node));
         cluster
     }
 
-    /// Like [`NamespaceCluster::start`], but does not start the nodes.
-    pub fn configure(delay: Duration, binary: &Path, extra_config: &str, host: fn(u16) -> String) -> NamespaceCluster {
+    /// Like [`NetworkNamespaceCluster::start`], but does not start the nodes.
+    pub fn configure(
+        delay: Duration,
+        binary: &Path,
+        extra_config: &str,
+        host: fn(u16) -> String,
+    ) -> NetworkNamespaceCluster {
         let home = tempfile::tempdir().unwrap();
         let router = set_up_network(delay, home.path());
         let mut config = format!("data = {:?}\n", home.path().join("data"));
@@ -151,7 +156,7 @@ impl NamespaceCluster {
             config += &format!("[[nodes]]\nid = {node}\nhttp = \"{}:8001\"\n", host(node));
         }
         fs::write(home.path().join("cluster.toml"), config + extra_config).unwrap();
-        let cluster = NamespaceCluster { home, host, binary: binary.to_owned(), router, nodes: BTreeMap::new() };
+        let cluster = NetworkNamespaceCluster { home, host, binary: binary.to_owned(), router, nodes: BTreeMap::new() };
         let mut init = Command::new(binary);
         init.args(["init", "--out"]).arg(cluster.path("secrets"));
         run_checked(init.arg("--config").arg(cluster.path("cluster.toml")));
@@ -287,7 +292,7 @@ impl NamespaceCluster {
     }
 
     /// Waits until all three nodes are Active and agree on the coordinator.
-    pub async fn wait_until_stable(&self) -> Leadership {
+    pub async fn wait_until_stable(&self) -> ElectedCoordinator {
         wait_for("all nodes are active", async || {
             let status: Value =
                 serde_json::from_slice(&self.run_client(&NODES, &["status", "-o", "json"]).stdout).ok()?;
@@ -336,7 +341,7 @@ fn set_up_network(delay: Duration, directory: &Path) -> Child {
     router
 }
 
-impl Drop for NamespaceCluster {
+impl Drop for NetworkNamespaceCluster {
     fn drop(&mut self) {
         for child in self.nodes.values_mut().chain([&mut self.router]) {
             let _ = child.kill();

@@ -7,16 +7,16 @@ use std::path::PathBuf;
 use crate::nemesis::packets;
 use crate::{TestCluster, interposer};
 
-pub struct NodeClocks {
+pub struct SkewedNodeClocks {
     directory: PathBuf,
 }
 
-impl NodeClocks {
-    /// Creates a controller for the clocks of nodes started with [`NodeClocks::spawn`].
-    pub fn new(cluster: &TestCluster) -> NodeClocks {
+impl SkewedNodeClocks {
+    /// Creates a controller for the clocks of nodes started with [`SkewedNodeClocks::spawn`].
+    pub fn new(cluster: &TestCluster) -> SkewedNodeClocks {
         let directory = cluster.directory().join("clocks");
         fs::create_dir_all(&directory).unwrap();
-        NodeClocks { directory }
+        SkewedNodeClocks { directory }
     }
 
     /// Starts a node with an adjustable clock. The offset persists across restarts.

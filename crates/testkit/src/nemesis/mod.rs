@@ -13,8 +13,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::network_faults::LinkFault;
-use image_cloud_base::protocol::state_sync::FailCommand;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::time::now;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{TestCluster, wait_for};
-use clocks::NodeClocks;
+use clocks::SkewedNodeClocks;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NemesisFault {
@@ -80,7 +80,7 @@ const SKEW_BEHIND_SECS: Range<i64> = 60..20 * SECS_PER_HOUR;
 pub struct Nemesis {
     rng: SmallRng,
     http: reqwest::Client,
-    clocks: NodeClocks,
+    clocks: SkewedNodeClocks,
     /// Faults remaining in the current round.
     pending_faults: Vec<NemesisFault>,
     /// Number of times each fault was injected.
@@ -90,7 +90,7 @@ pub struct Nemesis {
 /// Starts a cluster whose clocks the nemesis can control.
 pub fn start_cluster(nodes: u16) -> TestCluster {
     let mut cluster = TestCluster::configure(nodes, "");
-    let clocks = NodeClocks::new(&cluster);
+    let clocks = SkewedNodeClocks::new(&cluster);
     (1..=nodes).for_each(|node| clocks.spawn(&mut cluster, node));
     cluster
 }
@@ -102,7 +102,7 @@ impl Nemesis {
         let token = format!("Bearer {}", cluster.admin_token().secret());
         let headers = [(reqwest::header::AUTHORIZATION, token.parse().unwrap())].into_iter().collect();
         let http = reqwest::Client::builder().timeout(Duration::from_secs(1)).default_headers(headers).build().unwrap();
-        let (rng, clocks) = (SmallRng::seed_from_u64(seed), NodeClocks::new(cluster));
+        let (rng, clocks) = (SmallRng::seed_from_u64(seed), SkewedNodeClocks::new(cluster));
         Nemesis { rng, http, clocks, pending_faults: Vec::new(), fault_counts: BTreeMap::new() }
     }
 
@@ -132,7 +132,7 @@ impl Nemesis {
             }
             NemesisFault::Fail => {
                 let duration = self.random_duration(50..700);
-                let command = json!(FailCommand { duration_ms: duration.as_millis() as u64 });
+                let command = json!(SimulateFailureRequest { duration_ms: duration.as_millis() as u64 });
                 post(&self.http, cluster.url(victim) + route::FAIL, &command).await;
                 tokio::time::sleep(duration).await;
             }
@@ -143,13 +143,13 @@ impl Nemesis {
                 let minority: Vec<u16> =
                     std::iter::once(victim).chain(others[..minority_size - 1].iter().copied()).collect();
                 let majority = &others[minority_size - 1..];
-                let cut = |peer| LinkFault { cut_in: true, cut_out: true, ..LinkFault::none(peer) };
+                let cut = |peer| NetworkLinkFault { cut_in: true, cut_out: true, ..NetworkLinkFault::none(peer) };
                 let faults = minority.iter().map(|node| (*node, link_faults(majority, cut))).collect();
                 self.apply_link_faults(cluster, faults, 100..900).await;
             }
             NemesisFault::Delay => {
                 let delay_ms = self.rng.random_range(20..=100);
-                let delayed = |peer| LinkFault { delay_ms, ..LinkFault::none(peer) };
+                let delayed = |peer| NetworkLinkFault { delay_ms, ..NetworkLinkFault::none(peer) };
                 let nodes = cluster.running();
                 let peers = |node| nodes.iter().copied().filter(|peer| *peer != node).collect::<Vec<_>>();
                 let faults = nodes.iter().map(|node| (*node, link_faults(&peers(*node), delayed))).collect();
@@ -182,7 +182,7 @@ impl Nemesis {
     /// Drops either the victim's inbound or its outbound messages.
     async fn cut_one_way(&mut self, cluster: &TestCluster, victim: u16, others: &[u16], millis: Range<u64>) {
         let is_inbound = self.rng.random_bool(0.5);
-        let cut = |peer| LinkFault { cut_in: is_inbound, cut_out: !is_inbound, ..LinkFault::none(peer) };
+        let cut = |peer| NetworkLinkFault { cut_in: is_inbound, cut_out: !is_inbound, ..NetworkLinkFault::none(peer) };
         self.apply_link_faults(cluster, BTreeMap::from([(victim, link_faults(others, cut))]), millis).await;
     }
 
@@ -190,7 +190,7 @@ impl Nemesis {
     async fn apply_link_faults(
         &mut self,
         cluster: &TestCluster,
-        faults: BTreeMap<u16, Vec<LinkFault>>,
+        faults: BTreeMap<u16, Vec<NetworkLinkFault>>,
         millis: Range<u64>,
     ) {
         for (node, links) in &faults {
@@ -286,7 +286,7 @@ impl Nemesis {
 }
 
 /// Builds a link fault for each peer.
-fn link_faults(peers: &[u16], fault: impl Fn(NodeId) -> LinkFault) -> Vec<LinkFault> {
+fn link_faults(peers: &[u16], fault: impl Fn(NodeId) -> NetworkLinkFault) -> Vec<NetworkLinkFault> {
     peers.iter().map(|peer| fault(NodeId(*peer))).collect()
 }
 

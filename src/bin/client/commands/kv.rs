@@ -4,25 +4,29 @@ use std::io::Read;
 use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::kv::{Batch, BatchOperation, KvItem, MAX_VALUE_BYTES, WriteResponse, text_or_base64};
-use image_cloud_base::protocol::ledger::KvResult;
+use image_cloud_base::protocol::kv::{
+    KvAtomicBatch, KvBatchOperation, KvItem, KvWriteResponse, MAX_VALUE_BYTES, text_or_base64,
+};
+use image_cloud_base::protocol::ledger::KvOperationResult;
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::{Cluster, Consistency};
+use image_cloud_client::{Cluster, ReadConsistency};
 use serde::Serialize;
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Format, date, json_line, new_table, print_bytes, print_line, print_table, print_values};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::{
+    OutputFormat, date, json_line, new_table, print_bytes, print_line, print_table, print_values,
+};
+use crate::support::target::ClusterConnectionArguments;
 
 /// Keys per request of `client list`.
 const PAGE_SIZE: usize = 1000;
 
 /// Arguments shared by all writes.
 #[derive(Clone, Debug, clap::Args)]
-pub struct WriteArguments {
+pub struct KvWriteArguments {
     /// Request ID (32 hex digits). Retries with the same ID within a minute are applied only once [default: a new ID]
     #[arg(long, value_name = "ID")]
     pub request_id: Option<RequestId>,
@@ -34,12 +38,12 @@ pub struct WriteArguments {
     pub timeout: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 /// Arguments shared by all reads.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ReadArguments {
+pub struct KvReadArguments {
     /// Read from any node's local state, which may be out of date
     #[arg(long)]
     pub stale: bool,
@@ -51,12 +55,12 @@ pub struct ReadArguments {
     pub timeout: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-impl ReadArguments {
-    fn consistency(&self) -> Consistency {
-        if self.stale { Consistency::Stale } else { Consistency::Linearizable }
+impl KvReadArguments {
+    fn consistency(&self) -> ReadConsistency {
+        if self.stale { ReadConsistency::Stale } else { ReadConsistency::Linearizable }
     }
 }
 
@@ -66,7 +70,7 @@ impl ReadArguments {
      write\n  client set session/7 alice --expires 30s\n  client set photo - < cat.jpg       Read the value from \
      stdin\n  client set lock me --if-absent     Exit with code 1 if the key exists"
 )]
-pub struct SetArguments {
+pub struct KvSetArguments {
     /// Key to set
     pub key: String,
     /// Value, or - for stdin
@@ -79,7 +83,7 @@ pub struct SetArguments {
     #[arg(long)]
     pub if_absent: bool,
     #[command(flatten)]
-    pub write: WriteArguments,
+    pub write: KvWriteArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -87,23 +91,23 @@ pub struct SetArguments {
     before_help = "Examples:\n  client get color\n  client get photo --raw > cat.jpg\n  client get color --stale -o json\n\nExits \
      with code 3 if the key does not exist."
 )]
-pub struct GetArguments {
+pub struct KvGetArguments {
     /// Key to read
     pub key: String,
     /// Write the raw value with no trailing newline
     #[arg(long, conflicts_with = "output")]
     pub raw: bool,
     #[command(flatten)]
-    pub read: ReadArguments,
+    pub read: KvReadArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "Examples:\n  client delete color\n\nExits with code 3 if the key does not exist.")]
-pub struct DeleteArguments {
+pub struct KvDeleteArguments {
     /// Key to delete
     pub key: String,
     #[command(flatten)]
-    pub write: WriteArguments,
+    pub write: KvWriteArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -111,12 +115,12 @@ pub struct DeleteArguments {
     before_help = "Examples:\n  client list\n  client list session/ -o json\n\nThe store's clock pauses while there is no \
      coordinator, which delays EXPIRES. JSON timestamps are Unix time in milliseconds."
 )]
-pub struct ListArguments {
+pub struct KvListArguments {
     /// Key prefix to filter by
     #[arg(default_value = "")]
     pub prefix: String,
     #[command(flatten)]
-    pub read: ReadArguments,
+    pub read: KvReadArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -124,7 +128,7 @@ pub struct ListArguments {
     before_help = "Examples:\n  client cas color blue red           Set to red if the value is blue\n  client cas color --revision \
      7 red   Set to red if last modified in revision 7\n\nExits with code 1 if the comparison fails."
 )]
-pub struct CasArguments {
+pub struct KvCasArguments {
     /// Key to update
     pub key: String,
     /// Expected value (with --revision: the new value)
@@ -137,7 +141,7 @@ pub struct CasArguments {
     #[arg(long, value_name = "REVISION")]
     pub revision: Option<u64>,
     #[command(flatten)]
-    pub write: WriteArguments,
+    pub write: KvWriteArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -145,7 +149,7 @@ pub struct CasArguments {
     before_help = "Examples:\n  client incr visits                 Add 1 (a missing key counts as 0)\n  client incr views -1 \
      --floor 0     Subtract 1, or exit with code 1 if below 0"
 )]
-pub struct IncrArguments {
+pub struct KvIncrementArguments {
     /// Key to update
     pub key: String,
     /// Amount to add
@@ -155,7 +159,7 @@ pub struct IncrArguments {
     #[arg(long, allow_negative_numbers = true, value_parser = parse_integer)]
     pub floor: Option<i64>,
     #[command(flatten)]
-    pub write: WriteArguments,
+    pub write: KvWriteArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -165,7 +169,7 @@ pub struct IncrArguments {
      last 7,000 changes. Requesting an older revision exits with code 1. If a node fails, the watch resumes on \
      another node."
 )]
-pub struct WatchArguments {
+pub struct KvWatchArguments {
     /// Key prefix to filter by
     #[arg(default_value = "")]
     pub prefix: String,
@@ -174,17 +178,17 @@ pub struct WatchArguments {
     pub after: Option<u64>,
     /// Output format (JSON prints one change per line)
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-pub async fn watch(arguments: &WatchArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn watch(arguments: &KvWatchArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let mut watch = target.open(None)?.watch(&arguments.prefix, arguments.after);
     loop {
         let change = watch.next().await?;
         print_line(&match (arguments.output, &change.item) {
-            (Format::Json, _) => json_line(&change)?,
-            (Format::Table, None) => format!("{:>8}  gone  {}", change.revision, change.key),
-            (Format::Table, Some(item)) => {
+            (OutputFormat::Json, _) => json_line(&change)?,
+            (OutputFormat::Table, None) => format!("{:>8}  gone  {}", change.revision, change.key),
+            (OutputFormat::Table, Some(item)) => {
                 format!("{:>8}  set   {} = {}", change.revision, change.key, display_value(item))
             }
         })?;
@@ -202,37 +206,37 @@ fn parse_integer(text: &str) -> Result<i64, String> {
     integer_parser(i64::MIN..=i64::MAX)(text)
 }
 
-pub async fn set(arguments: SetArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let SetArguments { key, value, expires, if_absent, write } = arguments;
+pub async fn set(arguments: KvSetArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let KvSetArguments { key, value, expires, if_absent, write } = arguments;
     let (value, value_base64) = if value == "-" { read_stdin()? } else { (Some(value), None) };
     let expires_in_ms = expires.map(|ttl| ttl.as_millis() as u64);
     let mut operations = Vec::new();
     if if_absent {
-        operations.push(BatchOperation::Require {
+        operations.push(KvBatchOperation::Require {
             key: key.clone(),
             present: Some(false),
             mod_revision: None,
             value: None,
         });
     }
-    operations.push(BatchOperation::Put { key, value, value_base64, expires_in_ms });
+    operations.push(KvBatchOperation::Put { key, value, value_base64, expires_in_ms });
     let response = send(operations, &write, target).await?;
     print_write_result(&response, &write, "set")
 }
 
-pub async fn get(arguments: GetArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let GetArguments { key, raw, read } = arguments;
+pub async fn get(arguments: KvGetArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let KvGetArguments { key, raw, read } = arguments;
     let cluster = connect(read.node, target, read.timeout).await?;
     let value = cluster.get_key(&key, read.consistency()).await?;
     report_coordinator(read.node, &cluster).await;
     let Some(value) = value else {
-        return Err(CommandError::new(Exit::NotFound, format!("key {key:?} not found")));
+        return Err(CommandError::new(CliExitCode::NotFound, format!("key {key:?} not found")));
     };
     if raw {
         return print_bytes(&value.bytes);
     }
-    if read.output == Format::Json {
-        let entry = image_cloud_base::protocol::ledger::KeyValue {
+    if read.output == OutputFormat::Json {
+        let entry = image_cloud_base::protocol::ledger::VersionedKeyValue {
             key: key.into(),
             value: value.bytes,
             create_revision: value.create_revision,
@@ -240,29 +244,29 @@ pub async fn get(arguments: GetArguments, target: &TargetArguments) -> Result<()
             version: value.version,
             expires: value.expires,
         };
-        return print_line(&json_line(&GetResult { item: KvItem::from(entry), commit: value.commit })?);
+        return print_line(&json_line(&KvGetResult { item: KvItem::from(entry), commit: value.commit })?);
     }
     print_bytes(&[&value.bytes[..], b"\n"].concat())
 }
 
 #[derive(Serialize)]
-struct GetResult {
+struct KvGetResult {
     #[serde(flatten)]
     item: KvItem,
     commit: u64,
 }
 
-pub async fn delete(arguments: DeleteArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let DeleteArguments { key, write } = arguments;
-    let response = send(vec![BatchOperation::Delete { key: key.clone() }], &write, target).await?;
-    if response.results.first() == Some(&KvResult::Deleted(false)) {
-        return Err(CommandError::new(Exit::NotFound, format!("key {key:?} not found")));
+pub async fn delete(arguments: KvDeleteArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let KvDeleteArguments { key, write } = arguments;
+    let response = send(vec![KvBatchOperation::Delete { key: key.clone() }], &write, target).await?;
+    if response.results.first() == Some(&KvOperationResult::Deleted(false)) {
+        return Err(CommandError::new(CliExitCode::NotFound, format!("key {key:?} not found")));
     }
     print_write_result(&response, &write, "deleted")
 }
 
-pub async fn list(arguments: ListArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let ListArguments { prefix, read } = arguments;
+pub async fn list(arguments: KvListArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let KvListArguments { prefix, read } = arguments;
     let cluster = connect(read.node, target, read.timeout).await?;
     let mut items: Vec<KvItem> = Vec::new();
     loop {
@@ -274,7 +278,7 @@ pub async fn list(arguments: ListArguments, target: &TargetArguments) -> Result<
         }
     }
     report_coordinator(read.node, &cluster).await;
-    if read.output == Format::Json {
+    if read.output == OutputFormat::Json {
         return print_line(&json_line(&items)?);
     }
     let table = |_| {
@@ -292,8 +296,8 @@ pub async fn list(arguments: ListArguments, target: &TargetArguments) -> Result<
     print_table(table, &[version, revision])
 }
 
-pub async fn cas(arguments: CasArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let CasArguments { key, expected, new, revision, write } = arguments;
+pub async fn cas(arguments: KvCasArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let KvCasArguments { key, expected, new, revision, write } = arguments;
     let (expected, new) = match new {
         Some(new) => (Some(expected), Some(new)),
         None => (None, Some(expected)),
@@ -301,11 +305,11 @@ pub async fn cas(arguments: CasArguments, target: &TargetArguments) -> Result<()
     if expected.is_some() == revision.is_some() {
         let message = "invalid arguments for cas; hint: pass the expected value and the new value, or --revision and the new \
              value";
-        return Err(CommandError::new(Exit::Usage, message));
+        return Err(CommandError::new(CliExitCode::Usage, message));
     }
     let operations = vec![
-        BatchOperation::Require { key: key.clone(), present: None, mod_revision: revision, value: expected.clone() },
-        BatchOperation::Put { key: key.clone(), value: new, value_base64: None, expires_in_ms: None },
+        KvBatchOperation::Require { key: key.clone(), present: None, mod_revision: revision, value: expected.clone() },
+        KvBatchOperation::Put { key: key.clone(), value: new, value_base64: None, expires_in_ms: None },
     ];
     let response = match send(operations, &write, target).await {
         Err(error) => {
@@ -317,9 +321,9 @@ pub async fn cas(arguments: CasArguments, target: &TargetArguments) -> Result<()
     print_write_result(&response, &write, "swapped")
 }
 
-pub async fn incr(arguments: IncrArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let IncrArguments { key, by, floor, write } = arguments;
-    let response = match send(vec![BatchOperation::Add { key: key.clone(), by, floor }], &write, target).await {
+pub async fn incr(arguments: KvIncrementArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let KvIncrementArguments { key, by, floor, write } = arguments;
+    let response = match send(vec![KvBatchOperation::Add { key: key.clone(), by, floor }], &write, target).await {
         Err(error) => {
             let would_match = |value: &str| value.parse::<i64>().is_ok();
             return Err(explain_invisible_characters(error, &key, would_match, &write, target).await);
@@ -327,7 +331,7 @@ pub async fn incr(arguments: IncrArguments, target: &TargetArguments) -> Result<
         Ok(response) => response,
     };
     match (write.output, response.results.first()) {
-        (Format::Table, Some(KvResult::Sum(sum))) => print_line(&sum.to_string()),
+        (OutputFormat::Table, Some(KvOperationResult::Sum(sum))) => print_line(&sum.to_string()),
         _ => print_values(&response, write.output),
     }
 }
@@ -338,13 +342,13 @@ async fn explain_invisible_characters(
     mut error: CommandError,
     key: &str,
     would_match: impl Fn(&str) -> bool,
-    write: &WriteArguments,
-    target: &TargetArguments,
+    write: &KvWriteArguments,
+    target: &ClusterConnectionArguments,
 ) -> CommandError {
     let is_conflict = error.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::Conflict);
     if is_conflict
         && let Ok(cluster) = target.open(Some(write.timeout))
-        && let Ok(Some(value)) = cluster.get_key(key, Consistency::Linearizable).await
+        && let Ok(Some(value)) = cluster.get_key(key, ReadConsistency::Linearizable).await
         && let Ok(value) = std::str::from_utf8(&value.bytes)
         && let trimmed = value.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
         && trimmed != value
@@ -361,13 +365,13 @@ async fn explain_invisible_characters(
 }
 
 async fn send(
-    operations: Vec<BatchOperation>,
-    write: &WriteArguments,
-    target: &TargetArguments,
-) -> Result<WriteResponse, CommandError> {
+    operations: Vec<KvBatchOperation>,
+    write: &KvWriteArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<KvWriteResponse, CommandError> {
     let cluster = connect(write.node, target, write.timeout).await?;
     let id = write.request_id.unwrap_or_else(new_request_id);
-    let response = cluster.write(id, &Batch { operations }).await.map_err(|error| {
+    let response = cluster.write(id, &KvAtomicBatch { operations }).await.map_err(|error| {
         let is_outcome_unknown = error.problem_code() == Some(ProblemCode::OutcomeUnknown);
         let error = CommandError::from(error);
         if is_outcome_unknown { error.with_unknown_outcome(id) } else { error }
@@ -377,7 +381,11 @@ async fn send(
 }
 
 /// Creates a cluster client, restricted to `node` if one is given.
-async fn connect(node: Option<NodeId>, target: &TargetArguments, timeout: Duration) -> Result<Cluster, CommandError> {
+async fn connect(
+    node: Option<NodeId>,
+    target: &ClusterConnectionArguments,
+    timeout: Duration,
+) -> Result<Cluster, CommandError> {
     let cluster = target.open(Some(timeout))?;
     match node {
         None => Ok(cluster),
@@ -395,8 +403,8 @@ async fn report_coordinator(node: Option<NodeId>, cluster: &Cluster) {
     }
 }
 
-fn print_write_result(response: &WriteResponse, write: &WriteArguments, verb: &str) -> Result<(), CommandError> {
-    if write.output == Format::Json {
+fn print_write_result(response: &KvWriteResponse, write: &KvWriteArguments, verb: &str) -> Result<(), CommandError> {
+    if write.output == OutputFormat::Json {
         return print_line(&json_line(response)?);
     }
     eprintln!("{verb} in revision {}, commit {}", response.revision, response.commit);
@@ -412,7 +420,7 @@ fn read_stdin() -> Result<(Option<String>, Option<String>), CommandError> {
     })?;
     if bytes.len() as u64 == limit {
         let message = format!("the value exceeds the maximum size of {MAX_VALUE_BYTES} bytes");
-        return Err(CommandError::new(Exit::Failure, message));
+        return Err(CommandError::new(CliExitCode::Failure, message));
     }
     Ok(text_or_base64(&bytes))
 }

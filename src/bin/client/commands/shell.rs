@@ -1,6 +1,6 @@
 //! The arguments of `client shell`. The shell runs the other commands, so it lives above them, in [`crate::shell`].
 
-use crate::support::identity::UserArguments;
+use crate::support::identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -9,7 +9,7 @@ use crate::support::identity::UserArguments;
      `client`. Tab completes, Ctrl-C cancels the running command, and Ctrl-D exits. With piped input, each line is a \
      command, and the exit code is that of the last failed command."
 )]
-pub struct Arguments {
+pub struct ShellArguments {
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
 }

@@ -15,10 +15,10 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::completion::ShellCompleter;
-use super::{Arguments, LineOutcome, Shell};
-use crate::support::exit::{CommandError, Exit};
-use crate::support::keystore::StoreArguments;
-use crate::support::target::TargetArguments;
+use super::{InteractiveShell, ShellArguments, ShellLineOutcome};
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::keystore::KeyStorePathArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 const MAX_HISTORY_LINES: usize = 1000;
 
@@ -29,8 +29,11 @@ const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the interactive read-eval loop.
-pub async fn run_interactive(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let shell = Shell::new(arguments, target);
+pub async fn run_interactive(
+    arguments: &ShellArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
+    let shell = InteractiveShell::new(arguments, target);
     // Once a command installs a SIGTERM handler, the default action is gone, so the shell must handle the signal
     // itself.
     tokio::spawn(exit_on_sigterm(crate::support::signals::listen_for_signal(SignalKind::terminate())?));
@@ -59,9 +62,9 @@ pub async fn run_interactive(arguments: &Arguments, target: &TargetArguments) ->
         // Pasted text may have several lines.
         for line in input.lines() {
             match run_until_interrupted(&shell, line).await? {
-                LineOutcome::Quit => return Ok(()),
-                LineOutcome::Failed(Exit::Interrupted) => break,
-                LineOutcome::Done | LineOutcome::Failed(_) => {}
+                ShellLineOutcome::Quit => return Ok(()),
+                ShellLineOutcome::Failed(CliExitCode::Interrupted) => break,
+                ShellLineOutcome::Done | ShellLineOutcome::Failed(_) => {}
             }
         }
         // The command may have changed the leader, so refresh the prompt.
@@ -72,11 +75,11 @@ pub async fn run_interactive(arguments: &Arguments, target: &TargetArguments) ->
 }
 
 fn terminal_error(error: ReadlineError) -> CommandError {
-    CommandError::new(Exit::Failure, format!("cannot read from the terminal: {error}"))
+    CommandError::new(CliExitCode::Failure, format!("cannot read from the terminal: {error}"))
 }
 
 /// Keeps the leader shown in the prompt up to date, even while a command is running.
-async fn watch_leader(target: TargetArguments, prompt: watch::Sender<String>, poll_now: Arc<Notify>) {
+async fn watch_leader(target: ClusterConnectionArguments, prompt: watch::Sender<String>, poll_now: Arc<Notify>) {
     let pause = async || {
         let _ = timeout(LEADER_POLL_INTERVAL, poll_now.notified()).await;
     };
@@ -101,7 +104,7 @@ async fn watch_leader(target: TargetArguments, prompt: watch::Sender<String>, po
 }
 
 /// Runs a line until it completes or the user presses Ctrl-C.
-async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<LineOutcome, CommandError> {
+async fn run_until_interrupted(shell: &InteractiveShell, line: &str) -> Result<ShellLineOutcome, CommandError> {
     let mut interrupt = crate::support::signals::listen_for_signal(SignalKind::interrupt())?;
     let watchdog =
         tokio::spawn(exit_on_second_interrupt(crate::support::signals::listen_for_signal(SignalKind::interrupt())?));
@@ -117,7 +120,7 @@ async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<LineOutcome,
                 let _ = timeout(crate::support::signals::SERVE_EXIT_TIMEOUT, running).await;
                 crate::support::signals::IS_SERVING.store(false, Ordering::Relaxed);
             }
-            LineOutcome::Failed(Exit::Interrupted)
+            ShellLineOutcome::Failed(CliExitCode::Interrupted)
         }
     };
     watchdog.abort();
@@ -131,7 +134,7 @@ async fn exit_on_sigterm(mut terminate: Signal) {
     while crate::support::signals::IS_SERVING.load(Ordering::Relaxed) && now() < deadline {
         sleep(LEADER_LOOKUP_TIMEOUT).await;
     }
-    std::process::exit(Exit::Terminated as i32);
+    std::process::exit(CliExitCode::Terminated as i32);
 }
 
 /// Exits on the second Ctrl-C. A command that is computing or reading stdin cannot handle the first one until it
@@ -141,7 +144,7 @@ async fn exit_on_second_interrupt(mut interrupt: Signal) {
     sleep(crate::support::signals::EXIT_TIMEOUT).await;
     eprintln!("client: waiting for the command to stop; press Ctrl-C again to exit the shell");
     interrupt.recv().await;
-    std::process::exit(Exit::Interrupted as i32);
+    std::process::exit(CliExitCode::Interrupted as i32);
 }
 
 fn new_editor() -> rustyline::Result<Editor<ShellCompleter, FileHistory>> {
@@ -152,7 +155,7 @@ fn new_editor() -> rustyline::Result<Editor<ShellCompleter, FileHistory>> {
 }
 
 /// Loads the shell history and returns its path in the key directory, or `None` if that directory is unavailable.
-fn load_history(editor: &mut Editor<ShellCompleter, FileHistory>, store: &StoreArguments) -> Option<PathBuf> {
+fn load_history(editor: &mut Editor<ShellCompleter, FileHistory>, store: &KeyStorePathArguments) -> Option<PathBuf> {
     // Creates the directory with owner-only permissions.
     store.open().ok()?;
     let path = store.directory().ok()?.join("history");

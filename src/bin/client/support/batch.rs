@@ -8,8 +8,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Format, json_line, print_line, print_values};
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, json_line, print_line, print_values};
 
 /// Enough to keep a cluster busy while bounding memory use.
 const MAX_CONCURRENT_IMAGES: usize = 4;
@@ -89,7 +89,7 @@ impl<R> BatchOutcome<R> {
             return Ok(());
         };
         let has_common_exit_code = succeeded == 0 && self.failures.iter().all(|error| error.exit == first.exit);
-        let exit = if has_common_exit_code { first.exit } else { Exit::Failure };
+        let exit = if has_common_exit_code { first.exit } else { CliExitCode::Failure };
         let messages: Vec<&str> = self.failures.iter().filter_map(|error| error.message.as_deref()).collect();
         let text = format!("{verb} {succeeded} of {total} {noun}; failed:\n  {}", messages.join("\n  "));
         Err(CommandError::new(exit, text))
@@ -147,16 +147,16 @@ impl<A: Serialize> BatchOutcome<(&Path, A)> {
 pub async fn run_and_print<'a, A: Serialize>(
     paths: &'a [PathBuf],
     verb: &str,
-    format: Format,
+    format: OutputFormat,
     work: impl AsyncFn(&'a Path) -> Result<(A, String), CommandError>,
 ) -> Result<(), CommandError> {
     let on_result = |(path, (_, line)): &(&Path, (A, String))| match paths {
-        _ if format == Format::Json => {}
+        _ if format == OutputFormat::Json => {}
         [_] => eprintln!("{line}"),
         _ => eprintln!("{}: {line}", path.display()),
     };
     let outcome = run_per_image(paths, work, on_result).await.map(|(value, _)| value);
-    if format == Format::Json { outcome.print_json(verb) } else { outcome.summarize(verb, "images") }
+    if format == OutputFormat::Json { outcome.print_json(verb) } else { outcome.summarize(verb, "images") }
 }
 
 /// Calls `work` for each image and prints each result as a table or a line of JSON.
@@ -166,11 +166,11 @@ pub async fn run_and_print<'a, A: Serialize>(
 pub async fn run_and_print_values<'a, A: Serialize>(
     paths: &'a [PathBuf],
     verb: &str,
-    format: Format,
+    format: OutputFormat,
     work: impl AsyncFn(&'a Path) -> Result<A, CommandError>,
 ) -> Result<(), CommandError> {
     let outcome = run_per_image(paths, work, |_| ()).await;
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         return outcome.print_json(verb);
     }
     for (path, values) in &outcome.results {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::time::sleep;
 
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 
 /// Interval for polling stdin.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// states `consequence` and suggests `--yes`.
 pub async fn confirm(consequence: &str, prompt: &str) -> Result<(), CommandError> {
     if !stdin().is_terminal() {
-        return Err(CommandError::new(Exit::Failure, format!("{consequence}; hint: pass --yes to confirm")));
+        return Err(CommandError::new(CliExitCode::Failure, format!("{consequence}; hint: pass --yes to confirm")));
     }
     eprint!("{consequence}. {prompt} [y/N] ");
     // Poll before reading: Ctrl-C can interrupt the sleep, but not a blocking read.
@@ -28,6 +28,6 @@ pub async fn confirm(consequence: &str, prompt: &str) -> Result<(), CommandError
     let _ = stdin().read_line(&mut input);
     match input.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(CommandError::new(Exit::Failure, "aborted: no changes were made")),
+        _ => Err(CommandError::new(CliExitCode::Failure, "aborted: no changes were made")),
     }
 }

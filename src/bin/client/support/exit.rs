@@ -7,22 +7,22 @@ use std::process::ExitCode;
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
-use image_cloud_client::keystore::LeaseError;
-use image_cloud_client::p2p::TransferError;
-use image_cloud_client::runner::RunnerError;
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_client::keystore::ViewLeaseError;
+use image_cloud_client::p2p::P2pTransferError;
+use image_cloud_client::runner::NodeRunnerError;
 use image_cloud_client::sharing::SharingError;
-use image_cloud_client::sharing::output_file::SinkError;
-use image_cloud_client::{AttemptError, ClientError, JobError};
+use image_cloud_client::sharing::output_file::OutputWriteError;
+use image_cloud_client::{ClientError, JobError, NodeRequestError};
 use image_cloud_image::ImageError;
 use serde_json::json;
 
-use crate::support::output_format::Format;
+use crate::support::output_format::OutputFormat;
 
 /// Exit codes shared by all Image Cloud binaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Exit {
+pub enum CliExitCode {
     Success = 0,
     Failure = 1,
     Usage = 2,
@@ -34,25 +34,25 @@ pub enum Exit {
     Terminated = 143,
 }
 
-impl Exit {
+impl CliExitCode {
     /// The `code` field of a JSON error, used when no node supplied one.
     const fn name(self) -> &'static str {
         match self {
-            Exit::Success => "done",
-            Exit::Failure => "failed",
-            Exit::Usage => "usage",
-            Exit::NotFound => "not_found",
-            Exit::Unavailable => "unavailable",
-            Exit::Denied => "denied",
-            Exit::Corrupt => "damaged",
-            Exit::Interrupted => "interrupted",
-            Exit::Terminated => "terminated",
+            CliExitCode::Success => "done",
+            CliExitCode::Failure => "failed",
+            CliExitCode::Usage => "usage",
+            CliExitCode::NotFound => "not_found",
+            CliExitCode::Unavailable => "unavailable",
+            CliExitCode::Denied => "denied",
+            CliExitCode::Corrupt => "damaged",
+            CliExitCode::Interrupted => "interrupted",
+            CliExitCode::Terminated => "terminated",
         }
     }
 }
 
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> ExitCode {
+impl From<CliExitCode> for ExitCode {
+    fn from(exit: CliExitCode) -> ExitCode {
         ExitCode::from(exit as u8)
     }
 }
@@ -60,11 +60,11 @@ impl From<Exit> for ExitCode {
 /// A command failure.
 #[derive(Clone, Debug)]
 pub struct CommandError {
-    pub exit: Exit,
+    pub exit: CliExitCode,
     /// The message for stderr, or `None` if there is nothing more to report.
     pub message: Option<String>,
     /// The error response from a node, if any.
-    pub problem: Option<Box<Problem>>,
+    pub problem: Option<Box<ProblemDetails>>,
     /// Whether the same command may succeed later.
     pub is_retryable: bool,
     /// Set if the request may have been applied despite the error. Retrying with the same ID is idempotent.
@@ -72,16 +72,22 @@ pub struct CommandError {
 }
 
 impl CommandError {
-    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
+    pub fn new(exit: CliExitCode, message: impl Into<String>) -> Self {
         CommandError { message: Some(message.into()), ..CommandError::silent(exit) }
     }
 
-    pub fn silent(exit: Exit) -> Self {
-        CommandError { exit, message: None, problem: None, is_retryable: exit == Exit::Unavailable, request_id: None }
+    pub fn silent(exit: CliExitCode) -> Self {
+        CommandError {
+            exit,
+            message: None,
+            problem: None,
+            is_retryable: exit == CliExitCode::Unavailable,
+            request_id: None,
+        }
     }
 
-    fn from_attempt(error: &AttemptError, message: String) -> Self {
-        let problem = if let AttemptError::Refused(problem) = error { Some(problem.clone()) } else { None };
+    fn from_attempt(error: &NodeRequestError, message: String) -> Self {
+        let problem = if let NodeRequestError::Refused(problem) = error { Some(problem.clone()) } else { None };
         let is_retryable = error.is_retryable();
         CommandError { problem, is_retryable, ..CommandError::new(exit_for_attempt(error), message) }
     }
@@ -106,9 +112,9 @@ impl CommandError {
     }
 
     /// Renders the error for stderr in the command's output format.
-    pub fn render(&self, format: Format) -> Option<String> {
+    pub fn render(&self, format: OutputFormat) -> Option<String> {
         let message = self.message.as_ref()?;
-        if format == Format::Table {
+        if format == OutputFormat::Table {
             return Some(format!("client: {message}"));
         }
         let problem = self.problem.as_deref();
@@ -130,31 +136,31 @@ impl CommandError {
     }
 }
 
-fn exit_for_io(error: &io::Error) -> Exit {
+fn exit_for_io(error: &io::Error) -> CliExitCode {
     match error.kind() {
-        io::ErrorKind::NotFound => Exit::NotFound,
-        io::ErrorKind::PermissionDenied => Exit::Denied,
-        _ => Exit::Failure,
+        io::ErrorKind::NotFound => CliExitCode::NotFound,
+        io::ErrorKind::PermissionDenied => CliExitCode::Denied,
+        _ => CliExitCode::Failure,
     }
 }
 
-fn exit_for_problem(code: ProblemCode) -> Exit {
+fn exit_for_problem(code: ProblemCode) -> CliExitCode {
     match code {
-        ProblemCode::BadRequest | ProblemCode::MethodNotAllowed => Exit::Usage,
-        ProblemCode::NotFound => Exit::NotFound,
+        ProblemCode::BadRequest | ProblemCode::MethodNotAllowed => CliExitCode::Usage,
+        ProblemCode::NotFound => CliExitCode::NotFound,
         ProblemCode::Unauthorized
         | ProblemCode::Forbidden
         | ProblemCode::SignatureRefused
         | ProblemCode::Denied
-        | ProblemCode::WrongCluster => Exit::Denied,
-        ProblemCode::BadImage => Exit::Corrupt,
+        | ProblemCode::WrongCluster => CliExitCode::Denied,
+        ProblemCode::BadImage => CliExitCode::Corrupt,
         ProblemCode::TooLarge
         | ProblemCode::TooSlow
         | ProblemCode::CarrierTooSmall
         | ProblemCode::Conflict
         | ProblemCode::Forgotten
         | ProblemCode::StorageFull
-        | ProblemCode::Internal => Exit::Failure,
+        | ProblemCode::Internal => CliExitCode::Failure,
         ProblemCode::Busy
         | ProblemCode::NotActive
         | ProblemCode::NoClusterId
@@ -163,20 +169,20 @@ fn exit_for_problem(code: ProblemCode) -> Exit {
         | ProblemCode::NoLeader
         | ProblemCode::NoQuorum
         | ProblemCode::OutcomeUnknown
-        | ProblemCode::Overloaded => Exit::Unavailable,
+        | ProblemCode::Overloaded => CliExitCode::Unavailable,
     }
 }
 
-fn exit_for_attempt(error: &AttemptError) -> Exit {
+fn exit_for_attempt(error: &NodeRequestError) -> CliExitCode {
     match error {
-        AttemptError::Refused(problem) => exit_for_problem(problem.code),
-        AttemptError::NoNode
-        | AttemptError::Timeout(_)
-        | AttemptError::Connection(_)
-        | AttemptError::Certificate(_)
-        | AttemptError::Broken(_)
-        | AttemptError::Status(_) => Exit::Unavailable,
-        AttemptError::BadAnswer(_) | AttemptError::AnswerTooLarge { .. } => Exit::Failure,
+        NodeRequestError::Refused(problem) => exit_for_problem(problem.code),
+        NodeRequestError::NoNode
+        | NodeRequestError::Timeout(_)
+        | NodeRequestError::Connection(_)
+        | NodeRequestError::Certificate(_)
+        | NodeRequestError::Broken(_)
+        | NodeRequestError::Status(_) => CliExitCode::Unavailable,
+        NodeRequestError::BadAnswer(_) | NodeRequestError::AnswerTooLarge { .. } => CliExitCode::Failure,
     }
 }
 
@@ -189,11 +195,13 @@ impl From<JobError> for CommandError {
 impl From<ClientError> for CommandError {
     fn from(error: ClientError) -> Self {
         let exit = match &error {
-            ClientError::NoNodes | ClientError::BadAddress { .. } | ClientError::NoAuthority { .. } => Exit::Usage,
-            ClientError::NoRuntime | ClientError::Setup(_) => Exit::Failure,
-            ClientError::UnknownNode { .. } => Exit::NotFound,
+            ClientError::NoNodes | ClientError::BadAddress { .. } | ClientError::NoAuthority { .. } => {
+                CliExitCode::Usage
+            }
+            ClientError::NoRuntime | ClientError::Setup(_) => CliExitCode::Failure,
+            ClientError::UnknownNode { .. } => CliExitCode::NotFound,
             ClientError::NoCoordinator | ClientError::NobodyAnswers { .. } | ClientError::NotYet { .. } => {
-                Exit::Unavailable
+                CliExitCode::Unavailable
             }
             ClientError::Exchange { source, .. } => return CommandError::from_attempt(source, error.to_string()),
         };
@@ -205,20 +213,22 @@ impl From<ConfigError> for CommandError {
     fn from(error: ConfigError) -> Self {
         let exit = match &error {
             ConfigError::Unreadable { source, .. } => exit_for_io(source),
-            ConfigError::UnknownNode { .. } => Exit::NotFound,
-            ConfigError::Invalid { .. } | ConfigError::Contradiction(_) | ConfigError::Variable(_) => Exit::Usage,
+            ConfigError::UnknownNode { .. } => CliExitCode::NotFound,
+            ConfigError::Invalid { .. } | ConfigError::Contradiction(_) | ConfigError::Variable(_) => {
+                CliExitCode::Usage
+            }
         };
         CommandError::new(exit, error.to_string())
     }
 }
 
-impl From<RunnerError> for CommandError {
-    fn from(error: RunnerError) -> Self {
+impl From<NodeRunnerError> for CommandError {
+    fn from(error: NodeRunnerError) -> Self {
         match error {
-            RunnerError::Config(error) => error.into(),
-            RunnerError::Secrets(error) => error.into(),
-            RunnerError::Client(error) => error.into(),
-            error => CommandError::new(Exit::Failure, error.to_string()),
+            NodeRunnerError::Config(error) => error.into(),
+            NodeRunnerError::Secrets(error) => error.into(),
+            NodeRunnerError::Client(error) => error.into(),
+            error => CommandError::new(CliExitCode::Failure, error.to_string()),
         }
     }
 }
@@ -230,50 +240,50 @@ impl From<SecretsError> for CommandError {
             SecretsError::TooOpen { .. }
             | SecretsError::CurrentRetired { .. }
             | SecretsError::NeedsPassphrase { .. }
-            | SecretsError::WrongPassphrase { .. } => Exit::Denied,
+            | SecretsError::WrongPassphrase { .. } => CliExitCode::Denied,
             SecretsError::Missing { .. }
             | SecretsError::NoCluster { .. }
             | SecretsError::NoKeys { .. }
-            | SecretsError::NoSuchKey { .. } => Exit::NotFound,
+            | SecretsError::NoSuchKey { .. } => CliExitCode::NotFound,
             SecretsError::NotText { .. }
             | SecretsError::Damaged { .. }
             | SecretsError::DamagedRing { .. }
             | SecretsError::NotAToken { .. }
             | SecretsError::Certificate { .. }
-            | SecretsError::NoIdentity { .. } => Exit::Corrupt,
+            | SecretsError::NoIdentity { .. } => CliExitCode::Corrupt,
             SecretsError::IsCurrent { .. }
             | SecretsError::TooManyKeys { .. }
             | SecretsError::Exists { .. }
             | SecretsError::KeysExist { .. }
             | SecretsError::NoRandomness
-            | SecretsError::Issuing(_) => Exit::Failure,
+            | SecretsError::Issuing(_) => CliExitCode::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
 }
 
-impl From<LeaseError> for CommandError {
-    fn from(error: LeaseError) -> Self {
+impl From<ViewLeaseError> for CommandError {
+    fn from(error: ViewLeaseError) -> Self {
         let exit = match error {
-            LeaseError::Store(error) => return error.into(),
-            LeaseError::Unreadable { .. } => Exit::Corrupt,
-            LeaseError::KeysReplaced { .. } => Exit::Failure,
-            LeaseError::None => Exit::NotFound,
-            LeaseError::Expired { .. } | LeaseError::Spent => Exit::Denied,
-            LeaseError::NotSoMany { .. } => Exit::Usage,
+            ViewLeaseError::Store(error) => return error.into(),
+            ViewLeaseError::Unreadable { .. } => CliExitCode::Corrupt,
+            ViewLeaseError::KeysReplaced { .. } => CliExitCode::Failure,
+            ViewLeaseError::None => CliExitCode::NotFound,
+            ViewLeaseError::Expired { .. } | ViewLeaseError::Spent => CliExitCode::Denied,
+            ViewLeaseError::NotSoMany { .. } => CliExitCode::Usage,
         };
         CommandError::new(exit, error.to_string())
     }
 }
 
-impl From<SinkError> for CommandError {
-    fn from(error: SinkError) -> Self {
+impl From<OutputWriteError> for CommandError {
+    fn from(error: OutputWriteError) -> Self {
         let exit = match &error {
             // The reader closed the pipe, so exit silently.
-            SinkError::Closed => return CommandError::silent(Exit::Failure),
-            SinkError::Io { source, .. } => exit_for_io(source),
-            SinkError::Terminal => Exit::Usage,
-            SinkError::Exists { .. } | SinkError::Directory { .. } => Exit::Failure,
+            OutputWriteError::Closed => return CommandError::silent(CliExitCode::Failure),
+            OutputWriteError::Io { source, .. } => exit_for_io(source),
+            OutputWriteError::Terminal => CliExitCode::Usage,
+            OutputWriteError::Exists { .. } | OutputWriteError::Directory { .. } => CliExitCode::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
@@ -297,15 +307,15 @@ impl From<SharingError> for CommandError {
             | SharingError::NoSuchLetter { .. }
             | SharingError::NoReader(_)
             | SharingError::NoKeysOf { .. }
-            | SharingError::NoKeys => Exit::NotFound,
+            | SharingError::NoKeys => CliExitCode::NotFound,
             SharingError::NamedTwice { .. }
             | SharingError::KeysOfSeveral { .. }
-            | SharingError::UnfinishedLease { .. } => Exit::Usage,
+            | SharingError::UnfinishedLease { .. } => CliExitCode::Usage,
             SharingError::NeedsInvitation
             | SharingError::InvitationEnded { .. }
             | SharingError::JoinedAlready { .. }
             | SharingError::Denied { .. }
-            | SharingError::NotTheOwner => Exit::Denied,
+            | SharingError::NotTheOwner => CliExitCode::Denied,
             SharingError::Expelled { .. }
             | SharingError::Registered { .. }
             | SharingError::NoKeyInAnswer
@@ -313,26 +323,30 @@ impl From<SharingError> for CommandError {
             | SharingError::LargeLink { .. }
             | SharingError::LongLink
             | SharingError::NoList { .. }
-            | SharingError::NoClusterKey => Exit::Failure,
+            | SharingError::NoClusterKey => CliExitCode::Failure,
         };
         CommandError::new(exit, message)
     }
 }
 
-impl From<TransferError> for CommandError {
-    fn from(error: TransferError) -> Self {
+impl From<P2pTransferError> for CommandError {
+    fn from(error: P2pTransferError) -> Self {
         let exit = match error {
-            TransferError::People(error) => return error.into(),
-            TransferError::Sink(error) => return error.into(),
-            TransferError::NoOffer { .. } | TransferError::Over { .. } | TransferError::Gone { .. } => Exit::NotFound,
-            TransferError::Away { .. }
-            | TransferError::NoCopy { .. }
-            | TransferError::NotReached { .. }
-            | TransferError::Twice { .. } => Exit::Unavailable,
-            TransferError::SomebodyElse { .. } | TransferError::Denied { .. } => Exit::Denied,
-            TransferError::Wrong { .. } => Exit::Corrupt,
-            TransferError::Disk { ref source, .. } | TransferError::Port { ref source, .. } => exit_for_io(source),
-            TransferError::Tls(_) | TransferError::Stopped { .. } => Exit::Failure,
+            P2pTransferError::People(error) => return error.into(),
+            P2pTransferError::Sink(error) => return error.into(),
+            P2pTransferError::NoOffer { .. } | P2pTransferError::Over { .. } | P2pTransferError::Gone { .. } => {
+                CliExitCode::NotFound
+            }
+            P2pTransferError::Away { .. }
+            | P2pTransferError::NoCopy { .. }
+            | P2pTransferError::NotReached { .. }
+            | P2pTransferError::Twice { .. } => CliExitCode::Unavailable,
+            P2pTransferError::SomebodyElse { .. } | P2pTransferError::Denied { .. } => CliExitCode::Denied,
+            P2pTransferError::Wrong { .. } => CliExitCode::Corrupt,
+            P2pTransferError::Disk { ref source, .. } | P2pTransferError::Port { ref source, .. } => {
+                exit_for_io(source)
+            }
+            P2pTransferError::Tls(_) | P2pTransferError::Stopped { .. } => CliExitCode::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
@@ -341,16 +355,16 @@ impl From<TransferError> for CommandError {
 impl From<ImageError> for CommandError {
     fn from(error: ImageError) -> Self {
         let exit = match &error {
-            ImageError::NotSealed | ImageError::NoLabel => Exit::NotFound,
-            ImageError::WrongKey { .. } | ImageError::RetiredKey { .. } => Exit::Denied,
+            ImageError::NotSealed | ImageError::NoLabel => CliExitCode::NotFound,
+            ImageError::WrongKey { .. } | ImageError::RetiredKey { .. } => CliExitCode::Denied,
             ImageError::NotAnImage
             | ImageError::Empty
             | ImageError::NotALockedPicture
             | ImageError::Truncated { .. }
             | ImageError::Damaged { .. }
             | ImageError::ChangedCopy
-            | ImageError::Tampered { .. } => Exit::Corrupt,
-            _ => Exit::Failure,
+            | ImageError::Tampered { .. } => CliExitCode::Corrupt,
+            _ => CliExitCode::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
@@ -361,52 +375,52 @@ mod tests {
     use super::*;
 
     fn to_json(error: &CommandError) -> serde_json::Value {
-        let line = error.render(Format::Json).unwrap();
+        let line = error.render(OutputFormat::Json).unwrap();
         assert!(!line.contains('\n'), "{line}");
         serde_json::from_str::<serde_json::Value>(&line).unwrap()["error"].take()
     }
 
-    fn rejection(problem: Problem) -> CommandError {
-        let source = AttemptError::Refused(Box::new(problem));
+    fn rejection(problem: ProblemDetails) -> CommandError {
+        let source = NodeRequestError::Refused(Box::new(problem));
         ClientError::Exchange { address: "http://127.0.0.1:1".into(), source }.into()
     }
 
     /// The JSON `code` is the node's problem code if there is one, and otherwise the name of the exit code.
     #[test]
     fn json_errors_have_stable_codes() {
-        let busy = Problem::new(ProblemCode::Overloaded, "256\nwait").retry_after(60);
+        let busy = ProblemDetails::new(ProblemCode::Overloaded, "256\nwait").retry_after(60);
         let expected = json!({
             "code": "overloaded", "message": "node at http://127.0.0.1:1: 256\nwait", "exit_code": 4, "retryable": true,
             "request_id": null, "retry_after_ms": 60
         });
         assert_eq!(to_json(&rejection(busy)), expected);
-        let conflict = to_json(&rejection(Problem::new(ProblemCode::Conflict, "it is another value")));
+        let conflict = to_json(&rejection(ProblemDetails::new(ProblemCode::Conflict, "it is another value")));
         assert_eq!((&conflict["code"], &conflict["retryable"]), (&json!("conflict"), &json!(false)));
         for (exit, code, is_retryable) in [
-            (Exit::Failure, "failed", false),
-            (Exit::Usage, "usage", false),
-            (Exit::NotFound, "not_found", false),
-            (Exit::Unavailable, "unavailable", true),
-            (Exit::Denied, "denied", false),
-            (Exit::Corrupt, "damaged", false),
+            (CliExitCode::Failure, "failed", false),
+            (CliExitCode::Usage, "usage", false),
+            (CliExitCode::NotFound, "not_found", false),
+            (CliExitCode::Unavailable, "unavailable", true),
+            (CliExitCode::Denied, "denied", false),
+            (CliExitCode::Corrupt, "damaged", false),
         ] {
             let error = to_json(&CommandError::new(exit, "x"));
             let actual = (&error["code"], &error["retryable"], &error["exit_code"]);
             assert_eq!(actual, (&json!(code), &json!(is_retryable), &json!(exit as u8)));
         }
-        assert_eq!(CommandError::silent(Exit::Interrupted).render(Format::Json), None);
+        assert_eq!(CommandError::silent(CliExitCode::Interrupted).render(OutputFormat::Json), None);
     }
 
     #[test]
     fn unknown_outcome_hint_is_added_once() {
         let id = RequestId([7; 16]);
-        let error =
-            rejection(Problem::new(ProblemCode::OutcomeUnknown, "it may be done later")).with_unknown_outcome(id);
+        let error = rejection(ProblemDetails::new(ProblemCode::OutcomeUnknown, "it may be done later"))
+            .with_unknown_outcome(id);
         assert_eq!(to_json(&error)["request_id"], id.to_string());
-        let message = error.render(Format::Table).unwrap();
+        let message = error.render(OutputFormat::Table).unwrap();
         assert!(message.ends_with(&format!("repeat it with --request-id {id}")), "{message}");
         assert_eq!(
-            CommandError::new(Exit::Unavailable, message.clone()).with_unknown_outcome(id).message,
+            CommandError::new(CliExitCode::Unavailable, message.clone()).with_unknown_outcome(id).message,
             Some(message)
         );
     }

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use image_cloud_client::sharing::output_file::Sink;
-use image_cloud_image::{Format, Limits, has_sealed_prefix};
+use image_cloud_client::sharing::output_file::OutputDestination;
+use image_cloud_image::{ImageFileFormat, ImageSizeLimits, has_sealed_prefix};
 
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 
 /// The path that denotes stdin.
 const STDIN: &str = "-";
@@ -18,12 +18,12 @@ const STDIN: &str = "-";
 const SIGNATURE_BYTES: u64 = 4096;
 
 /// Reads an original image, or stdin for `-`.
-pub fn read_original(path: &Path, limits: &Limits) -> Result<Bytes, CommandError> {
+pub fn read_original(path: &Path, limits: &ImageSizeLimits) -> Result<Bytes, CommandError> {
     read_up_to(path, limits.original_bytes, "limits.original_mib")
 }
 
 /// Reads any image, or stdin for `-`. Sealed and labeled images have a higher size limit than originals.
-pub fn read(path: &Path, limits: &Limits) -> Result<Bytes, CommandError> {
+pub fn read(path: &Path, limits: &ImageSizeLimits) -> Result<Bytes, CommandError> {
     read_up_to(path, limits.max_file_bytes(), "limits.sealed_mib")
 }
 
@@ -40,7 +40,7 @@ fn open(path: &Path) -> Result<(File, u64), CommandError> {
     let metadata = file.metadata().map_err(read_error)?;
     if metadata.is_dir() {
         let message = format!("{} is a directory; hint: specify an image file", path.display());
-        return Err(CommandError::new(Exit::Usage, message));
+        return Err(CommandError::new(CliExitCode::Usage, message));
     }
     Ok((file, metadata.len()))
 }
@@ -63,7 +63,7 @@ fn read_up_to(path: &Path, limit: u64, setting: &str) -> Result<Bytes, CommandEr
             "{} is larger than {mebibytes} MiB; hint: use a smaller file, or raise {setting} in the configuration",
             path.display()
         );
-        return Err(CommandError::new(Exit::Failure, message));
+        return Err(CommandError::new(CliExitCode::Failure, message));
     }
     Ok(bytes.into())
 }
@@ -76,11 +76,11 @@ fn read_prefix(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Returns a message suffix if the written file's extension does not match its format.
-pub fn extension_mismatch_note(sink: &Sink) -> String {
+pub fn extension_mismatch_note(sink: &OutputDestination) -> String {
     let note = || {
         let path = sink.file()?;
         let extension = path.extension()?.to_str()?;
-        let format = Format::detect(&read_prefix(path).ok()?)?;
+        let format = ImageFileFormat::detect(&read_prefix(path).ok()?)?;
         let is_match = format.extensions().iter().any(|known| known.eq_ignore_ascii_case(extension));
         (!is_match).then(|| format!("; note: the format is {format}, but the extension is .{extension}"))
     };
@@ -88,14 +88,14 @@ pub fn extension_mismatch_note(sink: &Sink) -> String {
 }
 
 /// A predicate on a file's leading bytes.
-type FileFilter = fn(&[u8]) -> bool;
+type FileMagicFilter = fn(&[u8]) -> bool;
 
 /// Matches images that are not sealed.
-const IS_ORIGINAL: FileFilter = |prefix| Format::detect(prefix).is_some() && !has_sealed_prefix(prefix);
+const IS_ORIGINAL: FileMagicFilter = |prefix| ImageFileFormat::detect(prefix).is_some() && !has_sealed_prefix(prefix);
 
 /// Replaces each directory with its sorted matches for the first filter that matches any file. Directories with no
 /// matches are left in the list.
-fn expand_directories(paths: &[PathBuf], filters: &[FileFilter]) -> Vec<PathBuf> {
+fn expand_directories(paths: &[PathBuf], filters: &[FileMagicFilter]) -> Vec<PathBuf> {
     let expand = |path: &PathBuf| {
         let files = filters.iter().map(|filter| list_matching(path, *filter)).find(|files| !files.is_empty());
         files.unwrap_or_else(|| vec![path.clone()])
@@ -116,7 +116,7 @@ pub fn is_original(path: &Path) -> bool {
 }
 
 /// Lists the matching files in a directory. Returns an empty list if `path` is not a readable directory.
-fn list_matching(path: &Path, filter: FileFilter) -> Vec<PathBuf> {
+fn list_matching(path: &Path, filter: FileMagicFilter) -> Vec<PathBuf> {
     let is_included = |path: &PathBuf| {
         let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
         !is_hidden && path.is_file() && read_prefix(path).is_ok_and(|prefix| filter(&prefix))
@@ -137,9 +137,10 @@ pub fn collect_sealed(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
 /// Fails if [`expand_directories`] left a directory unexpanded because nothing in it matched.
 fn reject_directories(files: &[PathBuf], description: &str) -> Result<(), CommandError> {
     match files.iter().find(|path| path.is_dir()) {
-        Some(directory) => {
-            Err(CommandError::new(Exit::Usage, format!("no {description} found in directory {}", directory.display())))
-        }
+        Some(directory) => Err(CommandError::new(
+            CliExitCode::Usage,
+            format!("no {description} found in directory {}", directory.display()),
+        )),
         None => Ok(()),
     }
 }
@@ -218,8 +219,8 @@ mod tests {
 
     #[test]
     fn unreadable_paths_map_to_exit_codes() {
-        let (directory, limits) = (tempfile::tempdir().unwrap(), Limits::default());
-        assert_eq!(read(&directory.path().join("no/such.png"), &limits).unwrap_err().exit, Exit::NotFound);
-        assert_eq!(read(directory.path(), &limits).unwrap_err().exit, Exit::Usage);
+        let (directory, limits) = (tempfile::tempdir().unwrap(), ImageSizeLimits::default());
+        assert_eq!(read(&directory.path().join("no/such.png"), &limits).unwrap_err().exit, CliExitCode::NotFound);
+        assert_eq!(read(directory.path(), &limits).unwrap_err().exit, CliExitCode::Usage);
     }
 }

@@ -5,25 +5,25 @@ use std::time::Duration;
 
 use image_cloud_base::config::secrets::{Passphrase, SecretsError, read_secret};
 use image_cloud_base::id::ClusterId;
-use image_cloud_base::protocol::sharing::ClusterIdentity;
+use image_cloud_base::protocol::sharing::ClusterIdentityResponse;
 use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::Cluster;
-use image_cloud_client::keystore::{Identity, KeyStore};
+use image_cloud_client::keystore::{KeyStore, UserIdentity};
 use image_cloud_client::sharing::{UserSession, load_identity};
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::keystore::StoreArguments;
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::keystore::KeyStorePathArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 /// The clock skew that triggers a warning: half of what the nodes accept.
 const CLOCK_SKEW_WARNING_MS: u64 = MAX_SIGNATURE_SKEW_MS / 2;
 
 /// The key store and the source of its passphrase.
 #[derive(Clone, Debug, clap::Args)]
-pub struct KeyArguments {
+pub struct KeyUnlockArguments {
     #[command(flatten)]
-    pub store: StoreArguments,
+    pub store: KeyStorePathArguments,
     /// Read the key passphrase from this file (mode 0600) instead of prompting
     #[arg(long, value_name = "FILE", help_heading = "Keys")]
     pub passphrase_file: Option<PathBuf>,
@@ -31,15 +31,15 @@ pub struct KeyArguments {
 
 /// The user that a command runs as.
 #[derive(Clone, Debug, clap::Args)]
-pub struct UserArguments {
+pub struct UserIdentityArguments {
     /// User to act as [default: the only user with local keys for this cluster]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
     #[command(flatten)]
-    pub keys: KeyArguments,
+    pub keys: KeyUnlockArguments,
 }
 
-impl KeyArguments {
+impl KeyUnlockArguments {
     pub fn store(&self) -> Result<KeyStore, CommandError> {
         self.store.open()
     }
@@ -58,14 +58,17 @@ impl KeyArguments {
         let passphrase = self.passphrase(name)?;
         if passphrase.0.is_empty() {
             return Err(CommandError::new(
-                Exit::Usage,
+                CliExitCode::Usage,
                 "the passphrase is empty; hint: enter a passphrase, or omit --passphrase",
             ));
         }
         if self.passphrase_file.is_none() {
             let confirmation = rpassword::prompt_password("Confirm passphrase: ").map(Passphrase);
             if confirmation.ok().as_ref() != Some(&passphrase) {
-                return Err(CommandError::new(Exit::Usage, "the passphrases do not match, so no changes were made"));
+                return Err(CommandError::new(
+                    CliExitCode::Usage,
+                    "the passphrases do not match, so no changes were made",
+                ));
             }
         }
         Ok(passphrase)
@@ -74,13 +77,13 @@ impl KeyArguments {
     pub async fn open(
         &self,
         user: Option<&str>,
-        target: &TargetArguments,
+        target: &ClusterConnectionArguments,
         deadline: Option<Duration>,
     ) -> Result<UserSession, CommandError> {
         self.open_with(target.open(deadline)?, user).await
     }
 
-    /// Like [`KeyArguments::open`], with an existing cluster client.
+    /// Like [`KeyUnlockArguments::open`], with an existing cluster client.
     pub async fn open_with(&self, cluster: Cluster, user: Option<&str>) -> Result<UserSession, CommandError> {
         let cluster_identity = fetch_cluster_identity(&cluster).await?;
         let prompt = |name: &str| self.passphrase(name);
@@ -94,9 +97,9 @@ impl KeyArguments {
     }
 }
 
-impl UserArguments {
+impl UserIdentityArguments {
     /// Loads the keys without contacting the cluster.
-    pub fn load(&self, cluster: ClusterId) -> Result<Identity, CommandError> {
+    pub fn load(&self, cluster: ClusterId) -> Result<UserIdentity, CommandError> {
         let prompt = |name: &str| self.keys.passphrase(name);
         Ok(load_identity(&self.keys.store()?, cluster, self.user.as_deref(), &prompt)?)
     }
@@ -104,7 +107,7 @@ impl UserArguments {
     /// Fetches the cluster's identity and opens a session with the user's keys.
     pub async fn open(
         &self,
-        target: &TargetArguments,
+        target: &ClusterConnectionArguments,
         deadline: Option<Duration>,
     ) -> Result<UserSession, CommandError> {
         self.keys.open(self.user.as_deref(), target, deadline).await
@@ -112,7 +115,7 @@ impl UserArguments {
 }
 
 /// Fetches the cluster's identity. Warns about large clock skew, which makes nodes reject signatures.
-pub async fn fetch_cluster_identity(cluster: &Cluster) -> Result<ClusterIdentity, CommandError> {
+pub async fn fetch_cluster_identity(cluster: &Cluster) -> Result<ClusterIdentityResponse, CommandError> {
     let cluster_identity = cluster.identity().await?;
     let skew_ms = cluster_identity.now.0.abs_diff(unix_millis());
     if skew_ms > CLOCK_SKEW_WARNING_MS {

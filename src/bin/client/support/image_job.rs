@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::job::SealFormat;
+use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::observe::Overview;
-use image_cloud_client::sharing::output_file::{OverwritePolicy, Sink, ensure_output_directory};
+use image_cloud_client::observe::ClusterOverview;
+use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy, ensure_output_directory};
 use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
 
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files::extension_mismatch_note;
 use crate::support::output::format_size;
 
@@ -23,14 +23,14 @@ const SLOW_NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// Flag shared by all commands that write files.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub struct ForceArgument {
+pub struct ForceOverwriteArgument {
     /// Overwrite existing output files
     #[arg(long)]
     pub force: bool,
 }
 
-impl From<ForceArgument> for OverwritePolicy {
-    fn from(force: ForceArgument) -> Self {
+impl From<ForceOverwriteArgument> for OverwritePolicy {
+    fn from(force: ForceOverwriteArgument) -> Self {
         if force.force { OverwritePolicy::Replace } else { OverwritePolicy::Refuse }
     }
 }
@@ -46,7 +46,7 @@ pub fn reject_format_as_file_name(output: &Path) -> Result<(), CommandError> {
                 "this command has no \"{format_name}\" output format: -o specifies the output file; hint: use -o ./{format_name} \
                  to write a file with that name"
             );
-            Err(CommandError::new(Exit::Usage, text))
+            Err(CommandError::new(CliExitCode::Usage, text))
         }
     }
 }
@@ -56,31 +56,31 @@ pub fn single_output_error(file: &Path, image_count: usize, directory: &str) -> 
     let (file, image_count) = (file.display(), pluralize(image_count as u64, "image", "images"));
     let text =
         format!("cannot write {image_count} to the single file {file}; hint: specify a directory, e.g. -o {directory}");
-    CommandError::new(Exit::Usage, text)
+    CommandError::new(CliExitCode::Usage, text)
 }
 
 /// Flags for commands that write one image.
 #[derive(Clone, Debug, clap::Args)]
-pub struct OutputArguments {
+pub struct ImageOutputArguments {
     /// Output file or directory, or `-` for stdout
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
     #[command(flatten)]
-    pub force: ForceArgument,
+    pub force: ForceOverwriteArgument,
 }
 
-impl OutputArguments {
+impl ImageOutputArguments {
     /// Returns the output sink, validated before any work starts.
-    pub fn sink(&self, default: &Path) -> Result<Sink, CommandError> {
+    pub fn sink(&self, default: &Path) -> Result<OutputDestination, CommandError> {
         let existing = OverwritePolicy::from(self.force);
         match &self.output {
-            None => Ok(Sink::for_default_name(default.to_owned(), existing)),
+            None => Ok(OutputDestination::for_default_name(default.to_owned(), existing)),
             Some(directory) if ensure_output_directory(directory)? => {
-                Ok(Sink::for_default_name(directory.join(default), existing))
+                Ok(OutputDestination::for_default_name(directory.join(default), existing))
             }
             Some(file) => {
                 reject_format_as_file_name(file)?;
-                Ok(Sink::check_binary(file, existing)?)
+                Ok(OutputDestination::check_binary(file, existing)?)
             }
         }
     }
@@ -96,7 +96,7 @@ pub struct DeadlineArguments {
 
 /// Encoding of an encrypted image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum FormArgument {
+pub enum ImageEncodingArgument {
     /// About 1.04 times the original size
     #[default]
     Compact,
@@ -104,11 +104,11 @@ pub enum FormArgument {
     Stored,
 }
 
-impl From<FormArgument> for SealFormat {
-    fn from(form: FormArgument) -> SealFormat {
+impl From<ImageEncodingArgument> for SealedImageEncoding {
+    fn from(form: ImageEncodingArgument) -> SealedImageEncoding {
         match form {
-            FormArgument::Compact => SealFormat::Compact,
-            FormArgument::Stored => SealFormat::Stored,
+            ImageEncodingArgument::Compact => SealedImageEncoding::Compact,
+            ImageEncodingArgument::Stored => SealedImageEncoding::Stored,
         }
     }
 }
@@ -137,7 +137,7 @@ async fn print_if_slow(cluster: &Cluster) -> Infallible {
         format!("; no response from {}", unreachable_nodes.join(", "))
     };
     let cluster_state = match reports.iter().any(|report| report.result.is_ok()) {
-        true => format!(" ({}{unreachable_note})", Overview::from_reports(&reports).heading()),
+        true => format!(" ({}{unreachable_note})", ClusterOverview::from_reports(&reports).heading()),
         false => String::new(),
     };
     eprintln!("no response yet, waiting until --deadline expires{cluster_state}");
@@ -150,10 +150,10 @@ pub fn file_name(input: &Path) -> String {
 }
 
 /// A sealed or labeled image that has been written to its destination.
-pub struct ProcessedImage {
+pub struct WrittenOutputImage {
     /// Contents of the output file.
     pub image: Bytes,
-    pub output: Sink,
+    pub output: OutputDestination,
     /// Status line for the user.
     pub line: String,
 }
@@ -163,10 +163,10 @@ pub async fn run_job(
     input: &Path,
     image: Bytes,
     work: JobSpec,
-    sink: &Sink,
+    sink: &OutputDestination,
     cluster: &Cluster,
     verb: &str,
-) -> Result<ProcessedImage, CommandError> {
+) -> Result<WrittenOutputImage, CommandError> {
     let start = now();
     let input_size = format_size(image.len());
     let job = Job { id: new_request_id(), image, name: file_name(input), work };
@@ -181,8 +181,8 @@ pub fn write_result(
     input_size: &str,
     job_output: JobOutput,
     elapsed: Duration,
-    sink: &Sink,
-) -> Result<ProcessedImage, CommandError> {
+    sink: &OutputDestination,
+) -> Result<WrittenOutputImage, CommandError> {
     let output = sink.write(&job_output.image)?;
     let line = format!(
         "{verb} {} ({input_size}) on node {} in {} ms: {} ({}){}",
@@ -193,7 +193,7 @@ pub fn write_result(
         format_size(job_output.image.len()),
         extension_mismatch_note(&output)
     );
-    Ok(ProcessedImage { image: job_output.image, output, line })
+    Ok(WrittenOutputImage { image: job_output.image, output, line })
 }
 
 #[cfg(test)]
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn format_name_is_rejected_as_output_file() {
         let error = reject_format_as_file_name(Path::new("json")).unwrap_err();
-        assert_eq!(error.exit, Exit::Usage);
+        assert_eq!(error.exit, CliExitCode::Usage);
         assert!(error.message.unwrap().contains("./json"));
         assert!(reject_format_as_file_name(Path::new("./json")).is_ok());
     }

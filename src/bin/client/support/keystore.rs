@@ -4,17 +4,17 @@ use std::path::PathBuf;
 
 use image_cloud_client::keystore::KeyStore;
 
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 
 /// The location of the key store.
 #[derive(Clone, Debug, clap::Args)]
-pub struct StoreArguments {
+pub struct KeyStorePathArguments {
     /// Key directory [default: $XDG_DATA_HOME/image-cloud, or ~/.local/share/image-cloud]
     #[arg(long, env = "CLOUD_KEYS", value_name = "DIR", help_heading = "Keys")]
     pub keys: Option<PathBuf>,
 }
 
-impl StoreArguments {
+impl KeyStorePathArguments {
     pub fn open(&self) -> Result<KeyStore, CommandError> {
         Ok(KeyStore::open(&self.directory()?)?)
     }
@@ -25,7 +25,7 @@ impl StoreArguments {
         let data_home = || xdg_data_home().or_else(|| Some(env_path("HOME")?.join(".local/share")));
         let directory = self.keys.clone().or_else(|| Some(data_home()?.join("image-cloud")));
         directory.ok_or_else(|| {
-            CommandError::new(Exit::Usage, "cannot determine the key directory; hint: specify it with --keys")
+            CommandError::new(CliExitCode::Usage, "cannot determine the key directory; hint: specify it with --keys")
         })
     }
 }

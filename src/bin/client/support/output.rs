@@ -6,14 +6,14 @@ use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
 use serde::Serialize;
 use serde_json::Value;
 
-pub use super::output_format::Format;
+pub use super::output_format::OutputFormat;
 
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::time;
 use image_cloud_base::units::format;
 
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 
 /// Writes a line to stdout. On a broken pipe, the command exits silently.
 pub fn print_line(text: &str) -> Result<(), CommandError> {
@@ -24,15 +24,16 @@ pub fn print_line(text: &str) -> Result<(), CommandError> {
 pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => CommandError::silent(Exit::Failure),
-        _ => CommandError::new(Exit::Failure, format!("cannot write to stdout: {error}")),
+        io::ErrorKind::BrokenPipe => CommandError::silent(CliExitCode::Failure),
+        _ => CommandError::new(CliExitCode::Failure, format!("cannot write to stdout: {error}")),
     })
 }
 
 /// Serializes a value as one line of JSON.
 pub fn json_line(value: &impl Serialize) -> Result<String, CommandError> {
-    serde_json::to_string(value)
-        .map_err(|error| CommandError::new(Exit::Failure, format!("cannot serialize the result as JSON: {error}")))
+    serde_json::to_string(value).map_err(|error| {
+        CommandError::new(CliExitCode::Failure, format!("cannot serialize the result as JSON: {error}"))
+    })
 }
 
 /// Table layout, chosen by terminal width.
@@ -88,12 +89,13 @@ pub fn fit_table(build_table: impl Fn(TableLayout) -> Table, optional_columns: &
 }
 
 /// Prints a struct's fields as one row each, or as one JSON object.
-pub fn print_values(values: &impl Serialize, format: Format) -> Result<(), CommandError> {
-    if format == Format::Json {
+pub fn print_values(values: &impl Serialize, format: OutputFormat) -> Result<(), CommandError> {
+    if format == OutputFormat::Json {
         return print_line(&json_line(values)?);
     }
-    let values = serde_json::to_value(values)
-        .map_err(|error| CommandError::new(Exit::Failure, format!("cannot format the result as a table: {error}")))?;
+    let values = serde_json::to_value(values).map_err(|error| {
+        CommandError::new(CliExitCode::Failure, format!("cannot format the result as a table: {error}"))
+    })?;
     print_table(|layout| values_table(&values, layout), &[])
 }
 

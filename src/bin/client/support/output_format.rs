@@ -2,7 +2,7 @@
 
 /// Output format for stdout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub enum OutputFormat {
     /// Human-readable table
     #[default]
     Table,

@@ -9,47 +9,48 @@ use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::sharing::parse_rights;
 use image_cloud_base::time::now;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::keystore::{CatalogEntry, OriginalHash};
+use image_cloud_client::keystore::{CatalogEntry, OriginalImageHash};
 use image_cloud_client::sharing::output_file::{
-    OverwritePolicy, Sink, default_sealed_name, ensure_output_directory, numbered_path,
+    OutputDestination, OverwritePolicy, default_sealed_name, ensure_output_directory, numbered_path,
 };
 use image_cloud_client::sharing::{self, ShareOptions, UserSession};
-use image_cloud_client::{Cluster, SealedFile, Signer};
-use image_cloud_image::Limits;
+use image_cloud_client::{Cluster, SealedImageFile, UserRequestSigner};
+use image_cloud_image::ImageSizeLimits;
 
 use crate::support::batch::run_each;
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files::extension_mismatch_note;
 use crate::support::image_job::{
-    OutputArguments, ProcessedImage, file_name, reject_format_as_file_name, single_output_error, with_slow_notice,
-    write_result,
+    ImageOutputArguments, WrittenOutputImage, file_name, reject_format_as_file_name, single_output_error,
+    with_slow_notice, write_result,
 };
 use crate::support::output::{date, format_size};
 
 /// The recipients of an image, each with a view quota.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recipients(Vec<(String, u64)>);
+pub struct RecipientQuotas(Vec<(String, u64)>);
 
-pub fn parse_recipients(text: &str) -> Result<Recipients, String> {
-    parse_rights(text).map(Recipients)
+pub fn parse_recipients(text: &str) -> Result<RecipientQuotas, String> {
+    parse_rights(text).map(RecipientQuotas)
 }
 
 /// Merges the lists from all `--to` flags.
-pub fn merge_recipients(lists: &[Recipients]) -> Result<Vec<(String, u64)>, CommandError> {
+pub fn merge_recipients(lists: &[RecipientQuotas]) -> Result<Vec<(String, u64)>, CommandError> {
     if lists.is_empty() {
         return Ok(Vec::new());
     }
-    let recipients = lists.iter().flat_map(|Recipients(list)| list).map(|(user, views)| format!("{user}={views}"));
-    parse_rights(&recipients.collect::<Vec<_>>().join(",")).map_err(|error| CommandError::new(Exit::Usage, error))
+    let recipients = lists.iter().flat_map(|RecipientQuotas(list)| list).map(|(user, views)| format!("{user}={views}"));
+    parse_rights(&recipients.collect::<Vec<_>>().join(","))
+        .map_err(|error| CommandError::new(CliExitCode::Usage, error))
 }
 
 /// Pairs each input with the destination of its sealed file. Without `--output`, the file goes in the directory that
 /// `default_directory` returns for the input.
 pub fn resolve_outputs(
     inputs: &[PathBuf],
-    output: &OutputArguments,
+    output: &ImageOutputArguments,
     default_directory: impl Fn(&Path) -> &Path,
-) -> Result<Vec<(PathBuf, Sink)>, CommandError> {
+) -> Result<Vec<(PathBuf, OutputDestination)>, CommandError> {
     let existing = OverwritePolicy::from(output.force);
     let directory = match &output.output {
         None => None,
@@ -57,7 +58,7 @@ pub fn resolve_outputs(
             reject_format_as_file_name(path)?;
             match inputs {
                 _ if ensure_output_directory(path)? => Some(path),
-                [input] => return Ok(vec![(input.clone(), Sink::check_binary(path, existing)?)]),
+                [input] => return Ok(vec![(input.clone(), OutputDestination::check_binary(path, existing)?)]),
                 _ => return Err(single_output_error(path, inputs.len(), "locked/")),
             }
         }
@@ -68,20 +69,20 @@ pub fn resolve_outputs(
         let name =
             directory.map_or_else(|| default_directory(input), PathBuf::as_path).join(default_sealed_name(input));
         let unique_name = (1..).map(|number| numbered_path(&name, number)).find(|name| used_names.insert(name.clone()));
-        (input.clone(), Sink::for_default_name(unique_name.unwrap_or(name), existing))
+        (input.clone(), OutputDestination::for_default_name(unique_name.unwrap_or(name), existing))
     };
     Ok(inputs.iter().map(resolve).collect())
 }
 
 /// Reads each image and passes it to `work`, which returns the line to print.
 pub async fn for_each_image(
-    targets: &[(PathBuf, Sink)],
+    targets: &[(PathBuf, OutputDestination)],
     read: impl Fn(&Path) -> Result<Bytes, CommandError>,
     cluster: &Cluster,
-    work: impl AsyncFn(&Path, Bytes, &Sink) -> Result<String, CommandError>,
+    work: impl AsyncFn(&Path, Bytes, &OutputDestination) -> Result<String, CommandError>,
 ) -> Result<(), CommandError> {
     let process =
-        async |(input, sink): &(PathBuf, Sink)| {
+        async |(input, sink): &(PathBuf, OutputDestination)| {
             let contents = read(input)?;
             let damage = image_cloud_image::detect_corruption(&contents);
             let line = work(input, contents, sink).await?;
@@ -101,7 +102,7 @@ pub async fn for_each_image(
 
 /// Where an image is sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Encryption {
+pub enum EncryptionLocation {
     /// On this machine. No node receives the plaintext.
     Local,
     /// As a cluster job. A node receives the plaintext.
@@ -109,23 +110,23 @@ pub enum Encryption {
 }
 
 /// Seals images on behalf of their owner for a fixed set of recipients.
-pub struct OwnerSealer {
+pub struct OwnerImageSealer {
     pub session: Arc<UserSession>,
     pub options: ShareOptions,
     /// View quota per recipient: `sharing.to` keyed by user ID.
     pub recipients: BTreeMap<UserId, u64>,
-    signer: Arc<Signer>,
-    encryption: Encryption,
-    limits: Limits,
+    signer: Arc<UserRequestSigner>,
+    encryption: EncryptionLocation,
+    limits: ImageSizeLimits,
 }
 
-impl OwnerSealer {
+impl OwnerImageSealer {
     pub async fn new(
         session: Arc<UserSession>,
         options: ShareOptions,
-        encryption: Encryption,
-        limits: Limits,
-    ) -> Result<OwnerSealer, CommandError> {
+        encryption: EncryptionLocation,
+        limits: ImageSizeLimits,
+    ) -> Result<OwnerImageSealer, CommandError> {
         let recipients = session.resolve_recipients(&options.to).await?;
         for (name, _) in &options.to {
             if let Some(reset_at) = session.get_user(name).await.ok().and_then(|user| user.reset) {
@@ -137,14 +138,19 @@ impl OwnerSealer {
             }
         }
         let signer = Arc::new(session.signer().clone());
-        Ok(OwnerSealer { session, options, recipients, signer, encryption, limits })
+        Ok(OwnerImageSealer { session, options, recipients, signer, encryption, limits })
     }
 
     /// Seals an image and writes the sealed file.
-    pub async fn seal(&self, input: &Path, original: Bytes, sink: &Sink) -> Result<ProcessedImage, CommandError> {
-        let OwnerSealer { session, options, recipients, signer, encryption, limits } = self;
+    pub async fn seal(
+        &self,
+        input: &Path,
+        original: Bytes,
+        sink: &OutputDestination,
+    ) -> Result<WrittenOutputImage, CommandError> {
+        let OwnerImageSealer { session, options, recipients, signer, encryption, limits } = self;
         let (name, input_size, start) = (file_name(input), format_size(original.len()), now());
-        if *encryption == Encryption::Local {
+        if *encryption == EncryptionLocation::Local {
             let image = session.seal_locally((&name, &original), recipients, options, limits).await?;
             let output = sink.write(&image)?;
             let (input, output_name, output_size) = (input.display(), output.name(), format_size(image.len()));
@@ -152,7 +158,7 @@ impl OwnerSealer {
                 "encrypted {input} ({input_size}) locally: {output_name} ({output_size}){}",
                 extension_mismatch_note(&output)
             );
-            return Ok(ProcessedImage { image, output, line });
+            return Ok(WrittenOutputImage { image, output, line });
         }
         let job_output =
             sharing::seal_on_node(&session.cluster, signer, (&name, original), options, new_request_id()).await?;
@@ -164,11 +170,11 @@ impl OwnerSealer {
         &self,
         input: &Path,
         original: &[u8],
-        sealed: &ProcessedImage,
-    ) -> Result<SealedFile, CommandError> {
-        let file = SealedFile::parse(sealed.image.clone(), self.limits.clone())?;
+        sealed: &WrittenOutputImage,
+    ) -> Result<SealedImageFile, CommandError> {
+        let file = SealedImageFile::parse(sealed.image.clone(), self.limits.clone())?;
         let path = sealed.output.file().and_then(|path| absolute(path).ok());
-        let original = Some(OriginalHash::from_bytes(original));
+        let original = Some(OriginalImageHash::from_bytes(original));
         self.session
             .identity
             .save_catalog_entry(&CatalogEntry { original, ..file.to_catalog_entry(file_name(input), path) })?;

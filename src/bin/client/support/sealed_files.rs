@@ -4,28 +4,28 @@ use std::path::{Path, PathBuf};
 use std::slice;
 
 use bytes::Bytes;
-use image_cloud_client::SealedFile;
+use image_cloud_client::SealedImageFile;
 use image_cloud_client::keystore::CatalogEntry;
-use image_cloud_image::Limits;
+use image_cloud_image::ImageSizeLimits;
 
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files;
-use crate::support::identity::KeyArguments;
-use crate::support::keystore::StoreArguments;
-use crate::support::target::TargetArguments;
+use crate::support::identity::KeyUnlockArguments;
+use crate::support::keystore::KeyStorePathArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 /// Minimum length of an ID prefix. A shorter argument is treated as a mistyped file name.
 const MIN_ID_DIGITS: usize = 4;
 
 /// The encrypted images that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ImagesArgument {
+pub struct EncryptedImagesArgument {
     /// Encrypted images, their originals, ID prefixes, or directories of encrypted images
     #[arg(value_name = "IMAGE", required = true)]
     images: Vec<PathBuf>,
 }
 
-impl ImagesArgument {
+impl EncryptedImagesArgument {
     /// Returns the image paths. Never empty.
     pub fn paths(&self) -> Result<Vec<PathBuf>, CommandError> {
         files::collect_sealed(&self.images)
@@ -56,22 +56,26 @@ impl ImagesAndUserArgument {
 
 /// Resolves an image for commands that only deal with rights. An ID needs no file because the catalog stores the
 /// header.
-pub fn find(path_or_id: &Path, keys: &KeyArguments, target: &TargetArguments) -> Result<SealedFile, CommandError> {
+pub fn find(
+    path_or_id: &Path,
+    keys: &KeyUnlockArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<SealedImageFile, CommandError> {
     let limits = target.limits();
     let Some(entry) = find_catalog_entry(path_or_id, &keys.store)? else { return read(path_or_id, limits) };
-    SealedFile::from_catalog_entry(&entry, limits).ok_or_else(|| {
+    SealedImageFile::from_catalog_entry(&entry, limits).ok_or_else(|| {
         let text =
             format!("the local record of {} has been modified; hint: specify the encrypted file instead", entry.name);
-        CommandError::new(Exit::Corrupt, text)
+        CommandError::new(CliExitCode::Corrupt, text)
     })
 }
 
 /// Resolves an image for commands that unseal it. An ID refers to the file written when the image was sealed.
 pub fn find_with_contents(
     path_or_id: &Path,
-    keys: &KeyArguments,
-    target: &TargetArguments,
-) -> Result<SealedFile, CommandError> {
+    keys: &KeyUnlockArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<SealedImageFile, CommandError> {
     match find_catalog_entry(path_or_id, &keys.store)? {
         Some(entry) => read_sealed_file(entry, &target.limits()),
         None => read(path_or_id, target.limits()),
@@ -79,7 +83,11 @@ pub fn find_with_contents(
 }
 
 /// Like [`find_with_contents`], but returns the bytes of any image file, sealed or not.
-pub fn read_bytes(path_or_id: &Path, store: &StoreArguments, target: &TargetArguments) -> Result<Bytes, CommandError> {
+pub fn read_bytes(
+    path_or_id: &Path,
+    store: &KeyStorePathArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<Bytes, CommandError> {
     match find_catalog_entry(path_or_id, store)? {
         Some(entry) => Ok(read_sealed_file(entry, &target.limits())?.bytes),
         None => files::read(path_or_id, &target.limits()),
@@ -87,7 +95,7 @@ pub fn read_bytes(path_or_id: &Path, store: &StoreArguments, target: &TargetArgu
 }
 
 /// Reads the sealed file that a catalog entry points to, if it still exists.
-pub fn read_sealed_file(entry: CatalogEntry, limits: &Limits) -> Result<SealedFile, CommandError> {
+pub fn read_sealed_file(entry: CatalogEntry, limits: &ImageSizeLimits) -> Result<SealedImageFile, CommandError> {
     let sealed = entry.file.as_ref().and_then(|path| read(path, limits.clone()).ok());
     sealed.filter(|file| file.image == entry.image).ok_or_else(|| {
         let location = entry.file.map_or_else(|| "a pipe".to_owned(), |path| path.display().to_string());
@@ -96,16 +104,16 @@ pub fn read_sealed_file(entry: CatalogEntry, limits: &Limits) -> Result<SealedFi
              encrypted file",
             entry.name
         );
-        CommandError::new(Exit::NotFound, text)
+        CommandError::new(CliExitCode::NotFound, text)
     })
 }
 
-fn read(path: &Path, limits: Limits) -> Result<SealedFile, CommandError> {
-    Ok(SealedFile::parse(files::read(path, &limits)?, limits)?)
+fn read(path: &Path, limits: ImageSizeLimits) -> Result<SealedImageFile, CommandError> {
+    Ok(SealedImageFile::parse(files::read(path, &limits)?, limits)?)
 }
 
 /// Looks up a catalog entry by ID prefix. Returns `None` if `path_or_id` is a file name.
-fn find_catalog_entry(path_or_id: &Path, store: &StoreArguments) -> Result<Option<CatalogEntry>, CommandError> {
+fn find_catalog_entry(path_or_id: &Path, store: &KeyStorePathArguments) -> Result<Option<CatalogEntry>, CommandError> {
     let is_id = |text: &&str| text.len() >= MIN_ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let Some(prefix) = path_or_id.to_str().filter(is_id).filter(|_| !path_or_id.exists()) else { return Ok(None) };
     let mut entries = store.open()?.catalog_entries(&prefix.to_lowercase())?;
@@ -118,7 +126,7 @@ fn find_catalog_entry(path_or_id: &Path, store: &StoreArguments) -> Result<Optio
                 "no file or local image ID matches {prefix}; hint: run `client images` to list your images, or \
                  specify the encrypted file"
             );
-            Err(CommandError::new(Exit::NotFound, text))
+            Err(CommandError::new(CliExitCode::NotFound, text))
         }
         1 => Ok(entries.pop()),
         _ => {
@@ -128,7 +136,7 @@ fn find_catalog_entry(path_or_id: &Path, store: &StoreArguments) -> Result<Optio
                 "ID prefix {prefix} is ambiguous, matching {}; hint: use a longer prefix",
                 candidates.join(", ")
             );
-            Err(CommandError::new(Exit::Usage, text))
+            Err(CommandError::new(CliExitCode::Usage, text))
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 
 /// Grace period for cleanup after a signal.
 pub const EXIT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -22,8 +22,8 @@ pub static IS_SERVING: AtomicBool = AtomicBool::new(false);
 /// thread, e.g. on a passphrase prompt or a full pipe, cannot handle signals.
 pub async fn force_exit_after_signal(mut interrupt: Signal, mut terminate: Signal) {
     let exit = tokio::select! {
-        _ = interrupt.recv() => Exit::Interrupted,
-        _ = terminate.recv() => Exit::Terminated,
+        _ = interrupt.recv() => CliExitCode::Interrupted,
+        _ = terminate.recv() => CliExitCode::Terminated,
     };
     tokio::time::sleep(if IS_SERVING.load(Ordering::Relaxed) { SERVE_EXIT_TIMEOUT } else { EXIT_TIMEOUT }).await;
     // The passphrase prompt may have disabled terminal echo.
@@ -41,5 +41,6 @@ fn enable_echo() {
 }
 
 pub fn listen_for_signal(kind: SignalKind) -> Result<Signal, CommandError> {
-    signal(kind).map_err(|error| CommandError::new(Exit::Failure, format!("cannot install signal handler: {error}")))
+    signal(kind)
+        .map_err(|error| CommandError::new(CliExitCode::Failure, format!("cannot install signal handler: {error}")))
 }

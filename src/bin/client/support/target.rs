@@ -6,19 +6,19 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use image_cloud_base::config::secrets::JoinedCluster;
+use image_cloud_base::config::secrets::ClusterConnectionDetails;
 use image_cloud_base::config::{ClusterConfig, expand_tilde};
 use image_cloud_client::api::{find_scheme, is_node_at, is_reachable};
 use image_cloud_client::keystore::{KeyStore, require_single_cluster};
 use image_cloud_client::runner::SelectedCluster;
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
-use image_cloud_image::Limits;
+use image_cloud_image::ImageSizeLimits;
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::keystore::StoreArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::keystore::KeyStorePathArguments;
 
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct TargetArguments {
+pub struct ClusterConnectionArguments {
     /// Comma-separated node addresses, e.g. 10.0.0.1:8001,10.0.0.2:8001; the port defaults to 8001
     #[arg(
         long,
@@ -44,7 +44,7 @@ pub struct TargetArguments {
     pub keys: Option<PathBuf>,
 }
 
-impl TargetArguments {
+impl ClusterConnectionArguments {
     /// Creates the client without sending a request.
     pub fn open(&self, request_deadline: Option<Duration>) -> Result<Cluster, CommandError> {
         let mut settings = self.settings()?;
@@ -95,7 +95,7 @@ impl TargetArguments {
     fn find_joined_cluster(
         &self,
         SelectedCluster { config, file }: &SelectedCluster,
-    ) -> Result<Vec<JoinedCluster>, CommandError> {
+    ) -> Result<Vec<ClusterConnectionDetails>, CommandError> {
         let has_remote_nodes = config.nodes.iter().any(|node| !node.http.is_loopback());
         if file.is_some() || has_remote_nodes || config.secrets_directory().exists() {
             return Ok(Vec::new());
@@ -107,7 +107,7 @@ impl TargetArguments {
         }
         require_single_cluster(joined?).map_err(|candidates| {
             let users = |cluster| self.key_store().ok()??.names(cluster).ok();
-            let format_choice = |joined: &JoinedCluster| {
+            let format_choice = |joined: &ClusterConnectionDetails| {
                 let users = users(joined.cluster).unwrap_or_default().join(", ");
                 format!("--nodes {} (users: {users})", joined.nodes[0])
             };
@@ -117,7 +117,7 @@ impl TargetArguments {
                  whole session",
                 candidates.len()
             );
-            CommandError::new(Exit::Usage, text)
+            CommandError::new(CliExitCode::Usage, text)
         })
     }
 
@@ -132,11 +132,12 @@ impl TargetArguments {
             return Ok(());
         }
         let joined = self.joined_clusters()?;
-        let matches_address = |cluster: &&JoinedCluster| nodes.iter().any(|node| cluster.nodes.contains(&node.url));
-        let matching: Vec<JoinedCluster> = joined.iter().filter(matches_address).cloned().collect();
+        let matches_address =
+            |cluster: &&ClusterConnectionDetails| nodes.iter().any(|node| cluster.nodes.contains(&node.url));
+        let matching: Vec<ClusterConnectionDetails> = joined.iter().filter(matches_address).cloned().collect();
         if matching.is_empty() {
             if credentials.authorities.is_empty() {
-                credentials.authorities = joined.iter().flat_map(JoinedCluster::authorities).collect();
+                credentials.authorities = joined.iter().flat_map(ClusterConnectionDetails::authorities).collect();
             }
             return Ok(());
         }
@@ -148,8 +149,8 @@ impl TargetArguments {
     }
 
     /// Trusts the CAs of these clusters, unless `--ca` is set.
-    fn trust(&self, clusters: &[JoinedCluster], credentials: &mut ClientCredentials) {
-        let ca_certs: Vec<_> = clusters.iter().flat_map(JoinedCluster::authorities).collect();
+    fn trust(&self, clusters: &[ClusterConnectionDetails], credentials: &mut ClientCredentials) {
+        let ca_certs: Vec<_> = clusters.iter().flat_map(ClusterConnectionDetails::authorities).collect();
         if self.ca.is_some() || credentials.authorities.iter().any(|ca| ca_certs.contains(ca)) {
             return;
         }
@@ -162,7 +163,7 @@ impl TargetArguments {
     }
 
     /// Returns the clusters this machine has joined.
-    fn joined_clusters(&self) -> Result<Vec<JoinedCluster>, CommandError> {
+    fn joined_clusters(&self) -> Result<Vec<ClusterConnectionDetails>, CommandError> {
         self.key_store()?.map_or(Ok(Vec::new()), |keys| Ok(keys.clusters()?))
     }
 
@@ -171,7 +172,7 @@ impl TargetArguments {
     fn key_store(&self) -> Result<Option<KeyStore>, CommandError> {
         let from_env =
             || std::env::var_os("CLOUD_KEYS").filter(|path| !path.is_empty()).map(|path| expand_tilde(path.into()));
-        let keys = StoreArguments { keys: self.keys.clone().or_else(from_env) };
+        let keys = KeyStorePathArguments { keys: self.keys.clone().or_else(from_env) };
         match keys.directory() {
             Ok(directory) if directory.exists() => Ok(Some(KeyStore::open(&directory)?)),
             _ => Ok(None),
@@ -183,9 +184,9 @@ impl TargetArguments {
     }
 
     /// Returns the configured image limits, or the defaults if the configuration is missing or invalid.
-    pub fn limits(&self) -> Limits {
+    pub fn limits(&self) -> ImageSizeLimits {
         let limits = ClusterConfig::load(self.config.as_deref()).unwrap_or_default().limits;
-        Limits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
+        ImageSizeLimits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
     }
 
     /// Loads the credentials. An invalid configuration is ignored because `--nodes` does not need one.
@@ -196,7 +197,7 @@ impl TargetArguments {
 }
 
 /// Returns the nodes of these clusters without duplicates.
-fn unique_nodes(clusters: &[JoinedCluster]) -> Vec<NodeAddress> {
+fn unique_nodes(clusters: &[ClusterConnectionDetails]) -> Vec<NodeAddress> {
     let urls: BTreeSet<&String> = clusters.iter().flat_map(|cluster| &cluster.nodes).collect();
     urls.into_iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect()
 }
@@ -214,7 +215,11 @@ mod tests {
         std::fs::write(&path, "[[nodes]]\nid = 7\nhttp = \"127.0.0.1:9999\"\n").unwrap();
         let resolve_nodes = |nodes: &[&str]| {
             let nodes = nodes.iter().map(|&text| text.to_owned()).collect();
-            let target = TargetArguments { nodes, config: Some(path.clone()), ..TargetArguments::default() };
+            let target = ClusterConnectionArguments {
+                nodes,
+                config: Some(path.clone()),
+                ..ClusterConnectionArguments::default()
+            };
             target.settings().map(|settings| settings.nodes)
         };
         let from_file = resolve_nodes(&[]).unwrap();
@@ -222,7 +227,7 @@ mod tests {
         let explicit = resolve_nodes(&["127.0.0.1:1", "", "http://127.0.0.1:2"]).unwrap();
         let urls: Vec<_> = explicit.iter().map(|node| node.url.as_str()).collect();
         assert_eq!(urls, ["http://127.0.0.1:1", "http://127.0.0.1:2"]);
-        assert_eq!(resolve_nodes(&["nonsense::"]).unwrap_err().exit, Exit::Usage);
+        assert_eq!(resolve_nodes(&["nonsense::"]).unwrap_err().exit, CliExitCode::Usage);
     }
 
     /// The client must be able to send, read and unseal any image that the configured nodes can seal.
@@ -233,9 +238,9 @@ mod tests {
         let limits = |text: &str| {
             std::fs::write(&path, text).unwrap();
             let config = Some(path.clone());
-            TargetArguments { config, ..TargetArguments::default() }.limits()
+            ClusterConnectionArguments { config, ..ClusterConnectionArguments::default() }.limits()
         };
-        assert_eq!(limits(""), Limits::default());
+        assert_eq!(limits(""), ImageSizeLimits::default());
         let raised = limits("[limits]\nsealed_mib = 500\noriginal_mib = 200\nmegapixels = 300\nside = 40000\n");
         assert_eq!((raised.sealed_bytes, raised.original_bytes), (500 << 20, 200 << 20));
         assert_eq!((raised.pixels, raised.side), (300_000_000, 40_000));
@@ -243,7 +248,8 @@ mod tests {
 
     #[test]
     fn missing_config_file_is_not_found_error() {
-        let missing = TargetArguments { config: Some("no/such.toml".into()), ..TargetArguments::default() };
-        assert_eq!(missing.settings().unwrap_err().exit, Exit::NotFound);
+        let missing =
+            ClusterConnectionArguments { config: Some("no/such.toml".into()), ..ClusterConnectionArguments::default() };
+        assert_eq!(missing.settings().unwrap_err().exit, CliExitCode::NotFound);
     }
 }

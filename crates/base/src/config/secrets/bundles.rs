@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::certificate_authority::{CertificateAuthority, Validity};
+use super::certificate_authority::{CertificateAuthority, CertificateValidity};
 use super::cluster_key::{self, CLUSTER_KEY_FILE};
 use super::files::{self, SecretDirectory};
 use super::{ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE, OLD_KEYS_FILE, SecretsError, now_s};
@@ -26,7 +26,7 @@ pub enum BundleAction {
 
 /// The directories written by [`generate`].
 #[derive(Clone, Debug)]
-pub struct Bundles {
+pub struct GeneratedSecretBundles {
     /// The operator's directory. Only this directory contains the CA key.
     pub operator: PathBuf,
     /// Each node's bundle directory.
@@ -39,7 +39,11 @@ pub struct Bundles {
 ///
 /// # Errors
 /// Fails when creating over an existing cluster, when renewing a nonexistent one, or on an I/O error.
-pub fn generate(out_dir: &Path, nodes: &[ConfiguredNode], action: BundleAction) -> Result<Bundles, SecretsError> {
+pub fn generate(
+    out_dir: &Path,
+    nodes: &[ConfiguredNode],
+    action: BundleAction,
+) -> Result<GeneratedSecretBundles, SecretsError> {
     let path = out_dir.join(OPERATOR_DIR);
     let operator = match action {
         // Allow an existing empty directory, such as a new container volume.
@@ -51,13 +55,13 @@ pub fn generate(out_dir: &Path, nodes: &[ConfiguredNode], action: BundleAction) 
             let operator = SecretDirectory::create(&path)?;
             operator.write(CLUSTER_KEY_FILE, &cluster_key::generate()?)?;
             operator.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())?;
-            CertificateAuthority::generate(Validity::for_ca(now_s()))?.store(&operator)?;
+            CertificateAuthority::generate(CertificateValidity::for_ca(now_s()))?.store(&operator)?;
             operator
         }
         BundleAction::Renew | BundleAction::Add => SecretDirectory::open(&path)?,
     };
     let ca = CertificateAuthority::load(&operator)?;
-    let validity = Validity::for_node(now_s());
+    let validity = CertificateValidity::for_node(now_s());
     let mut node_dirs = Vec::new();
     for node in nodes {
         let path = out_dir.join(format!("node-{}", node.id));
@@ -71,7 +75,7 @@ pub fn generate(out_dir: &Path, nodes: &[ConfiguredNode], action: BundleAction) 
         ca.issue(node.id, &[node.http.clone(), node.peer_address()], validity)?.store(&bundle, node.id)?;
         node_dirs.push((node.id, path));
     }
-    Ok(Bundles { operator: path, nodes: node_dirs, valid_until_s: validity.until_s })
+    Ok(GeneratedSecretBundles { operator: path, nodes: node_dirs, valid_until_s: validity.until_s })
 }
 
 /// Returns the operator's directory under `out_dir`.

@@ -15,9 +15,9 @@ use time::OffsetDateTime;
 
 use super::credentials::{self, SECS_PER_DAY, cluster_name_from_ca, node_name};
 use super::files::{self, SecretDirectory};
-use super::{CA_CERT_FILE, CA_KEY_FILE, CredentialsError, SecretsError};
+use super::{CA_CERT_FILE, CA_KEY_FILE, NodeCertificateError, SecretsError};
 use crate::id::NodeId;
-use crate::protocol::address::Address;
+use crate::protocol::address::HostAndPort;
 
 /// Lifetime of a node certificate, in years.
 pub const NODE_VALIDITY_YEARS: u64 = 5;
@@ -27,23 +27,29 @@ const SECS_PER_YEAR: u64 = 365 * SECS_PER_DAY;
 
 /// A certificate's validity period, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Validity {
+pub struct CertificateValidity {
     /// Start of the period (inclusive).
     pub from_s: u64,
     /// End of the period (inclusive).
     pub until_s: u64,
 }
 
-impl Validity {
+impl CertificateValidity {
     /// Returns the validity period of a node certificate issued at `now_s`, backdated by one day to tolerate clock
     /// skew.
-    pub fn for_node(now_s: u64) -> Validity {
-        Validity { from_s: now_s.saturating_sub(SECS_PER_DAY), until_s: now_s + NODE_VALIDITY_YEARS * SECS_PER_YEAR }
+    pub fn for_node(now_s: u64) -> CertificateValidity {
+        CertificateValidity {
+            from_s: now_s.saturating_sub(SECS_PER_DAY),
+            until_s: now_s + NODE_VALIDITY_YEARS * SECS_PER_YEAR,
+        }
     }
 
     /// Returns the validity period of a CA certificate issued at `now_s`.
-    pub fn for_ca(now_s: u64) -> Validity {
-        Validity { from_s: now_s.saturating_sub(SECS_PER_DAY), until_s: now_s + CA_VALIDITY_YEARS * SECS_PER_YEAR }
+    pub fn for_ca(now_s: u64) -> CertificateValidity {
+        CertificateValidity {
+            from_s: now_s.saturating_sub(SECS_PER_DAY),
+            until_s: now_s + CA_VALIDITY_YEARS * SECS_PER_YEAR,
+        }
     }
 }
 
@@ -65,7 +71,7 @@ impl CertificateAuthority {
     ///
     /// # Errors
     /// Fails if the system RNG is unavailable or certificate generation fails.
-    pub fn generate(validity: Validity) -> Result<CertificateAuthority, SecretsError> {
+    pub fn generate(validity: CertificateValidity) -> Result<CertificateAuthority, SecretsError> {
         let cluster = files::encode_hex(&files::random_bytes::<6>()?);
         let key = KeyPair::generate().map_err(issuing_error)?;
         let params = ca_params(&cluster, validity)?;
@@ -88,8 +94,8 @@ impl CertificateAuthority {
     pub fn issue(
         &self,
         node: NodeId,
-        addresses: &[Address],
-        validity: Validity,
+        addresses: &[HostAndPort],
+        validity: CertificateValidity,
     ) -> Result<IssuedCertificate, SecretsError> {
         let key = KeyPair::generate().map_err(issuing_error)?;
         let mut params = CertificateParams::default();
@@ -98,8 +104,8 @@ impl CertificateAuthority {
         names.extend([Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].map(SanType::IpAddress));
         for address in addresses.iter().filter(|address| !address.is_unspecified()) {
             let name = match address {
-                Address::Ip(address) => SanType::IpAddress(address.ip()),
-                Address::Name(name, _) => dns_san(name)?,
+                HostAndPort::Ip(address) => SanType::IpAddress(address.ip()),
+                HostAndPort::Name(name, _) => dns_san(name)?,
             };
             if !names.contains(&name) {
                 names.push(name);
@@ -128,13 +134,13 @@ impl CertificateAuthority {
         let to_error = |to_error| SecretsError::Certificate { path: path.clone(), fault: to_error };
         let certificate_pem = files::read(&path)?;
         let cluster = cluster_name_from_ca(&credentials::parse_ca_pem(&certificate_pem).map_err(to_error)?);
-        let cluster = cluster.ok_or_else(|| to_error(CredentialsError::NoAuthority))?;
+        let cluster = cluster.ok_or_else(|| to_error(NodeCertificateError::NoAuthority))?;
 
         let path = directory.existing_path(CA_KEY_FILE)?;
         let key = KeyPair::from_pem(&files::read(&path)?);
-        let key = key.map_err(|_| SecretsError::Certificate { path, fault: CredentialsError::NotPem })?;
+        let key = key.map_err(|_| SecretsError::Certificate { path, fault: NodeCertificateError::NotPem })?;
         // Issuing uses only the issuer's name and key, so the validity period is irrelevant here.
-        let params = ca_params(&cluster, Validity { from_s: 0, until_s: 0 })?;
+        let params = ca_params(&cluster, CertificateValidity { from_s: 0, until_s: 0 })?;
         Ok(CertificateAuthority { cluster, certificate_pem, issuer: Issuer::new(params, key) })
     }
 
@@ -153,7 +159,7 @@ impl IssuedCertificate {
 
 /// Builds the CA's certificate parameters. The CA name is derived from the cluster name, so issuing does not require
 /// parsing the CA certificate.
-fn ca_params(cluster: &str, validity: Validity) -> Result<CertificateParams, SecretsError> {
+fn ca_params(cluster: &str, validity: CertificateValidity) -> Result<CertificateParams, SecretsError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name(&format!("Image Cloud {cluster}"));
     params.subject_alt_names = vec![dns_san(&credentials::ca_name(cluster))?];

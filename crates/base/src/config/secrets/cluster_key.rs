@@ -15,16 +15,16 @@ const FILE_HEADER: &str = "image-cloud cluster key 1";
 
 /// The 32 secret bytes of a cluster key. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
-pub struct KeyBytes(pub [u8; 32]);
+pub struct ClusterKeyBytes(pub [u8; 32]);
 
-impl KeyBytes {
+impl ClusterKeyBytes {
     /// Returns the key's public identifier.
     pub fn id(&self) -> KeyId {
         KeyId::from_key(&self.0)
     }
 }
 
-impl fmt::Debug for KeyBytes {
+impl fmt::Debug for ClusterKeyBytes {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("KeyBytes(secret)")
     }
@@ -34,11 +34,11 @@ impl fmt::Debug for KeyBytes {
 ///
 /// # Errors
 /// Fails if the file is missing, too permissive or malformed.
-pub fn read_cluster_key(path: &Path) -> Result<KeyBytes, SecretsError> {
-    parse(&files::read(path)?).map(KeyBytes).ok_or_else(|| SecretsError::Damaged { path: path.to_owned() })
+pub fn read_cluster_key(path: &Path) -> Result<ClusterKeyBytes, SecretsError> {
+    parse(&files::read(path)?).map(ClusterKeyBytes).ok_or_else(|| SecretsError::Damaged { path: path.to_owned() })
 }
 
-pub(super) fn read(directory: &SecretDirectory) -> Result<KeyBytes, SecretsError> {
+pub(super) fn read(directory: &SecretDirectory) -> Result<ClusterKeyBytes, SecretsError> {
     read_cluster_key(&directory.existing_path(CLUSTER_KEY_FILE)?)
 }
 

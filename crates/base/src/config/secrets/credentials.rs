@@ -21,7 +21,7 @@ const DNS_SUFFIX: &str = "image-cloud";
 
 /// The reason a node or CA certificate is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum CredentialsError {
+pub enum NodeCertificateError {
     #[error("not the expected PEM content; hint: restore the file from a backup")]
     NotPem,
     #[error("not an Image Cloud CA certificate; hint: copy ca.pem from the directory created by `cloud-node init`")]
@@ -45,7 +45,7 @@ pub enum CredentialsError {
 
 /// A node's certificate and private key, and its cluster's CA certificate.
 #[derive(Debug)]
-pub struct Credentials {
+pub struct NodeTlsCredentials {
     /// The node that the certificate identifies.
     pub node: NodeId,
     /// The cluster name.
@@ -58,9 +58,9 @@ pub struct Credentials {
     pub key: PrivateKeyDer<'static>,
 }
 
-impl Clone for Credentials {
+impl Clone for NodeTlsCredentials {
     fn clone(&self) -> Self {
-        Credentials {
+        NodeTlsCredentials {
             node: self.node,
             cluster: self.cluster.clone(),
             authority: self.authority.clone(),
@@ -70,7 +70,7 @@ impl Clone for Credentials {
     }
 }
 
-impl Credentials {
+impl NodeTlsCredentials {
     /// Parses PEM credentials and verifies the certificate's node name, CA signature and validity period.
     pub fn new(
         node: NodeId,
@@ -78,14 +78,14 @@ impl Credentials {
         certificate_pem: &str,
         key_pem: &str,
         now_s: u64,
-    ) -> Result<Credentials, CredentialsError> {
+    ) -> Result<NodeTlsCredentials, NodeCertificateError> {
         let authority = parse_ca_pem(ca_pem)?;
-        let cluster = cluster_name_from_ca(&authority).ok_or(CredentialsError::NoAuthority)?;
-        let not_pem = |_| CredentialsError::NotPem;
+        let cluster = cluster_name_from_ca(&authority).ok_or(NodeCertificateError::NoAuthority)?;
+        let not_pem = |_| NodeCertificateError::NotPem;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).map_err(not_pem)?;
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(not_pem)?;
         verify_certificate(&authority, &certificate, &node_name(node, &cluster), now_s)?;
-        Ok(Credentials { node, cluster, authority, certificate, key })
+        Ok(NodeTlsCredentials { node, cluster, authority, certificate, key })
     }
 
     /// Returns the expiry time of the node certificate, in Unix seconds.
@@ -109,12 +109,16 @@ impl Credentials {
             .is_ok_and(|end_entity| end_entity.verify_is_valid_for_subject_name(&ServerName::from(address)).is_ok())
     }
 
-    pub(super) fn read(directory: &SecretDirectory, node: NodeId, now_s: u64) -> Result<Credentials, SecretsError> {
+    pub(super) fn read(
+        directory: &SecretDirectory,
+        node: NodeId,
+        now_s: u64,
+    ) -> Result<NodeTlsCredentials, SecretsError> {
         let path = directory.existing_path(&certificate_file(node))?;
         let ca_pem = files::read(&directory.existing_path(CA_CERT_FILE)?)?;
         let key = files::read(&directory.existing_path(&key_file(node))?)?;
         let certificate = files::read(&path)?;
-        Credentials::new(node, &ca_pem, &certificate, &key, now_s)
+        NodeTlsCredentials::new(node, &ca_pem, &certificate, &key, now_s)
             .map_err(|fault| SecretsError::Certificate { path, fault })
     }
 }
@@ -124,23 +128,23 @@ fn verify_certificate(
     certificate: &CertificateDer<'static>,
     expected_name: &str,
     now_s: u64,
-) -> Result<(), CredentialsError> {
-    let end_entity = EndEntityCert::try_from(certificate).map_err(|_| CredentialsError::NotPem)?;
+) -> Result<(), NodeCertificateError> {
+    let end_entity = EndEntityCert::try_from(certificate).map_err(|_| NodeCertificateError::NotPem)?;
     if !end_entity.valid_dns_names().any(|name| name == expected_name) {
         let found = end_entity.valid_dns_names().next().unwrap_or("an unknown subject").to_owned();
-        return Err(CredentialsError::NotForThisNode { found, wanted: expected_name.to_owned() });
+        return Err(NodeCertificateError::NotForThisNode { found, wanted: expected_name.to_owned() });
     }
-    let anchors = [anchor_from_trusted_cert(ca).map_err(|_| CredentialsError::NoAuthority)?];
+    let anchors = [anchor_from_trusted_cert(ca).map_err(|_| NodeCertificateError::NoAuthority)?];
     let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s));
     let result = end_entity.verify_for_usage(algorithms, &anchors, &[], now, KeyUsage::client_auth(), None, None);
     match result {
         Ok(_) => Ok(()),
         Err(webpki::Error::CertExpired { not_after, .. }) => {
-            Err(CredentialsError::Expired { ago_s: now_s.saturating_sub(not_after.as_secs()) })
+            Err(NodeCertificateError::Expired { ago_s: now_s.saturating_sub(not_after.as_secs()) })
         }
-        Err(webpki::Error::CertNotValidYet { .. }) => Err(CredentialsError::NotYetValid),
-        Err(error) => Err(CredentialsError::NotSigned(error.to_string())),
+        Err(webpki::Error::CertNotValidYet { .. }) => Err(NodeCertificateError::NotYetValid),
+        Err(error) => Err(NodeCertificateError::NotSigned(error.to_string())),
     }
 }
 
@@ -166,8 +170,8 @@ pub fn cluster_name_from_ca(ca: &CertificateDer<'_>) -> Option<String> {
     cluster.map(str::to_owned)
 }
 
-pub(super) fn parse_ca_pem(text: &str) -> Result<CertificateDer<'static>, CredentialsError> {
-    CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| CredentialsError::NotPem)
+pub(super) fn parse_ca_pem(text: &str) -> Result<CertificateDer<'static>, NodeCertificateError> {
+    CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| NodeCertificateError::NotPem)
 }
 
 pub(super) fn certificate_file(node: NodeId) -> String {
@@ -188,6 +192,6 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Se
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        _ => Err(SecretsError::Certificate { path: path.to_owned(), fault: CredentialsError::NotPem }),
+        _ => Err(SecretsError::Certificate { path: path.to_owned(), fault: NodeCertificateError::NotPem }),
     }
 }

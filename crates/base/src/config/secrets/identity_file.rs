@@ -65,7 +65,7 @@ impl fmt::Debug for Passphrase {
 /// The contents of a user's key file for one cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct IdentityFile {
+pub struct UserIdentityFile {
     format: u32,
     pub cluster: ClusterId,
     pub user: UserId,
@@ -74,15 +74,15 @@ pub struct IdentityFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     secret: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    locked: Option<EncryptedSecret>,
+    locked: Option<PassphraseEncryptedSecret>,
     /// Cluster connection details. Present only in keys exported for another machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub joined: Option<JoinedCluster>,
+    pub joined: Option<ClusterConnectionDetails>,
 }
 
 /// Connection details for a remote cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinedCluster {
+pub struct ClusterConnectionDetails {
     pub cluster: ClusterId,
     /// The node URLs.
     pub nodes: Vec<String>,
@@ -90,10 +90,10 @@ pub struct JoinedCluster {
     authorities: Vec<String>,
 }
 
-impl JoinedCluster {
-    pub fn new(cluster: ClusterId, nodes: Vec<String>, authorities: &[CertificateDer<'_>]) -> JoinedCluster {
+impl ClusterConnectionDetails {
+    pub fn new(cluster: ClusterId, nodes: Vec<String>, authorities: &[CertificateDer<'_>]) -> ClusterConnectionDetails {
         let authorities = authorities.iter().map(|authority| BASE64_STANDARD.encode(authority)).collect();
-        JoinedCluster { cluster, nodes, authorities }
+        ClusterConnectionDetails { cluster, nodes, authorities }
     }
 
     pub fn authorities(&self) -> Vec<CertificateDer<'static>> {
@@ -104,7 +104,7 @@ impl JoinedCluster {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct EncryptedSecret {
+struct PassphraseEncryptedSecret {
     memory_kib: u32,
     passes: u32,
     lanes: u32,
@@ -112,13 +112,13 @@ struct EncryptedSecret {
     sealed: String,
 }
 
-impl fmt::Debug for IdentityFile {
+impl fmt::Debug for UserIdentityFile {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "IdentityFile({})", self.name)
     }
 }
 
-impl IdentityFile {
+impl UserIdentityFile {
     /// Creates an identity file, encrypting the secret if a passphrase is given.
     ///
     /// # Errors
@@ -129,8 +129,8 @@ impl IdentityFile {
         name: &str,
         secret: &[u8; SECRET_BYTES],
         passphrase: Option<&Passphrase>,
-    ) -> Result<IdentityFile, SecretsError> {
-        let mut file = IdentityFile {
+    ) -> Result<UserIdentityFile, SecretsError> {
+        let mut file = UserIdentityFile {
             format: FORMAT_VERSION,
             cluster,
             user,
@@ -147,8 +147,8 @@ impl IdentityFile {
     }
 
     /// Parses an identity file. Returns `None` if `text` is invalid.
-    pub fn parse(text: &str) -> Option<IdentityFile> {
-        let file: IdentityFile = toml::from_str(text).ok()?;
+    pub fn parse(text: &str) -> Option<UserIdentityFile> {
+        let file: UserIdentityFile = toml::from_str(text).ok()?;
         (file.format == FORMAT_VERSION && file.secret.is_some() != file.locked.is_some()).then_some(file)
     }
 
@@ -161,7 +161,7 @@ impl IdentityFile {
         self.locked.is_some()
     }
 
-    /// Returns the secret. Requires a passphrase if [`is_encrypted`](IdentityFile::is_encrypted) is true.
+    /// Returns the secret. Requires a passphrase if [`is_encrypted`](UserIdentityFile::is_encrypted) is true.
     ///
     /// # Errors
     /// Fails if the passphrase is missing or wrong, or if the file was modified.
@@ -184,9 +184,13 @@ impl IdentityFile {
         Ok(Zeroizing::new(bytes.as_slice().try_into().map_err(|_| wrong_passphrase())?))
     }
 
-    fn encrypt(&self, secret: &[u8; SECRET_BYTES], passphrase: &Passphrase) -> Result<EncryptedSecret, SecretsError> {
+    fn encrypt(
+        &self,
+        secret: &[u8; SECRET_BYTES],
+        passphrase: &Passphrase,
+    ) -> Result<PassphraseEncryptedSecret, SecretsError> {
         let salt: [u8; SALT_BYTES] = random_bytes()?;
-        let encrypted = EncryptedSecret {
+        let encrypted = PassphraseEncryptedSecret {
             memory_kib: MEMORY_KIB,
             passes: PASSES,
             lanes: LANES,
@@ -197,10 +201,10 @@ impl IdentityFile {
         let mut sealed = secret.to_vec();
         key.seal_in_place_append_tag(nonce, Aad::from(self.associated_data()), &mut sealed)
             .expect("secret is below the 64 GiB AES-GCM limit");
-        Ok(EncryptedSecret { sealed: BASE64_STANDARD.encode(sealed), ..encrypted })
+        Ok(PassphraseEncryptedSecret { sealed: BASE64_STANDARD.encode(sealed), ..encrypted })
     }
 
-    fn decrypt(&self, encrypted: &EncryptedSecret, passphrase: &str) -> Option<Vec<u8>> {
+    fn decrypt(&self, encrypted: &PassphraseEncryptedSecret, passphrase: &str) -> Option<Vec<u8>> {
         let (key, nonce) = encrypted.derive_key(passphrase)?;
         let mut sealed = BASE64_STANDARD.decode(&encrypted.sealed).ok()?;
         let length = key.open_in_place(nonce, Aad::from(self.associated_data()), &mut sealed).ok()?.len();
@@ -213,7 +217,7 @@ impl IdentityFile {
     }
 }
 
-impl EncryptedSecret {
+impl PassphraseEncryptedSecret {
     /// Derives the key and nonce. Returns `None` if the parameters are invalid or exceed the limits.
     fn derive_key(&self, passphrase: &str) -> Option<(LessSafeKey, Nonce)> {
         if self.memory_kib > MAX_MEMORY_KIB || self.passes > MAX_PASSES || self.lanes > MAX_LANES {
@@ -236,24 +240,24 @@ mod tests {
 
     const SECRET: [u8; SECRET_BYTES] = [9; SECRET_BYTES];
 
-    fn identity_file(passphrase: Option<&str>) -> IdentityFile {
+    fn identity_file(passphrase: Option<&str>) -> UserIdentityFile {
         let passphrase = passphrase.map(|text| Passphrase(text.to_owned()));
-        IdentityFile::new(ClusterId([1; 32]), UserId([2; 32]), "alice", &SECRET, passphrase.as_ref()).unwrap()
+        UserIdentityFile::new(ClusterId([1; 32]), UserId([2; 32]), "alice", &SECRET, passphrase.as_ref()).unwrap()
     }
 
     #[test]
     fn identity_file_round_trips_and_redacts_secret() {
-        let parsed = IdentityFile::parse(&identity_file(None).text()).unwrap();
+        let parsed = UserIdentityFile::parse(&identity_file(None).text()).unwrap();
         assert_eq!(*parsed.secret(None).unwrap(), SECRET);
         let nodes = vec!["https://192.168.1.10:8001".to_owned()];
-        let joined = JoinedCluster::new(parsed.cluster, nodes, &[CertificateDer::from(vec![7; 400])]);
+        let joined = ClusterConnectionDetails::new(parsed.cluster, nodes, &[CertificateDer::from(vec![7; 400])]);
         for passphrase in [None, Some("correct horse")] {
-            let exported = IdentityFile { joined: Some(joined.clone()), ..identity_file(passphrase) };
-            assert_eq!(IdentityFile::parse(&exported.text()).unwrap().joined, exported.joined);
+            let exported = UserIdentityFile { joined: Some(joined.clone()), ..identity_file(passphrase) };
+            assert_eq!(UserIdentityFile::parse(&exported.text()).unwrap().joined, exported.joined);
         }
         assert_eq!(format!("{parsed:?}"), "IdentityFile(alice)");
         for invalid in ["", "format = 1", &identity_file(None).text().replace("format = 1", "format = 2")] {
-            assert!(IdentityFile::parse(invalid).is_none(), "{invalid}");
+            assert!(UserIdentityFile::parse(invalid).is_none(), "{invalid}");
         }
     }
 
@@ -262,7 +266,7 @@ mod tests {
     #[test]
     fn passphrase_is_unicode_normalized() {
         let (composed, decomposed) = ("Cr\u{e8}me br\u{fb}l\u{e9}e", "Cre\u{300}me\u{a0}bru\u{302}le\u{301}e");
-        let can_decrypt = |file: &IdentityFile, text: &str| file.secret(Some(&Passphrase(text.into()))).is_ok();
+        let can_decrypt = |file: &UserIdentityFile, text: &str| file.secret(Some(&Passphrase(text.into()))).is_ok();
         let current = identity_file(Some(decomposed));
         assert!(
             can_decrypt(&current, composed)
@@ -283,14 +287,14 @@ mod tests {
 
     #[test]
     fn decryption_rejects_wrong_passphrase_and_tampering() {
-        let encrypted = IdentityFile::parse(&identity_file(Some("correct horse")).text()).unwrap();
+        let encrypted = UserIdentityFile::parse(&identity_file(Some("correct horse")).text()).unwrap();
         let correct = Passphrase("correct horse".into());
         assert!(encrypted.is_encrypted() && !encrypted.text().contains(&BASE64_STANDARD.encode(SECRET)));
         assert_eq!(*encrypted.secret(Some(&correct)).unwrap(), SECRET);
         assert!(matches!(encrypted.secret(None), Err(SecretsError::NeedsPassphrase { .. })));
         let wrong = Passphrase("correct hors".into());
         assert!(matches!(encrypted.secret(Some(&wrong)), Err(SecretsError::WrongPassphrase { .. })));
-        let renamed = IdentityFile { name: "mallory".into(), ..encrypted.clone() };
+        let renamed = UserIdentityFile { name: "mallory".into(), ..encrypted.clone() };
         assert!(matches!(renamed.secret(Some(&correct)), Err(SecretsError::WrongPassphrase { .. })));
         let mut oversized = encrypted;
         oversized.locked.as_mut().unwrap().memory_kib = u32::MAX;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster_key::{self, CLUSTER_KEY_FILE, KeyBytes};
+use super::cluster_key::{self, CLUSTER_KEY_FILE, ClusterKeyBytes};
 use super::files::{self, SecretDirectory};
 use super::{SecretsError, read_cluster_key};
 use crate::id::KeyId;
@@ -26,27 +26,27 @@ const MAX_KEYS: usize = 256;
 
 /// A cluster's current, old and retired keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterKeys {
+pub struct ClusterKeyRing {
     /// The key used to seal new images.
-    pub current: KeyBytes,
+    pub current: ClusterKeyBytes,
     /// Previous keys, still valid for unsealing.
-    pub old: Vec<KeyBytes>,
+    pub old: Vec<ClusterKeyBytes>,
     /// IDs of retired keys, which can no longer unseal images.
     pub retired: BTreeSet<KeyId>,
 }
 
 /// A cluster key's metadata, without the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeyRecord {
+pub struct ClusterKeyMetadata {
     pub id: KeyId,
-    pub state: KeyState,
+    pub state: ClusterKeyState,
     /// Creation time, in Unix milliseconds.
     pub made_ms: u64,
 }
 
 /// The lifecycle state of a cluster key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyState {
+pub enum ClusterKeyState {
     /// Used for both sealing and unsealing.
     Current,
     /// Used only to unseal existing images.
@@ -57,7 +57,7 @@ pub enum KeyState {
 
 /// The outcome of [`retire`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RetireOutcome {
+pub enum RetireKeyOutcome {
     /// The key was retired and moved to this file.
     Done(PathBuf),
     /// The key was already retired.
@@ -68,7 +68,7 @@ pub enum RetireOutcome {
 ///
 /// # Errors
 /// Fails if a file is missing, too permissive or corrupt, or if the current key has been retired.
-pub fn read_cluster_keys(path: &Path) -> Result<ClusterKeys, SecretsError> {
+pub fn read_cluster_keys(path: &Path) -> Result<ClusterKeyRing, SecretsError> {
     let current = read_cluster_key(path)?;
     let KeyRingFile { keys, .. } = KeyRingFile::read(&path.with_file_name(OLD_KEYS_FILE))?;
     let retired: BTreeSet<KeyId> = keys.iter().filter(|key| key.retired_ms.is_some()).map(|key| key.id).collect();
@@ -76,7 +76,7 @@ pub fn read_cluster_keys(path: &Path) -> Result<ClusterKeys, SecretsError> {
         return Err(SecretsError::CurrentRetired { path: path.to_owned(), id: current.id() });
     }
     let old = keys.into_iter().filter_map(|key| key.secret).map(|secret| secret.0);
-    Ok(ClusterKeys { old: old.filter(|key| *key != current).collect(), current, retired })
+    Ok(ClusterKeyRing { old: old.filter(|key| *key != current).collect(), current, retired })
 }
 
 /// Generates a new current key and returns its ID. The previous key remains valid for unsealing.
@@ -94,9 +94,9 @@ pub fn rotate(directory: &Path) -> Result<KeyId, SecretsError> {
     ring.keys.retain(|key| key.secret.is_some() || key.retired_ms.is_some() || key.id == previous_key.id());
     let entry = ring.entry(previous_key.id(), modified_ms(&path)?);
     if entry.retired_ms.is_none() {
-        entry.secret = Some(HexSecret(previous_key));
+        entry.secret = Some(HexClusterKey(previous_key));
     }
-    let new_key = KeyBytes(files::random_bytes()?);
+    let new_key = ClusterKeyBytes(files::random_bytes()?);
     ring.entry(new_key.id(), unix_millis());
     if ring.keys.len() > MAX_KEYS {
         return Err(SecretsError::TooManyKeys { path: directory.path(OLD_KEYS_FILE), limit: MAX_KEYS });
@@ -131,7 +131,7 @@ pub fn import(directory: &Path, current: &str, old: &str) -> Result<KeyId, Secre
     let _lock = directory.lock()?;
     let previous_id = read_cluster_key(&path)?.id();
     let damaged = || SecretsError::Damaged { path: path.clone() };
-    let new_key = KeyBytes(cluster_key::parse(current).ok_or_else(damaged)?);
+    let new_key = ClusterKeyBytes(cluster_key::parse(current).ok_or_else(damaged)?);
     let ring = toml::from_str::<KeyRingFile>(old).ok().filter(KeyRingFile::is_valid).ok_or_else(damaged)?;
     if !ring.keys.iter().any(|key| key.id == previous_id && (key.secret.is_some() || key.retired_ms.is_some())) {
         return Err(damaged());
@@ -145,7 +145,7 @@ pub fn import(directory: &Path, current: &str, old: &str) -> Result<KeyId, Secre
 ///
 /// # Errors
 /// Fails if the key is current or unknown, or if a file is too permissive, corrupt or inaccessible.
-pub fn retire(directory: &Path, id: KeyId) -> Result<RetireOutcome, SecretsError> {
+pub fn retire(directory: &Path, id: KeyId) -> Result<RetireKeyOutcome, SecretsError> {
     let path = directory;
     let directory = SecretDirectory::open(path)?;
     let _lock = directory.lock()?;
@@ -155,33 +155,33 @@ pub fn retire(directory: &Path, id: KeyId) -> Result<RetireOutcome, SecretsError
     let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
     let key = ring.keys.iter_mut().find(|key| key.id == id && (key.secret.is_some() || key.retired_ms.is_some()));
     let key = key.ok_or_else(|| SecretsError::NoSuchKey { path: path.to_owned(), id })?;
-    let Some(secret) = key.secret.take() else { return Ok(RetireOutcome::Before) };
+    let Some(secret) = key.secret.take() else { return Ok(RetireKeyOutcome::Before) };
     key.retired_ms = Some(unix_millis());
     let name = format!("retired-{id}.key");
     directory.write(&name, &cluster_key::render(&secret.0.0))?;
     ring.write(&directory)?;
-    Ok(RetireOutcome::Done(directory.path(&name)))
+    Ok(RetireKeyOutcome::Done(directory.path(&name)))
 }
 
 /// Lists key metadata: the current key first, then the others from newest to oldest.
 ///
 /// # Errors
 /// Fails if there is no cluster key, or if a file is too permissive, corrupt or inaccessible.
-pub fn list(directory: &Path) -> Result<Vec<KeyRecord>, SecretsError> {
+pub fn list(directory: &Path) -> Result<Vec<ClusterKeyMetadata>, SecretsError> {
     let directory = SecretDirectory::open(directory)?;
     let path = directory.existing_path(CLUSTER_KEY_FILE)?;
     let current = read_cluster_key(&path)?.id();
     let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
     ring.entry(current, modified_ms(&path)?);
-    let key_state = |key: &KeyEntry| match (key.retired_ms, &key.secret) {
-        (Some(retired_ms), _) => Some(KeyState::Retired(retired_ms)),
-        _ if key.id == current => Some(KeyState::Current),
-        (None, secret) => secret.is_some().then_some(KeyState::Old),
+    let key_state = |key: &KeyRingFileEntry| match (key.retired_ms, &key.secret) {
+        (Some(retired_ms), _) => Some(ClusterKeyState::Retired(retired_ms)),
+        _ if key.id == current => Some(ClusterKeyState::Current),
+        (None, secret) => secret.is_some().then_some(ClusterKeyState::Old),
     };
     let records = ring.keys.iter().filter_map(|key| Some((key, key_state(key)?)));
     let mut records: Vec<_> =
-        records.map(|(key, state)| KeyRecord { id: key.id, state, made_ms: key.made_ms }).collect();
-    records.sort_by_key(|key| (key.state != KeyState::Current, std::cmp::Reverse(key.made_ms), key.id));
+        records.map(|(key, state)| ClusterKeyMetadata { id: key.id, state, made_ms: key.made_ms }).collect();
+    records.sort_by_key(|key| (key.state != ClusterKeyState::Current, std::cmp::Reverse(key.made_ms), key.id));
     Ok(records)
 }
 
@@ -198,7 +198,7 @@ fn modified_ms(path: &Path) -> Result<u64, SecretsError> {
 struct KeyRingFile {
     version: u32,
     #[serde(default, rename = "key", skip_serializing_if = "Vec::is_empty")]
-    keys: Vec<KeyEntry>,
+    keys: Vec<KeyRingFileEntry>,
 }
 
 /// An entry in `old-keys.toml`. An old key has a secret, a retired key has a retirement time, and the current key has
@@ -206,29 +206,31 @@ struct KeyRingFile {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[serde(rename = "Key")]
-struct KeyEntry {
+struct KeyRingFileEntry {
     id: KeyId,
     made_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     retired_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    secret: Option<HexSecret>,
+    secret: Option<HexClusterKey>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-struct HexSecret(KeyBytes);
+struct HexClusterKey(ClusterKeyBytes);
 
-impl TryFrom<String> for HexSecret {
+impl TryFrom<String> for HexClusterKey {
     type Error = &'static str;
 
     fn try_from(digits: String) -> Result<Self, Self::Error> {
-        cluster_key::from_hex(&digits).map(|key| HexSecret(KeyBytes(key))).ok_or("expected 64 hexadecimal digits")
+        cluster_key::from_hex(&digits)
+            .map(|key| HexClusterKey(ClusterKeyBytes(key)))
+            .ok_or("expected 64 hexadecimal digits")
     }
 }
 
-impl From<HexSecret> for String {
-    fn from(secret: HexSecret) -> String {
+impl From<HexClusterKey> for String {
+    fn from(secret: HexClusterKey) -> String {
         files::encode_hex(&secret.0.0)
     }
 }
@@ -246,7 +248,7 @@ impl KeyRingFile {
 
     fn is_valid(&self) -> bool {
         let ids: BTreeSet<KeyId> = self.keys.iter().map(|key| key.id).collect();
-        let is_valid_entry = |key: &KeyEntry| {
+        let is_valid_entry = |key: &KeyRingFileEntry| {
             let id_matches = key.secret.as_ref().is_none_or(|secret| secret.0.id() == key.id);
             id_matches && !(key.secret.is_some() && key.retired_ms.is_some())
         };
@@ -257,9 +259,9 @@ impl KeyRingFile {
     }
 
     /// Returns the entry for `id`, inserting it if absent.
-    fn entry(&mut self, id: KeyId, made_ms: u64) -> &mut KeyEntry {
+    fn entry(&mut self, id: KeyId, made_ms: u64) -> &mut KeyRingFileEntry {
         let index = self.keys.iter().position(|key| key.id == id).unwrap_or_else(|| {
-            self.keys.push(KeyEntry { id, made_ms, retired_ms: None, secret: None });
+            self.keys.push(KeyRingFileEntry { id, made_ms, retired_ms: None, secret: None });
             self.keys.len() - 1
         });
         &mut self.keys[index]
@@ -278,7 +280,7 @@ mod tests {
     use super::*;
 
     /// Creates a secrets directory with an initial key.
-    fn create_cluster() -> (tempfile::TempDir, PathBuf, KeyBytes) {
+    fn create_cluster() -> (tempfile::TempDir, PathBuf, ClusterKeyBytes) {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("cluster");
         let directory = SecretDirectory::create(&path).unwrap();
@@ -287,7 +289,7 @@ mod tests {
         (temp_dir, path, key)
     }
 
-    fn read_keys(directory: &Path) -> ClusterKeys {
+    fn read_keys(directory: &Path) -> ClusterKeyRing {
         read_cluster_keys(&directory.join(CLUSTER_KEY_FILE)).unwrap()
     }
 
@@ -296,22 +298,22 @@ mod tests {
         let (_temp_dir, directory, first) = create_cluster();
         assert_eq!(
             read_keys(&directory),
-            ClusterKeys { current: first.clone(), old: vec![], retired: BTreeSet::new() }
+            ClusterKeyRing { current: first.clone(), old: vec![], retired: BTreeSet::new() }
         );
         let second = rotate(&directory).unwrap();
         let third = rotate(&directory).unwrap();
         let loaded = read_keys(&directory);
         assert_eq!(loaded.current.id(), third);
-        assert_eq!(loaded.old.iter().map(KeyBytes::id).collect::<Vec<_>>(), [first.id(), second]);
+        assert_eq!(loaded.old.iter().map(ClusterKeyBytes::id).collect::<Vec<_>>(), [first.id(), second]);
         assert!(loaded.old.contains(&first));
 
         assert!(matches!(retire(&directory, third), Err(SecretsError::IsCurrent { .. })));
         assert!(matches!(retire(&directory, KeyId([1; 8])), Err(SecretsError::NoSuchKey { .. })));
-        let RetireOutcome::Done(retired_path) = retire(&directory, first.id()).unwrap() else {
+        let RetireKeyOutcome::Done(retired_path) = retire(&directory, first.id()).unwrap() else {
             panic!("key should not be retired already")
         };
         assert_eq!(read_cluster_key(&retired_path).unwrap(), first, "retired key should remain recoverable");
-        assert_eq!(retire(&directory, first.id()).unwrap(), RetireOutcome::Before);
+        assert_eq!(retire(&directory, first.id()).unwrap(), RetireKeyOutcome::Before);
         let loaded = read_keys(&directory);
         assert_eq!((loaded.old.len(), loaded.retired), (1, [first.id()].into()));
         let contents = fs::read_to_string(directory.join(OLD_KEYS_FILE)).unwrap();
@@ -321,8 +323,8 @@ mod tests {
         );
 
         let states: Vec<_> = list(&directory).unwrap().into_iter().map(|key| (key.id, key.state)).collect();
-        assert_eq!(states[..2], [(third, KeyState::Current), (second, KeyState::Old)]);
-        assert!(matches!(states[2], (id, KeyState::Retired(_)) if id == first.id()));
+        assert_eq!(states[..2], [(third, ClusterKeyState::Current), (second, ClusterKeyState::Old)]);
+        assert!(matches!(states[2], (id, ClusterKeyState::Retired(_)) if id == first.id()));
         for entry in fs::read_dir(&directory).unwrap() {
             let entry = entry.unwrap();
             assert_eq!(entry.metadata().unwrap().mode() & 0o777, 0o600, "{:?}", entry.file_name());
@@ -352,7 +354,7 @@ mod tests {
         fs::write(directory.join(CLUSTER_KEY_FILE), original).unwrap();
         assert_eq!(
             read_keys(&directory),
-            ClusterKeys { current: first.clone(), old: vec![], retired: BTreeSet::new() }
+            ClusterKeyRing { current: first.clone(), old: vec![], retired: BTreeSet::new() }
         );
         assert_eq!(list(&directory).unwrap().len(), 1);
         let new_id = rotate(&directory).unwrap();

@@ -9,7 +9,7 @@
 //! | `node-N.pem`, `node-N.key` | Node N's certificate and private key, for peer and non-loopback client connections |
 //! | `admin.token` | The bearer token for admin requests |
 //!
-//! User keys ([`IdentityFile`]) are stored separately, with the same permissions.
+//! User keys ([`UserIdentityFile`]) are stored separately, with the same permissions.
 //!
 //! In a single-machine cluster, [`load_or_create`] creates any missing files. In a multi-machine cluster,
 //! [`bundles::generate`] generates them and [`load_bundle`] only reads them.
@@ -29,18 +29,18 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 pub use admin_token::{ADMIN_TOKEN_FILE, AdminToken};
-pub use certificate_authority::{CertificateAuthority, NODE_VALIDITY_YEARS, Validity};
-pub use cluster_key::{CLUSTER_KEY_FILE, KeyBytes, read_cluster_key};
+pub use certificate_authority::{CertificateAuthority, CertificateValidity, NODE_VALIDITY_YEARS};
+pub use cluster_key::{CLUSTER_KEY_FILE, ClusterKeyBytes, read_cluster_key};
 pub use credentials::{
-    Credentials, CredentialsError, cluster_name_from_ca, node_name, parse_node_name, read_certificates,
+    NodeCertificateError, NodeTlsCredentials, cluster_name_from_ca, node_name, parse_node_name, read_certificates,
 };
 pub use files::{SecretDirectory, random_bytes, read as read_secret};
-pub use identity_file::{IdentityFile, JoinedCluster, Passphrase, SECRET_BYTES};
-pub use key_ring::{ClusterKeys, OLD_KEYS_FILE, read_cluster_keys};
+pub use identity_file::{ClusterConnectionDetails, Passphrase, SECRET_BYTES, UserIdentityFile};
+pub use key_ring::{ClusterKeyRing, OLD_KEYS_FILE, read_cluster_keys};
 
-use crate::config::text_encoding::EncodingError;
+use crate::config::text_encoding::TextEncodingError;
 use crate::id::{KeyId, NodeId};
-use crate::protocol::address::Address;
+use crate::protocol::address::HostAndPort;
 use crate::time::unix_millis;
 
 /// Disables core dumps, because process memory contains keys. Logs a warning on failure.
@@ -63,7 +63,7 @@ pub enum SecretsError {
     #[error("permissions {mode:04o} on {path} are too open; hint: run `chmod {wanted:o} {path}`")]
     TooOpen { path: PathBuf, mode: u32, wanted: u32 },
     #[error("cannot read {path}: {source}, or restore it from a backup")]
-    NotText { path: PathBuf, source: EncodingError },
+    NotText { path: PathBuf, source: TextEncodingError },
     #[error(
         "{path} is not a valid version 1 cluster key; hint: restore the file from a backup, or pass another file \
          with --cluster-key"
@@ -100,7 +100,7 @@ pub enum SecretsError {
     )]
     NotAToken { path: PathBuf },
     #[error("cannot use {path}: {fault}")]
-    Certificate { path: PathBuf, fault: CredentialsError },
+    Certificate { path: PathBuf, fault: NodeCertificateError },
     #[error(
         "{path} not found; hint: copy the entire node-N directory that `cloud-node init` created for this node, and \
          pass it with --secrets"
@@ -142,11 +142,11 @@ pub enum SecretsError {
 #[derive(Clone, Debug)]
 pub struct NodeSecrets {
     /// The current cluster key.
-    pub cluster_key: KeyBytes,
+    pub cluster_key: ClusterKeyBytes,
     /// The token that authorizes admin requests.
     pub admin_token: AdminToken,
     /// The node's TLS certificate, private key and trusted CA.
-    pub credentials: Credentials,
+    pub credentials: NodeTlsCredentials,
 }
 
 /// Loads a node's secrets in a single-machine cluster, creating any that are missing.
@@ -181,11 +181,12 @@ pub fn load_or_create_with_addresses(
     // The CA key is written before the CA certificate. If no certificate exists, the first start was interrupted
     // between the two writes. No node trusts that CA yet, so it is safe to replace.
     if !directory.names()?.iter().any(|name| name.ends_with(".pem")) {
-        CertificateAuthority::generate(Validity::for_ca(now_s()))?.store(&directory)?;
+        CertificateAuthority::generate(CertificateValidity::for_ca(now_s()))?.store(&directory)?;
     }
     if needs_certificate(&directory, node, addresses) {
-        let hosts: Vec<Address> = addresses.iter().map(|address| SocketAddr::new(*address, 0).into()).collect();
-        let certificate = CertificateAuthority::load(&directory)?.issue(node, &hosts, Validity::for_node(now_s()))?;
+        let hosts: Vec<HostAndPort> = addresses.iter().map(|address| SocketAddr::new(*address, 0).into()).collect();
+        let certificate =
+            CertificateAuthority::load(&directory)?.issue(node, &hosts, CertificateValidity::for_node(now_s()))?;
         certificate.store(&directory, node)?;
     }
     load(&directory, node)
@@ -206,7 +207,8 @@ pub fn join_local_cluster(cluster_dir: &Path, node_dir: &Path, node: NodeId) -> 
     let cluster_dir = SecretDirectory::open(cluster_dir)?;
     let node_dir = SecretDirectory::create(node_dir)?;
     let _lock = node_dir.lock()?;
-    let certificate = CertificateAuthority::load(&cluster_dir)?.issue(node, &[], Validity::for_node(now_s()))?;
+    let certificate =
+        CertificateAuthority::load(&cluster_dir)?.issue(node, &[], CertificateValidity::for_node(now_s()))?;
     certificate.store(&node_dir, node)?;
     // Copy the CA certificate last: its presence marks the directory as complete.
     for name in [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, CA_CERT_FILE] {
@@ -257,7 +259,7 @@ fn load(directory: &SecretDirectory, node: NodeId) -> Result<NodeSecrets, Secret
     Ok(NodeSecrets {
         cluster_key: cluster_key::read(directory)?,
         admin_token: AdminToken::read(&directory.existing_path(ADMIN_TOKEN_FILE)?)?,
-        credentials: Credentials::read(directory, node, now_s())?,
+        credentials: NodeTlsCredentials::read(directory, node, now_s())?,
     })
 }
 
@@ -265,9 +267,9 @@ fn load(directory: &SecretDirectory, node: NodeId) -> Result<NodeSecrets, Secret
 /// the CA key, which is required for issuing.
 fn needs_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpAddr]) -> bool {
     const RENEWAL_WINDOW_S: u64 = 30 * credentials::SECS_PER_DAY;
-    let is_outdated = || match Credentials::read(directory, node, now_s() + RENEWAL_WINDOW_S) {
+    let is_outdated = || match NodeTlsCredentials::read(directory, node, now_s() + RENEWAL_WINDOW_S) {
         Ok(credentials) => !addresses.iter().all(|address| credentials.is_valid_for(*address)),
-        Err(SecretsError::Certificate { fault, .. }) => matches!(fault, CredentialsError::Expired { .. }),
+        Err(SecretsError::Certificate { fault, .. }) => matches!(fault, NodeCertificateError::Expired { .. }),
         Err(_) => false,
     };
     directory.has(CA_KEY_FILE) && (!directory.has(&credentials::certificate_file(node)) || is_outdated())

@@ -126,7 +126,7 @@ fn expired_certificate_is_renewed_locally_but_rejected_in_bundle() {
     let directory = temp_dir.path().join("cluster");
     let before = load_or_create(&directory, NODE).unwrap();
     let secret_dir = SecretDirectory::open(&directory).unwrap();
-    let expired = Validity {
+    let expired = CertificateValidity {
         from_s: now_s() - 20 * credentials::SECS_PER_DAY,
         until_s: now_s() - 10 * credentials::SECS_PER_DAY,
     };

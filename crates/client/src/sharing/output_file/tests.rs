@@ -8,18 +8,18 @@ fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir().unwrap()
 }
 
-fn overwriting_sink(path: &Path) -> Sink {
-    Sink::check(path, OverwritePolicy::Replace).unwrap()
+fn overwriting_sink(path: &Path) -> OutputDestination {
+    OutputDestination::check(path, OverwritePolicy::Replace).unwrap()
 }
 
 #[test]
 fn overwrite_requires_force_and_leaves_no_temp_file() {
     let directory = temp_dir();
     let path = directory.path().join("a.png");
-    let sink = Sink::check(&path, OverwritePolicy::Refuse).unwrap();
+    let sink = OutputDestination::check(&path, OverwritePolicy::Refuse).unwrap();
     sink.write(b"one").unwrap();
     assert!(sink.write(b"two").unwrap_err().to_string().contains("--force"), "the file was created after the check");
-    assert!(matches!(Sink::check(&path, OverwritePolicy::Refuse), Err(SinkError::Exists { .. })));
+    assert!(matches!(OutputDestination::check(&path, OverwritePolicy::Refuse), Err(OutputWriteError::Exists { .. })));
     assert_eq!(fs::read(&path).unwrap(), b"one");
     overwriting_sink(&path).write(b"three").unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"three");
@@ -30,7 +30,7 @@ fn overwrite_requires_force_and_leaves_no_temp_file() {
 fn default_name_gets_numeric_suffix() {
     let directory = temp_dir();
     let path = directory.path().join("a.png");
-    let write = || Sink::for_default_name(path.clone(), OverwritePolicy::Refuse).write(b"x").unwrap();
+    let write = || OutputDestination::for_default_name(path.clone(), OverwritePolicy::Refuse).write(b"x").unwrap();
     let names = [write(), write(), write()].map(|sink| sink.file().unwrap().file_name().unwrap().to_owned());
     assert_eq!(names, ["a.png", "a-2.png", "a-3.png"]);
     assert_eq!(numbered_path(Path::new("there/a"), 2), Path::new("there/a-2"));
@@ -76,7 +76,7 @@ fn overwrite_follows_symlinks() {
     fs::write(path_of("real/a.png"), "old").unwrap();
     for (link, target) in [("here.png", "real/a.png"), ("twice.png", "here.png"), ("new.png", "real/b.png")] {
         std::os::unix::fs::symlink(target, path_of(link)).unwrap();
-        assert!(Sink::check(&path_of(link), OverwritePolicy::Refuse).is_err(), "{link} already exists");
+        assert!(OutputDestination::check(&path_of(link), OverwritePolicy::Refuse).is_err(), "{link} already exists");
         overwriting_sink(&path_of(link)).write(link.as_bytes()).unwrap();
         assert!(path_of(link).is_symlink());
         assert_eq!(fs::read_to_string(path_of(link)).unwrap(), link);
@@ -96,7 +96,7 @@ fn fifo_is_written_in_place() {
             let path = path.clone();
             move || fs::read(path).unwrap()
         });
-        Sink::check(&path, overwrite).unwrap().write(b"through").unwrap();
+        OutputDestination::check(&path, overwrite).unwrap().write(b"through").unwrap();
         assert_eq!(reader.join().unwrap(), b"through");
         assert!(fs::metadata(&path).unwrap().file_type().is_fifo());
     }
@@ -106,17 +106,20 @@ fn fifo_is_written_in_place() {
 fn invalid_destination_reports_cause() {
     let directory = temp_dir();
     let missing = directory.path().join("no/such.png");
-    let error = Sink::check(&missing, OverwritePolicy::Refuse).unwrap_err();
-    assert!(matches!(&error, SinkError::Io { source, .. } if source.kind() == ErrorKind::NotFound));
+    let error = OutputDestination::check(&missing, OverwritePolicy::Refuse).unwrap_err();
+    assert!(matches!(&error, OutputWriteError::Io { source, .. } if source.kind() == ErrorKind::NotFound));
     assert!(error.to_string().contains("no/such.png"));
-    assert!(matches!(Sink::check(directory.path(), OverwritePolicy::Replace), Err(SinkError::Directory { .. })));
+    assert!(matches!(
+        OutputDestination::check(directory.path(), OverwritePolicy::Replace),
+        Err(OutputWriteError::Directory { .. })
+    ));
 }
 
 #[test]
 fn near_maximum_length_name_is_writable() {
     let directory = temp_dir();
     let path = directory.path().join("字".repeat(83) + ".png");
-    Sink::check(&path, OverwritePolicy::Refuse).unwrap().write(b"x").unwrap();
+    OutputDestination::check(&path, OverwritePolicy::Refuse).unwrap().write(b"x").unwrap();
     assert!(path.exists());
 }
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use serde::{Deserialize, Serialize};
 
-use super::frame::Frame;
-use crate::{Cluster, FailTarget, LinkFaults};
+use super::frame::DashboardFrame;
+use crate::{Cluster, NetworkLinkFaults, SimulatedFailureTarget};
 
 /// The duration of a simulated node failure.
 const FAILURE_DURATION: Duration = Duration::from_secs(10);
@@ -18,16 +18,16 @@ const DELAY_MS: u64 = 100;
 const JITTER_MS: u64 = 20;
 
 /// A callback that kills a node's process and returns a status message.
-pub type KillFn = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Result<String, String>> + Send + Sync>;
+pub type KillNodeFn = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Result<String, String>> + Send + Sync>;
 
 /// The set of buttons on the page.
 #[derive(Clone, Default)]
-pub enum Buttons {
+pub enum DashboardButtonSet {
     /// No buttons: the page is read-only.
     #[default]
     None,
     /// All API-based buttons, plus the kill button if a callback is provided.
-    All(Option<KillFn>),
+    All(Option<KillNodeFn>),
 }
 
 /// The fault that a button injects or clears.
@@ -49,7 +49,7 @@ pub enum ButtonAction {
 /// A button press sent by the page.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ButtonPress {
+pub struct FaultButtonPress {
     pub what: ButtonAction,
     /// The target node. `None` for `heal`, which applies to all nodes.
     #[serde(default)]
@@ -62,7 +62,7 @@ pub struct ButtonPress {
 /// The result of a button press.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ButtonOutcome {
+pub enum FaultButtonOutcome {
     /// The action succeeded, with a description.
     Done(String),
     /// The action needs confirmation, with the prompt to display.
@@ -71,12 +71,12 @@ pub enum ButtonOutcome {
     Failed(String),
 }
 
-impl Buttons {
+impl DashboardButtonSet {
     /// The actions that the page offers.
     pub fn actions(&self) -> Vec<ButtonAction> {
         match self {
-            Buttons::None => Vec::new(),
-            Buttons::All(kill) => {
+            DashboardButtonSet::None => Vec::new(),
+            DashboardButtonSet::All(kill) => {
                 let others = [ButtonAction::Fail, ButtonAction::CutOff, ButtonAction::Slow, ButtonAction::Heal];
                 kill.iter().map(|_| ButtonAction::Kill).chain(others).collect()
             }
@@ -84,33 +84,40 @@ impl Buttons {
     }
 
     /// Performs the action. Requests confirmation first if it would lose quorum and has not been confirmed.
-    pub async fn press(&self, press: ButtonPress, cluster: &Cluster, last_frame: Option<&Frame>) -> ButtonOutcome {
-        let Buttons::All(kill) = self else {
-            return ButtonOutcome::Failed(
+    pub async fn press(
+        &self,
+        press: FaultButtonPress,
+        cluster: &Cluster,
+        last_frame: Option<&DashboardFrame>,
+    ) -> FaultButtonOutcome {
+        let DashboardButtonSet::All(kill) = self else {
+            return FaultButtonOutcome::Failed(
                 "this page is read-only: run `client dashboard --control` to enable the buttons".to_owned(),
             );
         };
         if press.what == ButtonAction::Heal {
             return to_outcome(apply_link_faults(cluster, None, press.what).await, "cleared all link faults");
         }
-        let Some(node) = press.node else { return ButtonOutcome::Failed("no node was specified".to_owned()) };
+        let Some(node) = press.node else { return FaultButtonOutcome::Failed("no node was specified".to_owned()) };
         let loses_quorum =
             press.what != ButtonAction::Slow && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
         if loses_quorum && !press.anyway {
-            return ButtonOutcome::Ask(format!(
+            return FaultButtonOutcome::Ask(format!(
                 "Without node {node}, the cluster loses its majority and cannot accept writes until the node is back."
             ));
         }
         match (press.what, kill) {
             (ButtonAction::Kill, Some(kill)) => {
-                kill(node).await.map_or_else(ButtonOutcome::Failed, ButtonOutcome::Done)
+                kill(node).await.map_or_else(FaultButtonOutcome::Failed, FaultButtonOutcome::Done)
             }
             (ButtonAction::Kill, None) => {
-                ButtonOutcome::Failed("these nodes are not managed by a local runner".to_owned())
+                FaultButtonOutcome::Failed("these nodes are not managed by a local runner".to_owned())
             }
             (ButtonAction::Fail, _) => {
-                let result =
-                    cluster.fail(FailTarget::Node(node), FAILURE_DURATION).await.map_err(|error| error.to_string());
+                let result = cluster
+                    .fail(SimulatedFailureTarget::Node(node), FAILURE_DURATION)
+                    .await
+                    .map_err(|error| error.to_string());
                 to_outcome(
                     result.map(|_| ()),
                     &format!("node {node} is simulating a failure for {} s", FAILURE_DURATION.as_secs()),
@@ -129,8 +136,8 @@ impl Buttons {
     }
 }
 
-fn to_outcome(result: Result<(), String>, message: &str) -> ButtonOutcome {
-    result.map_or_else(ButtonOutcome::Failed, |()| ButtonOutcome::Done(message.to_owned()))
+fn to_outcome(result: Result<(), String>, message: &str) -> FaultButtonOutcome {
+    result.map_or_else(FaultButtonOutcome::Failed, |()| FaultButtonOutcome::Done(message.to_owned()))
 }
 
 /// Cuts or slows the network links of `node`, or heals all links if it is `None`. Sends the faults to every reachable
@@ -143,14 +150,15 @@ async fn apply_link_faults(cluster: &Cluster, node: Option<NodeId>, action: Butt
     if nodes.is_empty() {
         return Err(cluster.unavailable_error().to_string());
     }
-    let mut faults = if node.is_some() { LinkFaults::from_reports(&reports) } else { LinkFaults::default() };
+    let mut faults =
+        if node.is_some() { NetworkLinkFaults::from_reports(&reports) } else { NetworkLinkFaults::default() };
     if let Some(node) = node {
         if !nodes.contains(&node) {
             return Err(format!("node {node} is unreachable or on standby"));
         }
         for peer in nodes.iter().copied().filter(|peer| *peer != node) {
             for (from, to) in [(node, peer), (peer, node)] {
-                let delay = LinkFault { delay_ms: DELAY_MS, jitter_ms: JITTER_MS, ..LinkFault::none(to) };
+                let delay = NetworkLinkFault { delay_ms: DELAY_MS, jitter_ms: JITTER_MS, ..NetworkLinkFault::none(to) };
                 if action == ButtonAction::Slow { faults.slow(from, to, delay) } else { faults.cut(from, to) }
             }
         }
@@ -172,16 +180,20 @@ mod tests {
     #[tokio::test]
     async fn losing_quorum_requires_confirmation() {
         let cluster = Cluster::new(ClientSettings::new(vec!["127.0.0.1:1".parse().unwrap()], 1)).unwrap();
-        let kill: KillFn = Arc::new(|node| Box::pin(async move { Ok(format!("node {node} is killed")) }));
-        let writes = super::super::frame::Availability { works: true, ..Default::default() };
-        let frame = Frame { writes, agreeing: [NodeId(1), NodeId(2)].into(), needed: 2, ..Frame::default() };
-        let press = |confirmed| ButtonPress { what: ButtonAction::Kill, node: Some(NodeId(1)), anyway: confirmed };
-        let buttons = Buttons::All(Some(kill));
-        assert!(matches!(buttons.press(press(false), &cluster, Some(&frame)).await, ButtonOutcome::Ask(_)));
-        let expected = ButtonOutcome::Done("node 1 is killed".to_owned());
+        let kill: KillNodeFn = Arc::new(|node| Box::pin(async move { Ok(format!("node {node} is killed")) }));
+        let writes = super::super::frame::ServiceAvailability { works: true, ..Default::default() };
+        let frame =
+            DashboardFrame { writes, agreeing: [NodeId(1), NodeId(2)].into(), needed: 2, ..DashboardFrame::default() };
+        let press = |confirmed| FaultButtonPress { what: ButtonAction::Kill, node: Some(NodeId(1)), anyway: confirmed };
+        let buttons = DashboardButtonSet::All(Some(kill));
+        assert!(matches!(buttons.press(press(false), &cluster, Some(&frame)).await, FaultButtonOutcome::Ask(_)));
+        let expected = FaultButtonOutcome::Done("node 1 is killed".to_owned());
         assert_eq!(buttons.press(press(true), &cluster, Some(&frame)).await, expected);
-        for buttons_without_kill in [Buttons::None, Buttons::All(None)] {
-            assert!(matches!(buttons_without_kill.press(press(true), &cluster, None).await, ButtonOutcome::Failed(_)));
+        for buttons_without_kill in [DashboardButtonSet::None, DashboardButtonSet::All(None)] {
+            assert!(matches!(
+                buttons_without_kill.press(press(true), &cluster, None).await,
+                FaultButtonOutcome::Failed(_)
+            ));
             assert!(!buttons_without_kill.actions().contains(&ButtonAction::Kill));
         }
     }

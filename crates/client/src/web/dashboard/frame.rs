@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::{Load, NodeId, Term};
+use image_cloud_base::id::{NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::network_faults;
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::units::format::pluralize;
 use serde::Serialize;
 
@@ -29,7 +29,7 @@ pub struct NodeObservation {
     pub leads: bool,
     /// The node has no leader that is confirmed by a quorum.
     pub is_without_quorum: bool,
-    pub load: Option<Load>,
+    pub load: Option<NodeLoad>,
     pub jobs_per_s: Option<f64>,
     pub term: Option<Term>,
     /// How many committed entries the node has not applied yet.
@@ -49,9 +49,9 @@ pub struct ClusterObservation {
     pub heard: Option<u64>,
     pub nodes: Vec<NodeObservation>,
     /// The confirmed coordinator reported by the nodes.
-    pub coordinator: Option<Leadership>,
+    pub coordinator: Option<ElectedCoordinator>,
     /// The most recently confirmed coordinator.
-    pub last: Option<Leadership>,
+    pub last: Option<ElectedCoordinator>,
     /// The election that chose that coordinator.
     pub election: Option<ElectionResult>,
     /// Throughput and latency metrics.
@@ -77,7 +77,7 @@ pub struct LiveMetrics {
 
 /// A display-ready snapshot of the cluster.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Frame {
+pub struct DashboardFrame {
     /// The 1-based sequence number.
     pub number: u64,
     /// Unix time in milliseconds.
@@ -89,12 +89,12 @@ pub struct Frame {
     /// Details shown below the headline.
     pub details: String,
     /// Whether writes are available.
-    pub writes: Availability,
+    pub writes: ServiceAvailability,
     /// Whether image jobs are available.
-    pub jobs: Availability,
+    pub jobs: ServiceAvailability,
     pub nodes: Vec<NodeDisplay>,
     /// The faulty network links.
-    pub links: Vec<LinkDisplay>,
+    pub links: Vec<FaultyLinkDisplay>,
     /// Throughput and latency metrics.
     pub figures: Option<LiveMetrics>,
     /// The voters that the leader can reach, including itself.
@@ -107,7 +107,7 @@ pub struct Frame {
 
 /// The availability of writes or jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Availability {
+pub struct ServiceAvailability {
     pub works: bool,
     /// A short label, e.g. `Writes available`.
     pub text: String,
@@ -125,7 +125,7 @@ pub struct NodeDisplay {
     pub word: &'static str,
     /// An optional annotation for the label.
     pub note: Option<&'static str>,
-    pub load: Option<Load>,
+    pub load: Option<NodeLoad>,
     pub jobs_per_s: Option<f64>,
     pub term: Option<Term>,
     /// How many committed entries the node has not applied yet.
@@ -149,7 +149,7 @@ pub enum NodeDisplayKind {
 
 /// A faulty network link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct LinkDisplay {
+pub struct FaultyLinkDisplay {
     pub one: NodeId,
     pub other: NodeId,
     /// Whether the link is cut rather than slow.
@@ -173,9 +173,9 @@ fn find_partitions(nodes: &[NodeObservation]) -> Vec<BTreeSet<NodeId>> {
     network_faults::find_partitions(&live.filter_map(|observed| Some((observed.node?, observed.cut.clone()))).collect())
 }
 
-impl Frame {
+impl DashboardFrame {
     /// Builds a frame from an observation.
-    pub fn from_observation(observation: ClusterObservation) -> Frame {
+    pub fn from_observation(observation: ClusterObservation) -> DashboardFrame {
         let ClusterObservation {
             at: timestamp,
             heard: last_contact,
@@ -197,7 +197,7 @@ impl Frame {
             |partition: &BTreeSet<NodeId>| partition.intersection(&voters).copied().collect::<BTreeSet<_>>();
         let majority_partition = partitions.iter().find(|partition| voters_in(partition).len() >= quorum);
         let largest = partitions.iter().map(|partition| voters_in(partition).len()).max().unwrap_or_default();
-        let is_confirmed = |leader: Leadership| {
+        let is_confirmed = |leader: ElectedCoordinator| {
             nodes.iter().any(|observed| observed.node == Some(leader.node) && !observed.is_without_quorum)
                 && majority_partition.is_some_and(|partition| partition.contains(&leader.node))
         };
@@ -276,7 +276,7 @@ impl Frame {
             let NodeObservation { node, load, jobs_per_s, term, lag, .. } = *observed;
             NodeDisplay { node, kind, word: label, note, load, jobs_per_s, term, lag }
         };
-        Frame {
+        DashboardFrame {
             number: 0,
             at: timestamp,
             heard: last_contact,
@@ -303,8 +303,8 @@ fn format_node_count(node_count: usize) -> String {
     pluralize(node_count as u64, "node", "nodes")
 }
 
-fn availability(works: bool, subject: &str, why: String) -> Availability {
-    Availability { works, text: format!("{subject} {}", if works { "available" } else { "unavailable" }), why }
+fn availability(works: bool, subject: &str, why: String) -> ServiceAvailability {
+    ServiceAvailability { works, text: format!("{subject} {}", if works { "available" } else { "unavailable" }), why }
 }
 
 /// Describes which partition has the majority.
@@ -343,13 +343,13 @@ fn appearance(
     }
 }
 
-fn faulty_links(nodes: &[NodeObservation]) -> Vec<LinkDisplay> {
+fn faulty_links(nodes: &[NodeObservation]) -> Vec<FaultyLinkDisplay> {
     let collect_links = |select_peers: fn(&NodeObservation) -> &BTreeSet<NodeId>| -> BTreeSet<(NodeId, NodeId)> {
         let pairs = nodes.iter().filter_map(|observed| Some((observed.node?, select_peers(observed))));
         pairs.flat_map(|(node, peers)| peers.iter().map(move |peer| (node.min(*peer), node.max(*peer)))).collect()
     };
     let (cut, slow) = (collect_links(|observed| &observed.cut), collect_links(|observed| &observed.slow));
-    let link = |is_cut| move |(low, high): &(NodeId, NodeId)| LinkDisplay { one: *low, other: *high, is_cut };
+    let link = |is_cut| move |(low, high): &(NodeId, NodeId)| FaultyLinkDisplay { one: *low, other: *high, is_cut };
     cut.iter().map(link(true)).chain(slow.difference(&cut).map(link(false))).collect()
 }
 
@@ -366,9 +366,9 @@ mod tests {
         }
     }
 
-    fn frame(nodes: Vec<NodeObservation>) -> Frame {
-        let coordinator = Some(Leadership { term: Term(4), node: NodeId(1) });
-        Frame::from_observation(ClusterObservation {
+    fn frame(nodes: Vec<NodeObservation>) -> DashboardFrame {
+        let coordinator = Some(ElectedCoordinator { term: Term(4), node: NodeId(1) });
+        DashboardFrame::from_observation(ClusterObservation {
             nodes,
             coordinator,
             heard: Some(1),
@@ -376,7 +376,7 @@ mod tests {
         })
     }
 
-    fn labels(frame: &Frame) -> Vec<&str> {
+    fn labels(frame: &DashboardFrame) -> Vec<&str> {
         frame.nodes.iter().map(|node| node.word).collect()
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::Serialize;
 
-use super::frame::Frame;
+use super::frame::DashboardFrame;
 
 const MAX_FRAMES_PER_RESPONSE: usize = 400;
 
@@ -21,28 +21,28 @@ pub struct TimelineEvent {
 
 /// Frames and events in chronological order.
 #[derive(Clone, Debug, Default)]
-pub struct FrameHistory {
+pub struct DashboardHistory {
     /// The sequence number of the latest frame.
     last_number: u64,
-    frames: VecDeque<Frame>,
+    frames: VecDeque<DashboardFrame>,
     events: Vec<TimelineEvent>,
 }
 
 /// An incremental update for the page.
 #[derive(Debug, Serialize)]
-pub struct FrameBatch {
-    pub frames: Vec<Frame>,
+pub struct DashboardUpdate {
+    pub frames: Vec<DashboardFrame>,
     /// Whether more frames are available.
     pub more: bool,
     /// All retained events, in chronological order.
     pub events: Vec<TimelineEvent>,
 }
 
-impl FrameHistory {
+impl DashboardHistory {
     /// Appends a frame, evicting the oldest ones beyond `capacity`.
-    pub fn push(&mut self, frame: Frame, capacity: usize) {
+    pub fn push(&mut self, frame: DashboardFrame, capacity: usize) {
         self.last_number += 1;
-        self.frames.push_back(Frame { number: self.last_number, ..frame });
+        self.frames.push_back(DashboardFrame { number: self.last_number, ..frame });
         while self.frames.len() > capacity {
             self.frames.pop_front();
         }
@@ -61,15 +61,15 @@ impl FrameHistory {
         self.events.drain(..self.events.len().saturating_sub(capacity));
     }
 
-    pub fn last(&self) -> Option<&Frame> {
+    pub fn last(&self) -> Option<&DashboardFrame> {
         self.frames.back()
     }
 
     /// Returns the frames after `number`, and all events.
-    pub fn after(&self, number: u64) -> FrameBatch {
+    pub fn after(&self, number: u64) -> DashboardUpdate {
         // A page left open from a previous process may be ahead of this history, so restart it from the beginning.
         let number = if number > self.last_number { 0 } else { number };
-        let mut frames: Vec<Frame> = self
+        let mut frames: Vec<DashboardFrame> = self
             .frames
             .iter()
             .filter(|frame| frame.number > number)
@@ -78,7 +78,7 @@ impl FrameHistory {
             .collect();
         let has_more = frames.len() > MAX_FRAMES_PER_RESPONSE;
         frames.truncate(MAX_FRAMES_PER_RESPONSE);
-        FrameBatch { frames, more: has_more, events: self.events.clone() }
+        DashboardUpdate { frames, more: has_more, events: self.events.clone() }
     }
 }
 
@@ -88,12 +88,12 @@ mod tests {
 
     #[test]
     fn frames_are_paginated_and_bounded() {
-        let mut history = FrameHistory::default();
+        let mut history = DashboardHistory::default();
         for _ in 0..500 {
-            history.push(Frame::default(), 450);
+            history.push(DashboardFrame::default(), 450);
         }
         let numbers = |after| {
-            let FrameBatch { frames, more: has_more, .. } = history.after(after);
+            let DashboardUpdate { frames, more: has_more, .. } = history.after(after);
             (frames.first().map(|frame| frame.number), frames.last().map(|frame| frame.number), has_more)
         };
         assert_eq!(numbers(0), (Some(51), Some(450), true));
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn events_are_sorted_and_deduplicated() {
-        let mut history = FrameHistory::default();
+        let mut history = DashboardHistory::default();
         let event = |at, text: &str| TimelineEvent { at, text: text.to_owned() };
         history.add_events([event(5, "b"), event(1, "a")], 3);
         history.add_events([event(3, "c"), event(7, "b"), event(9, "d")], 3);

@@ -12,24 +12,24 @@ pub const END_LABEL: &str = "End";
 
 /// State shared between a lesson and the page. Clones refer to the same board.
 #[derive(Clone, Debug, Default)]
-pub struct LessonBoard(Arc<SharedState>);
+pub struct LessonPanel(Arc<LessonPanelInner>);
 
 #[derive(Debug, Default)]
-struct SharedState {
-    state: Mutex<BoardState>,
+struct LessonPanelInner {
+    state: Mutex<LessonPanelState>,
     pressed: Notify,
 }
 
 /// The board's contents, as sent to the page.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct BoardState {
+pub struct LessonPanelState {
     /// The lesson, or `None` on pages without one.
     pub lesson: Option<Value>,
     /// The label of the continue button, or `None` if the lesson is not waiting.
     pub go_on: Option<&'static str>,
 }
 
-impl LessonBoard {
+impl LessonPanel {
     /// Publishes the lesson's current state.
     pub fn show(&self, lesson: &impl Serialize) {
         self.update(|state| state.lesson = serde_json::to_value(lesson).ok());
@@ -50,11 +50,11 @@ impl LessonBoard {
         });
     }
 
-    pub fn snapshot(&self) -> BoardState {
+    pub fn snapshot(&self) -> LessonPanelState {
         self.0.state.lock().clone()
     }
 
-    fn update(&self, update: impl FnOnce(&mut BoardState)) {
+    fn update(&self, update: impl FnOnce(&mut LessonPanelState)) {
         update(&mut self.0.state.lock());
     }
 }

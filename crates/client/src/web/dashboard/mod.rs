@@ -35,14 +35,14 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use self::actions::{ButtonAction, ButtonOutcome, ButtonPress, Buttons};
-use self::history::FrameBatch;
-use self::lesson_panel::{BoardState, LessonBoard};
+use self::actions::{ButtonAction, DashboardButtonSet, FaultButtonOutcome, FaultButtonPress};
+use self::history::DashboardUpdate;
+use self::lesson_panel::{LessonPanel, LessonPanelState};
 use self::poller::ClusterMonitor;
 use self::replay::RecordedRun;
-use self::request_stats::ResponseStats;
-use super::{PageAssets, PageServer};
-use crate::observe::LogTable;
+use self::request_stats::SharedRequestStats;
+use super::{PageAssets, WebPageServer};
+use crate::observe::LogComparisonTable;
 use crate::{ClientError, ClientSettings, Cluster};
 
 /// The preferred port of the page.
@@ -69,7 +69,7 @@ pub fn with_report_path(mut summary: Vec<String>, run_directory: &Path) -> Vec<S
 
 /// An error from starting the live page.
 #[derive(Debug, thiserror::Error)]
-pub enum LivePageError {
+pub enum DashboardError {
     #[error("cannot serve the page: {0}")]
     Page(#[from] io::Error),
     #[error(transparent)]
@@ -77,33 +77,33 @@ pub enum LivePageError {
 }
 
 /// Serves the page until dropped.
-pub struct LivePage {
+pub struct DashboardServer {
     /// The URL to open, including the access code.
     pub address: String,
     /// The lesson panel.
-    pub board: LessonBoard,
-    _page: PageServer,
+    pub board: LessonPanel,
+    _page: WebPageServer,
     poll_task: Option<JoinHandle<()>>,
-    shared: web::Data<AppState>,
+    shared: web::Data<DashboardAppState>,
 }
 
-impl LivePage {
+impl DashboardServer {
     /// Switches the page to another cluster.
     ///
     /// # Errors
     /// Fails if the client settings are invalid.
-    pub fn switch_cluster(&mut self, settings: ClientSettings) -> Result<(), LivePageError> {
-        let live = LiveCluster::new(settings, None, Buttons::None)?;
+    pub fn switch_cluster(&mut self, settings: ClientSettings) -> Result<(), DashboardError> {
+        let live = LiveClusterSource::new(settings, None, DashboardButtonSet::None)?;
         let poll_loop = live.watch.clone().run(live.cluster.clone(), None);
         if let Some(previous) = self.poll_task.replace(tokio::spawn(poll_loop)) {
             previous.abort();
         }
-        *self.shared.source.write() = Arc::new(FrameSource::Running(live));
+        *self.shared.source.write() = Arc::new(DashboardSource::Running(live));
         Ok(())
     }
 }
 
-impl Drop for LivePage {
+impl Drop for DashboardServer {
     fn drop(&mut self) {
         if let Some(poll_task) = self.poll_task.take() {
             poll_task.abort();
@@ -112,51 +112,51 @@ impl Drop for LivePage {
 }
 
 /// The source of the page's frames.
-enum FrameSource {
-    Running(LiveCluster),
+enum DashboardSource {
+    Running(LiveClusterSource),
     Recorded(RecordedRun),
 }
 
-struct LiveCluster {
+struct LiveClusterSource {
     watch: Arc<ClusterMonitor>,
-    stats: Option<ResponseStats>,
+    stats: Option<SharedRequestStats>,
     cluster: Cluster,
-    buttons: Buttons,
+    buttons: DashboardButtonSet,
     runtime: Handle,
 }
 
-impl LiveCluster {
+impl LiveClusterSource {
     fn new(
         settings: ClientSettings,
-        stats: Option<ResponseStats>,
-        buttons: Buttons,
-    ) -> Result<LiveCluster, ClientError> {
+        stats: Option<SharedRequestStats>,
+        buttons: DashboardButtonSet,
+    ) -> Result<LiveClusterSource, ClientError> {
         let cluster = Cluster::new(ClientSettings { query_timeout: QUERY_TIMEOUT, ..settings })?;
-        Ok(LiveCluster { watch: Arc::default(), stats, cluster, buttons, runtime: Handle::current() })
+        Ok(LiveClusterSource { watch: Arc::default(), stats, cluster, buttons, runtime: Handle::current() })
     }
 }
 
 /// State shared with the HTTP handlers.
-struct AppState {
-    source: RwLock<Arc<FrameSource>>,
-    board: LessonBoard,
+struct DashboardAppState {
+    source: RwLock<Arc<DashboardSource>>,
+    board: LessonPanel,
 }
 
-impl AppState {
-    fn source(&self) -> Arc<FrameSource> {
+impl DashboardAppState {
+    fn source(&self) -> Arc<DashboardSource> {
         self.source.read().clone()
     }
 }
 
 #[derive(Deserialize)]
-struct StateQuery {
+struct DashboardStateParams {
     #[serde(default)]
     after: u64,
 }
 
 /// The response body of `/api/state`.
 #[derive(Serialize)]
-struct StateResponse {
+struct DashboardStateResponse {
     /// The current time on the clock that timestamps the frames.
     now: u64,
     /// The ID of a recorded run, or `None` for a live cluster.
@@ -165,9 +165,9 @@ struct StateResponse {
     /// The run summary.
     story: Vec<String>,
     #[serde(flatten)]
-    board: BoardState,
+    board: LessonPanelState,
     #[serde(flatten)]
-    news: FrameBatch,
+    news: DashboardUpdate,
 }
 
 /// Serves the page for a running cluster. Must be called within a Tokio runtime. Pass `stats` if this process
@@ -178,12 +178,12 @@ struct StateResponse {
 pub fn open(
     port: u16,
     settings: ClientSettings,
-    stats: Option<ResponseStats>,
-    buttons: Buttons,
-) -> Result<LivePage, LivePageError> {
-    let live = LiveCluster::new(settings, stats.clone(), buttons)?;
+    stats: Option<SharedRequestStats>,
+    buttons: DashboardButtonSet,
+) -> Result<DashboardServer, DashboardError> {
+    let live = LiveClusterSource::new(settings, stats.clone(), buttons)?;
     let poll_loop = live.watch.clone().run(live.cluster.clone(), stats);
-    let mut page = serve(port, FrameSource::Running(live))?;
+    let mut page = serve(port, DashboardSource::Running(live))?;
     page.poll_task = Some(tokio::spawn(poll_loop));
     Ok(page)
 }
@@ -192,36 +192,36 @@ pub fn open(
 ///
 /// # Errors
 /// Fails if no port is free.
-pub fn open_recorded(port: u16, run: RecordedRun) -> Result<LivePage, LivePageError> {
-    Ok(serve(port, FrameSource::Recorded(run))?)
+pub fn open_recorded(port: u16, run: RecordedRun) -> Result<DashboardServer, DashboardError> {
+    Ok(serve(port, DashboardSource::Recorded(run))?)
 }
 
-fn serve(port: u16, source: FrameSource) -> io::Result<LivePage> {
-    let board = LessonBoard::default();
-    let shared = web::Data::new(AppState { source: RwLock::new(Arc::new(source)), board: board.clone() });
+fn serve(port: u16, source: DashboardSource) -> io::Result<DashboardServer> {
+    let board = LessonPanel::default();
+    let shared = web::Data::new(DashboardAppState { source: RwLock::new(Arc::new(source)), board: board.clone() });
     let app_state = shared.clone();
-    let page = PageServer::open(port, ASSETS, move |api| {
+    let page = WebPageServer::open(port, ASSETS, move |api| {
         api.app_data(app_state.clone())
             .route("/state", web::get().to(get_state))
             .route("/log", web::get().to(get_log))
             .route("/press", web::post().to(press_button))
             .route("/go-on", web::post().to(continue_lesson));
     })?;
-    Ok(LivePage { address: page.address.clone(), board, _page: page, poll_task: None, shared })
+    Ok(DashboardServer { address: page.address.clone(), board, _page: page, poll_task: None, shared })
 }
 
-async fn get_state(shared: web::Data<AppState>, query: web::Query<StateQuery>) -> HttpResponse {
+async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<DashboardStateParams>) -> HttpResponse {
     let (now, board) = (unix_millis(), shared.board.snapshot());
     HttpResponse::Ok().json(match &*shared.source() {
-        FrameSource::Running(LiveCluster { watch, stats, buttons, .. }) => StateResponse {
+        DashboardSource::Running(LiveClusterSource { watch, stats, buttons, .. }) => DashboardStateResponse {
             now,
             run: None,
             buttons: buttons.actions(),
-            story: stats.as_ref().map_or_else(Vec::new, ResponseStats::summary),
+            story: stats.as_ref().map_or_else(Vec::new, SharedRequestStats::summary),
             board,
             news: watch.frames_after(query.after),
         },
-        FrameSource::Recorded(run) => StateResponse {
+        DashboardSource::Recorded(run) => DashboardStateResponse {
             now,
             run: Some(run.id.clone()),
             buttons: Vec::new(),
@@ -233,15 +233,15 @@ async fn get_state(shared: web::Data<AppState>, query: web::Query<StateQuery>) -
 }
 
 /// Returns the nodes' log tails. The page requests them only while the log section is expanded.
-async fn get_log(shared: web::Data<AppState>) -> HttpResponse {
+async fn get_log(shared: web::Data<DashboardAppState>) -> HttpResponse {
     let source = shared.source();
-    let FrameSource::Running(LiveCluster { runtime, cluster, .. }) = &*source else {
+    let DashboardSource::Running(LiveClusterSource { runtime, cluster, .. }) = &*source else {
         return HttpResponse::NotFound().body("a recorded run has no log");
     };
     let cluster = cluster.clone();
     let task = runtime.spawn(async move {
         let responses = cluster.log_tails(MAX_LOG_ENTRIES, false).await;
-        LogTable::from_tails(
+        LogComparisonTable::from_tails(
             &responses.into_iter().filter_map(|(_, tail)| tail.ok()).collect::<Vec<_>>(),
             MAX_LOG_ENTRIES,
         )
@@ -252,18 +252,18 @@ async fn get_log(shared: web::Data<AppState>) -> HttpResponse {
     }
 }
 
-async fn press_button(shared: web::Data<AppState>, press_button: web::Json<ButtonPress>) -> HttpResponse {
+async fn press_button(shared: web::Data<DashboardAppState>, press: web::Json<FaultButtonPress>) -> HttpResponse {
     let source = shared.source();
-    let FrameSource::Running(LiveCluster { runtime, .. }) = &*source else {
-        return HttpResponse::Ok().json(ButtonOutcome::Failed("a recorded run is read-only".to_owned()));
+    let DashboardSource::Running(LiveClusterSource { runtime, .. }) = &*source else {
+        return HttpResponse::Ok().json(FaultButtonOutcome::Failed("a recorded run is read-only".to_owned()));
     };
     // Spawn on the main runtime, which owns the node connections. This also lets the action finish if the page is
     // closed.
     let source = source.clone();
     let task = runtime.spawn(async move {
-        let FrameSource::Running(LiveCluster { watch, cluster, buttons, .. }) = &*source else { return None };
-        let outcome = buttons.press(*press_button, cluster, watch.last_frame().as_ref()).await;
-        if let ButtonOutcome::Done(message) = &outcome {
+        let DashboardSource::Running(LiveClusterSource { watch, cluster, buttons, .. }) = &*source else { return None };
+        let outcome = buttons.press(*press, cluster, watch.last_frame().as_ref()).await;
+        if let FaultButtonOutcome::Done(message) = &outcome {
             watch.add_event(format!("Your action: {message}."));
         }
         Some(outcome)
@@ -274,7 +274,7 @@ async fn press_button(shared: web::Data<AppState>, press_button: web::Json<Butto
     }
 }
 
-async fn continue_lesson(shared: web::Data<AppState>) -> HttpResponse {
+async fn continue_lesson(shared: web::Data<DashboardAppState>) -> HttpResponse {
     shared.board.press();
     HttpResponse::Ok().json(())
 }

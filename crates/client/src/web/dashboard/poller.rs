@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::EventKind;
-use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus, RaftRole};
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus, RaftRole};
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::frame::{ClusterObservation, Frame, LiveMetrics, NodeObservation};
-use super::history::{FrameBatch, FrameHistory, TimelineEvent};
-use super::request_stats::ResponseStats;
+use super::frame::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
+use super::history::{DashboardHistory, DashboardUpdate, TimelineEvent};
+use super::request_stats::SharedRequestStats;
 use crate::Cluster;
-use crate::observe::{NodeOverview, Observer, Overview, PollResult, describe};
+use crate::observe::{ClusterObserver, ClusterOverview, ClusterPollResult, NodeOverview, describe};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A page that has sent no request for this long is considered closed. Browsers throttle background pages to one
@@ -36,24 +36,24 @@ const RATE_SAMPLES: usize = 5;
 /// The poller and one-minute history of a running cluster.
 #[derive(Debug, Default)]
 pub struct ClusterMonitor {
-    history: Mutex<FrameHistory>,
+    history: Mutex<DashboardHistory>,
     last_request: Mutex<MonotonicTime>,
     wake: Notify,
 }
 
 impl ClusterMonitor {
-    fn history(&self) -> MutexGuard<'_, FrameHistory> {
+    fn history(&self) -> MutexGuard<'_, DashboardHistory> {
         self.history.lock()
     }
 
     /// Returns the frames after `after`. Each call keeps [`run`](Self::run) polling.
-    pub fn frames_after(&self, after: u64) -> FrameBatch {
+    pub fn frames_after(&self, after: u64) -> DashboardUpdate {
         *self.last_request.lock() = now();
         self.wake.notify_one();
         self.history().after(after)
     }
 
-    pub fn last_frame(&self) -> Option<Frame> {
+    pub fn last_frame(&self) -> Option<DashboardFrame> {
         self.history().last().cloned()
     }
 
@@ -63,9 +63,13 @@ impl ClusterMonitor {
     }
 
     /// Polls the cluster while a page is open. Never returns; drop the future to stop it.
-    pub async fn run(self: Arc<Self>, cluster: Cluster, stats: Option<ResponseStats>) {
-        let mut poller =
-            Poller { observer: Observer::new(cluster.clone()), cluster, stats, state: PollState::default() };
+    pub async fn run(self: Arc<Self>, cluster: Cluster, stats: Option<SharedRequestStats>) {
+        let mut poller = DashboardPoller {
+            observer: ClusterObserver::new(cluster.clone()),
+            cluster,
+            stats,
+            state: DashboardPollState::default(),
+        };
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -81,27 +85,27 @@ impl ClusterMonitor {
     }
 }
 
-struct Poller {
-    observer: Observer,
+struct DashboardPoller {
+    observer: ClusterObserver,
     cluster: Cluster,
-    stats: Option<ResponseStats>,
-    state: PollState,
+    stats: Option<SharedRequestStats>,
+    state: DashboardPollState,
 }
 
 /// State carried between polls.
 #[derive(Default)]
-struct PollState {
+struct DashboardPollState {
     last_contact: Option<u64>,
-    coordinator: Option<Leadership>,
+    coordinator: Option<ElectedCoordinator>,
     election: Option<ElectionResult>,
     /// Recent samples of each node's completed job count.
     job_counts: BTreeMap<NodeId, VecDeque<(MonotonicTime, u64)>>,
     reachable: BTreeSet<NodeId>,
 }
 
-impl Poller {
-    async fn poll(&mut self) -> (Frame, Vec<TimelineEvent>) {
-        let PollResult { overview, events, .. } = self.observer.poll().await;
+impl DashboardPoller {
+    async fn poll(&mut self) -> (DashboardFrame, Vec<TimelineEvent>) {
+        let ClusterPollResult { overview, events, .. } = self.observer.poll().await;
         let (timestamp, poll_time) = (unix_millis(), now());
         let mut timeline: Vec<TimelineEvent> = events
             .iter()
@@ -110,7 +114,7 @@ impl Poller {
         timeline.extend(self.state.detect_unreachable(&overview).map(|text| TimelineEvent { at: timestamp, text }));
         self.state.coordinator = overview.coordinator.or(self.state.coordinator);
         for event in events {
-            if let EventKind::Elected(result) = event.what
+            if let NodeEventKind::Elected(result) = event.what
                 && Some(result.coordinator) == self.state.coordinator
             {
                 self.state.election = Some(result);
@@ -147,20 +151,20 @@ impl Poller {
                 .map(|message| message.replacen("node", "Node", 1) + ".")
                 .collect(),
         };
-        (Frame::from_observation(observation), timeline)
+        (DashboardFrame::from_observation(observation), timeline)
     }
 }
 
-impl PollState {
+impl DashboardPollState {
     /// Returns a message for each node that has become unreachable since the last poll.
-    fn detect_unreachable(&mut self, overview: &Overview) -> impl Iterator<Item = String> {
+    fn detect_unreachable(&mut self, overview: &ClusterOverview) -> impl Iterator<Item = String> {
         let reachable = overview.nodes.iter().filter(|row| row.answers).filter_map(|row| row.node).collect();
         let previous = std::mem::replace(&mut self.reachable, reachable);
         let lost: Vec<NodeId> = previous.difference(&self.reachable).copied().collect();
         lost.into_iter().map(|node| format!("Node {node} is unreachable."))
     }
 
-    fn observe(&mut self, row: &NodeOverview, overview: &Overview, poll_time: MonotonicTime) -> NodeObservation {
+    fn observe(&mut self, row: &NodeOverview, overview: &ClusterOverview, poll_time: MonotonicTime) -> NodeObservation {
         let Some(status) = &row.status else {
             let is_heard = row.last_seen_ms.is_some_and(|age| age < RECENT_CONTACT_WINDOW_MS);
             return NodeObservation { node: row.node, is_heard, load: None, ..NodeObservation::default() };
@@ -211,7 +215,7 @@ impl PollState {
 
 /// Estimates the metrics from the nodes' statuses. By Little's law, mean latency is the number of jobs in flight
 /// divided by the throughput.
-fn estimate_metrics(overview: &Overview, nodes: &[NodeObservation]) -> LiveMetrics {
+fn estimate_metrics(overview: &ClusterOverview, nodes: &[NodeObservation]) -> LiveMetrics {
     let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
     let in_flight: f64 = statuses.map(|status| f64::from(status.load) * f64::from(status.workers)).sum();
     let per_s: f64 = nodes.iter().filter_map(|node| node.jobs_per_s).sum();

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::{Event, EventKind};
-use image_cloud_base::protocol::network_faults::LinkFault;
-use image_cloud_base::protocol::status::{Leadership, NodeState};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use serde::Deserialize;
 
-use super::frame::{ClusterObservation, Frame, LiveMetrics, NodeObservation};
-use super::history::{FrameHistory, TimelineEvent};
+use super::frame::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
+use super::history::{DashboardHistory, TimelineEvent};
 use super::with_report_path;
 use crate::observe::describe;
 
@@ -28,7 +28,7 @@ const MAX_FRAMES: u64 = 4000;
 
 /// An error from loading a recorded run.
 #[derive(Debug, thiserror::Error)]
-pub enum RecordingError {
+pub enum RecordedRunError {
     #[error(
         "no recorded run found in {}; hint: specify a directory that contains {REPORT_FILE} (`demo` creates one in runs/, \
          but tours and lessons do not)",
@@ -45,27 +45,27 @@ pub enum RecordingError {
 
 /// The subset of the report needed for replay.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub struct RunReport {
-    run: RunInfo,
+pub struct RecordedRunReport {
+    run: RecordedRunHeader,
     #[serde(default)]
     story: Vec<String>,
-    nodes: Vec<NodeRow>,
-    timeline: Vec<TimelineSample>,
+    nodes: Vec<RecordedNodeId>,
+    timeline: Vec<RecordedTimelineSample>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
-struct RunInfo {
+struct RecordedRunHeader {
     id: String,
     started_unix_ms: u64,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct NodeRow {
+struct RecordedNodeId {
     node: NodeId,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct TimelineSample {
+struct RecordedTimelineSample {
     t: u64,
     completed: u64,
     failed: u64,
@@ -80,7 +80,7 @@ pub struct RecordedRun {
     /// The run summary.
     pub story: Vec<String>,
     /// All frames and events of the run.
-    pub recent: FrameHistory,
+    pub recent: DashboardHistory,
 }
 
 impl RecordedRun {
@@ -88,34 +88,35 @@ impl RecordedRun {
     ///
     /// # Errors
     /// Fails if the directory contains no run, or if a file is corrupt or has an unsupported schema version.
-    pub fn read(directory: &Path) -> Result<RecordedRun, RecordingError> {
+    pub fn read(directory: &Path) -> Result<RecordedRun, RecordedRunError> {
         let read_file = |name: &str| {
             let path = directory.join(name);
             match fs::read_to_string(&path) {
                 Ok(text) => Ok((path, text)),
                 Err(error) if error.kind() == ErrorKind::NotFound && name == REPORT_FILE => {
-                    Err(RecordingError::NotFound(directory.to_owned()))
+                    Err(RecordedRunError::NotFound(directory.to_owned()))
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
-                    Err(RecordingError::Damaged { path, why: error.to_string() })
+                    Err(RecordedRunError::Damaged { path, why: error.to_string() })
                 }
-                Err(source) => Err(RecordingError::File { path, source }),
+                Err(source) => Err(RecordedRunError::File { path, source }),
             }
         };
         let (path, report) = read_file(REPORT_FILE)?;
-        let corrupt = |path: &Path, reason: String| RecordingError::Damaged { path: path.to_owned(), why: reason };
+        let corrupt = |path: &Path, reason: String| RecordedRunError::Damaged { path: path.to_owned(), why: reason };
         let report: serde_json::Value =
             serde_json::from_str(&report).map_err(|error| corrupt(&path, error.to_string()))?;
         let version = &report["schema_version"];
         if version.as_u64() != Some(SCHEMA_VERSION) {
-            return Err(RecordingError::OtherFormat { path, found: version.to_string() });
+            return Err(RecordedRunError::OtherFormat { path, found: version.to_string() });
         }
-        let report: RunReport = serde_json::from_value(report).map_err(|error| corrupt(&path, error.to_string()))?;
+        let report: RecordedRunReport =
+            serde_json::from_value(report).map_err(|error| corrupt(&path, error.to_string()))?;
         let (path, lines) = read_file(EVENTS_FILE)?;
         let parse_event = |(number, line): (usize, &str)| {
             serde_json::from_str(line).map_err(|error| corrupt(&path, format!("line {}: {error}", number + 1)))
         };
-        let events: Vec<Event> = lines.lines().enumerate().map(parse_event).collect::<Result<_, _>>()?;
+        let events: Vec<NodeEvent> = lines.lines().enumerate().map(parse_event).collect::<Result<_, _>>()?;
         let history = build_frames(&report, events);
         let summary = with_report_path(report.story, directory);
         Ok(RecordedRun { id: report.run.id, story: summary, recent: history })
@@ -124,16 +125,16 @@ impl RecordedRun {
 
 /// A node's state, reconstructed from its events so far.
 #[derive(Default)]
-struct NodeReplay {
+struct ReplayedNodeState {
     /// The sequence number of its last event.
     last_seq: u64,
     state: Option<NodeState>,
     observation: NodeObservation,
-    faults: Vec<LinkFault>,
+    faults: Vec<NetworkLinkFault>,
 }
 
 /// Converts a run to frames.
-pub fn build_frames(report: &RunReport, mut events: Vec<Event>) -> FrameHistory {
+pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> DashboardHistory {
     events.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
     let load_start = report.run.started_unix_ms;
     let duration_ms = report.timeline.last().map_or(0, |sample| sample.t.saturating_mul(1000).saturating_add(999));
@@ -141,22 +142,23 @@ pub fn build_frames(report: &RunReport, mut events: Vec<Event>) -> FrameHistory 
     let start = events.first().map_or(load_start, |event| event.at_unix_ms.min(load_start));
     let end = events.last().map_or(load_end, |event| event.at_unix_ms.max(load_end));
     let step = MIN_FRAME_INTERVAL_MS.max((end - start) / MAX_FRAMES);
-    let describe = |event: &Event| Some(TimelineEvent { at: event.at_unix_ms, text: describe::describe_event(event)? });
-    let mut history = FrameHistory::default();
+    let describe =
+        |event: &NodeEvent| Some(TimelineEvent { at: event.at_unix_ms, text: describe::describe_event(event)? });
+    let mut history = DashboardHistory::default();
     history.add_events(events.iter().filter_map(describe), MAX_FRAMES as usize);
     // Give each event its own frame, so that the user can step to it.
     let event_times = events.iter().filter(|event| describe(event).is_some()).map(|event| event.at_unix_ms);
     let frame_times: BTreeSet<u64> =
         (start..=end).step_by(step as usize).chain(event_times.take(MAX_FRAMES as usize)).chain([end]).collect();
 
-    let mut nodes: BTreeMap<NodeId, NodeReplay> =
-        report.nodes.iter().map(|row| (row.node, NodeReplay::default())).collect();
-    let (mut coordinator, mut election): (Option<Leadership>, Option<ElectionResult>) = (None, None);
+    let mut nodes: BTreeMap<NodeId, ReplayedNodeState> =
+        report.nodes.iter().map(|row| (row.node, ReplayedNodeState::default())).collect();
+    let (mut coordinator, mut election): (Option<ElectedCoordinator>, Option<ElectionResult>) = (None, None);
     let mut remaining = &events[..];
     for timestamp in frame_times {
         while let Some((event, rest)) = remaining.split_first().filter(|(event, _)| event.at_unix_ms <= timestamp) {
             remaining = rest;
-            if let EventKind::Elected(result) = &event.what
+            if let NodeEventKind::Elected(result) = &event.what
                 && result.coordinator.is_later_than(coordinator)
             {
                 // A killed coordinator emits no event, so infer its failure from its successor's election.
@@ -169,7 +171,7 @@ pub fn build_frames(report: &RunReport, mut events: Vec<Event>) -> FrameHistory 
                     // node was killed and is down until that event.
                     let next = rest.iter().find(|event| event.node == vacancy.node);
                     if next.is_none_or(|next| next.seq <= replay.last_seq) {
-                        *replay = NodeReplay::default();
+                        *replay = ReplayedNodeState::default();
                     }
                 }
                 (coordinator, election) = (Some(result.coordinator), Some(result.clone()));
@@ -178,16 +180,16 @@ pub fn build_frames(report: &RunReport, mut events: Vec<Event>) -> FrameHistory 
         }
         let elapsed_s = timestamp.checked_sub(load_start).map(|elapsed_ms| elapsed_ms / 1000);
         let sample = elapsed_s.and_then(|sample| report.timeline.iter().find(|row| row.t == sample));
-        let observe = |(node, replay): (&NodeId, &NodeReplay)| replay.observe(*node, coordinator, sample);
+        let observe = |(node, replay): (&NodeId, &ReplayedNodeState)| replay.observe(*node, coordinator, sample);
         history.push(
-            Frame::from_observation(ClusterObservation {
+            DashboardFrame::from_observation(ClusterObservation {
                 at: timestamp,
                 heard: Some(timestamp),
                 nodes: nodes.iter().map(observe).collect(),
                 coordinator,
                 last: coordinator,
                 election: election.clone(),
-                figures: sample.map(TimelineSample::metrics),
+                figures: sample.map(RecordedTimelineSample::metrics),
                 refusal: None,
                 problems: Vec::new(),
             }),
@@ -197,17 +199,17 @@ pub fn build_frames(report: &RunReport, mut events: Vec<Event>) -> FrameHistory 
     history
 }
 
-impl NodeReplay {
-    fn apply(&mut self, event: &Event) {
+impl ReplayedNodeState {
+    fn apply(&mut self, event: &NodeEvent) {
         self.last_seq = event.seq;
         self.state = Some(event.state);
         self.observation.term = Some(event.term);
         match &event.what {
-            EventKind::StateChanged { to, .. } => self.state = Some(*to),
-            EventKind::LinkFaults { faults } => self.faults.clone_from(faults),
-            EventKind::Elected(_) => self.observation.leads = true,
-            EventKind::CoordinatorKnown { coordinator } => self.observation.leads = coordinator.node == event.node,
-            EventKind::HandedOver { .. } => self.observation.leads = false,
+            NodeEventKind::StateChanged { to, .. } => self.state = Some(*to),
+            NodeEventKind::LinkFaults { faults } => self.faults.clone_from(faults),
+            NodeEventKind::Elected(_) => self.observation.leads = true,
+            NodeEventKind::CoordinatorKnown { coordinator } => self.observation.leads = coordinator.node == event.node,
+            NodeEventKind::HandedOver { .. } => self.observation.leads = false,
             _ => {}
         }
     }
@@ -215,10 +217,10 @@ impl NodeReplay {
     fn observe(
         &self,
         node: NodeId,
-        coordinator: Option<Leadership>,
-        sample: Option<&TimelineSample>,
+        coordinator: Option<ElectedCoordinator>,
+        sample: Option<&RecordedTimelineSample>,
     ) -> NodeObservation {
-        let peers = |condition: fn(&LinkFault) -> bool| {
+        let peers = |condition: fn(&NetworkLinkFault) -> bool| {
             self.faults.iter().filter(|fault| condition(fault)).map(|fault| fault.peer).collect()
         };
         NodeObservation {
@@ -233,7 +235,7 @@ impl NodeReplay {
     }
 }
 
-impl TimelineSample {
+impl RecordedTimelineSample {
     fn metrics(&self) -> LiveMetrics {
         LiveMetrics {
             per_s: self.completed as f64,
@@ -251,13 +253,13 @@ mod tests {
 
     use super::*;
 
-    fn event(seq: u64, at_unix_ms: u64, node: u16, what: EventKind) -> Event {
-        Event { seq, at_unix_ms, node: NodeId(node), term: Term(1), state: NodeState::Active, what }
+    fn event(seq: u64, at_unix_ms: u64, node: u16, what: NodeEventKind) -> NodeEvent {
+        NodeEvent { seq, at_unix_ms, node: NodeId(node), term: Term(1), state: NodeState::Active, what }
     }
 
-    fn elected(node: u16, term: u64, vacancy: Option<Leadership>) -> EventKind {
-        EventKind::Elected(ElectionResult {
-            coordinator: Leadership { term: Term(term), node: NodeId(node) },
+    fn elected(node: u16, term: u64, vacancy: Option<ElectedCoordinator>) -> NodeEventKind {
+        NodeEventKind::Elected(ElectionResult {
+            coordinator: ElectedCoordinator { term: Term(term), node: NodeId(node) },
             vacancy,
             caller: None,
             cause: if vacancy.is_some() { ElectionCause::Silence } else { ElectionCause::FirstStart },
@@ -274,8 +276,8 @@ mod tests {
     #[test]
     fn killed_node_is_unreachable_until_next_event() {
         let active =
-            || EventKind::StateChanged { from: NodeState::Recovering, to: NodeState::Active, why: String::new() };
-        let vacated = |node, term| Some(Leadership { term: Term(term), node: NodeId(node) });
+            || NodeEventKind::StateChanged { from: NodeState::Recovering, to: NodeState::Active, why: String::new() };
+        let vacated = |node, term| Some(ElectedCoordinator { term: Term(term), node: NodeId(node) });
         let events = vec![
             event(1, 1000, 2, active()),
             event(1, 1000, 3, active()),
@@ -285,7 +287,7 @@ mod tests {
             event(2, 9000, 3, elected(3, 3, vacated(2, 2))),
             event(3, 9500, 2, active()),
         ];
-        let history = build_frames(&RunReport::default(), events);
+        let history = build_frames(&RecordedRunReport::default(), events);
         let frames = history.after(0).frames;
         let labels = |timestamp: u64| -> Vec<&str> {
             let frame = frames.iter().rev().find(|frame| frame.at <= timestamp).unwrap();

@@ -14,15 +14,15 @@ use super::frame::LiveMetrics;
 const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Completion times and latencies. A latency of `None` marks a failed request.
-type Samples = VecDeque<(MonotonicTime, Option<Duration>)>;
+type LatencySamples = VecDeque<(MonotonicTime, Option<Duration>)>;
 
 /// Request statistics for a run: a one-second sliding window and overall totals. Clones share state.
 #[derive(Clone, Debug, Default)]
-pub struct ResponseStats(Arc<Mutex<Counters>>);
+pub struct SharedRequestStats(Arc<Mutex<RequestStatsInner>>);
 
 #[derive(Debug, Default)]
-struct Counters {
-    recent: Samples,
+struct RequestStatsInner {
+    recent: LatencySamples,
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
     /// When the last response arrived.
@@ -32,7 +32,7 @@ struct Counters {
     summary: Vec<String>,
 }
 
-impl ResponseStats {
+impl SharedRequestStats {
     /// Records the responding node and latency of a request, or `None` if it failed.
     pub fn record(&self, response: Option<(NodeId, Duration)>) {
         let timestamp = now();
@@ -93,7 +93,7 @@ impl ResponseStats {
         ]
     }
 
-    fn lock_and_prune(&self, timestamp: MonotonicTime) -> MutexGuard<'_, Counters> {
+    fn lock_and_prune(&self, timestamp: MonotonicTime) -> MutexGuard<'_, RequestStatsInner> {
         let mut counters = self.0.lock();
         while counters.recent.front().is_some_and(|(recorded_at, _)| timestamp.since(*recorded_at) > SAMPLE_WINDOW) {
             counters.recent.pop_front();
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn percentiles_use_nearest_rank() {
-        let stats = ResponseStats::default();
+        let stats = SharedRequestStats::default();
         assert_eq!(stats.metrics(), LiveMetrics::default());
         for latency in (1..=100).rev() {
             stats.record(Some((NodeId(1 + (latency % 3) as u16), Duration::from_millis(latency))));

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use image_cloud_image::{Limits, has_sealed_prefix};
+use image_cloud_image::{ImageSizeLimits, has_sealed_prefix};
 use parking_lot::Mutex;
 
-use crate::SealedFile;
+use crate::SealedImageFile;
 
 /// The maximum number of sealed images returned. The newest take priority.
 const MAX_SEALED_FILES: usize = 2_000;
@@ -22,24 +22,24 @@ const MAX_SCANNED_FILES: usize = 20_000;
 const SIGNATURE_BYTES: u64 = 64;
 
 /// A caching scanner for one directory.
-pub struct DirectoryScanner {
+pub struct SealedFileScanner {
     directory: PathBuf,
-    limits: Limits,
+    limits: ImageSizeLimits,
     /// Scan results by path, so that unchanged files are not reread on every poll.
-    cache: Mutex<BTreeMap<PathBuf, CachedFile>>,
+    cache: Mutex<BTreeMap<PathBuf, CachedFileScan>>,
 }
 
 /// The scan result for one file. Only the header of a sealed image is cached.
 #[derive(Clone)]
-struct CachedFile {
+struct CachedFileScan {
     size: u64,
     modified: SystemTime,
-    sealed: Option<SealedFile>,
+    sealed: Option<SealedImageFile>,
 }
 
-impl DirectoryScanner {
-    pub fn new(directory: PathBuf, limits: Limits) -> DirectoryScanner {
-        DirectoryScanner { directory, limits, cache: Mutex::default() }
+impl SealedFileScanner {
+    pub fn new(directory: PathBuf, limits: ImageSizeLimits) -> SealedFileScanner {
+        SealedFileScanner { directory, limits, cache: Mutex::default() }
     }
 
     pub fn directory(&self) -> &Path {
@@ -48,7 +48,7 @@ impl DirectoryScanner {
 
     /// Returns the sealed images and their paths, newest first. Copies re-encoded by other software are not detected,
     /// since that would require decoding every image.
-    pub fn sealed_files(&self) -> io::Result<Vec<(PathBuf, SealedFile)>> {
+    pub fn sealed_files(&self) -> io::Result<Vec<(PathBuf, SealedImageFile)>> {
         let mut files: Vec<(SystemTime, u64, PathBuf)> = fs::read_dir(&self.directory)?
             .filter_map(|entry| {
                 let path = entry.ok()?.path();
@@ -64,8 +64,11 @@ impl DirectoryScanner {
         for (modified, size, path) in &files {
             let unchanged = previous.get(path).filter(|cached| (cached.size, cached.modified) == (*size, *modified));
             let load = || read_header(path, &self.limits);
-            let cached =
-                unchanged.cloned().unwrap_or_else(|| CachedFile { size: *size, modified: *modified, sealed: load() });
+            let cached = unchanged.cloned().unwrap_or_else(|| CachedFileScan {
+                size: *size,
+                modified: *modified,
+                sealed: load(),
+            });
             cache.insert(path.clone(), cached);
         }
         let sealed_files =
@@ -75,12 +78,12 @@ impl DirectoryScanner {
 }
 
 /// Returns `None` if the file is unreadable or is not a sealed image.
-fn read_header(path: &Path, limits: &Limits) -> Option<SealedFile> {
+fn read_header(path: &Path, limits: &ImageSizeLimits) -> Option<SealedImageFile> {
     let mut prefix = Vec::new();
     File::open(path).ok()?.take(SIGNATURE_BYTES).read_to_end(&mut prefix).ok()?;
     if !has_sealed_prefix(&prefix) {
         return None;
     }
-    let sealed = SealedFile::parse(fs::read(path).ok()?.into(), limits.clone()).ok()?;
-    Some(SealedFile { bytes: Bytes::new(), ..sealed })
+    let sealed = SealedImageFile::parse(fs::read(path).ok()?.into(), limits.clone()).ok()?;
+    Some(SealedImageFile { bytes: Bytes::new(), ..sealed })
 }

@@ -27,20 +27,20 @@ use futures::{StreamExt, TryStreamExt, stream};
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::inbox::{InboxItemState, InboxRequest, InboxResponse};
 use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::rights::Right;
+use image_cloud_base::protocol::rights::ViewBalance;
 use image_cloud_base::protocol::sharing::RightsInfo;
 use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_image::{Format, Limits, safe_file_name};
+use image_cloud_image::{ImageFileFormat, ImageSizeLimits, safe_file_name};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 
-use self::files::DirectoryScanner;
-use super::PageServer;
-use crate::SealedFile;
+use self::files::SealedFileScanner;
+use super::WebPageServer;
+use crate::SealedImageFile;
 use crate::api::new_request_id;
 use crate::p2p::{self, IncomingOffer};
-use crate::sharing::{DecryptedInboxItem, Rendition, UserSession};
+use crate::sharing::{DecryptedInboxItem, ShareLinkImageCopy, UserSession};
 
 const ASSETS: super::PageAssets = super::PageAssets {
     html: include_str!("page.html"),
@@ -49,51 +49,58 @@ const ASSETS: super::PageAssets = super::PageAssets {
 };
 
 /// Formats that browsers can display. Others can only be downloaded.
-const BROWSER_FORMATS: [Format; 6] = [Format::Png, Format::Jpeg, Format::WebP, Format::Avif, Format::Gif, Format::Bmp];
+const BROWSER_FORMATS: [ImageFileFormat; 6] = [
+    ImageFileFormat::Png,
+    ImageFileFormat::Jpeg,
+    ImageFileFormat::WebP,
+    ImageFileFormat::Avif,
+    ImageFileFormat::Gif,
+    ImageFileFormat::Bmp,
+];
 
 /// The maximum number of concurrent rights queries.
 const MAX_CONCURRENT_QUERIES: usize = 16;
 
 /// The shared state of one user's gallery.
-pub struct Gallery {
+pub struct GalleryAppState {
     session: Arc<UserSession>,
-    limits: Limits,
-    scanner: DirectoryScanner,
+    limits: ImageSizeLimits,
+    scanner: SealedFileScanner,
     /// Serializes opens, so that a double click spends one view. The journal's file lock blocks its thread, so all
     /// journal users wait here first.
     open_lock: tokio::sync::Mutex<()>,
     /// Bytes received for each offer being downloaded.
     download_progress: Mutex<BTreeMap<u64, u64>>,
-    connections: p2p::PeerClients,
+    connections: p2p::P2pHttpClients,
     /// Serializes preview generation.
     preview_lock: tokio::sync::Mutex<()>,
     /// Renditions staged for the next share link.
-    staged_renditions: Mutex<BTreeMap<u64, Rendition>>,
+    staged_renditions: Mutex<BTreeMap<u64, ShareLinkImageCopy>>,
     next_rendition_id: AtomicU64,
 }
 
-impl Gallery {
+impl GalleryAppState {
     /// Creates a gallery that lists the sealed images in `directory` and saves newly sealed ones there.
-    pub fn new(session: Arc<UserSession>, directory: &Path, limits: &Limits) -> Gallery {
-        let scanner = DirectoryScanner::new(directory.to_owned(), limits.clone());
-        Gallery {
+    pub fn new(session: Arc<UserSession>, directory: &Path, limits: &ImageSizeLimits) -> GalleryAppState {
+        let scanner = SealedFileScanner::new(directory.to_owned(), limits.clone());
+        GalleryAppState {
             session,
             limits: limits.clone(),
             scanner,
             open_lock: tokio::sync::Mutex::default(),
             download_progress: Mutex::default(),
-            connections: p2p::PeerClients::default(),
+            connections: p2p::P2pHttpClients::default(),
             preview_lock: tokio::sync::Mutex::default(),
             staged_renditions: Mutex::default(),
             next_rendition_id: AtomicU64::new(0),
         }
     }
 
-    /// Starts serving the gallery. See [`PageServer::open`].
-    pub fn open(self, port: u16) -> io::Result<PageServer> {
+    /// Starts serving the gallery. See [`WebPageServer::open`].
+    pub fn open(self, port: u16) -> io::Result<WebPageServer> {
         let max_payload = usize::try_from(self.limits.original_bytes).unwrap_or(usize::MAX);
         let gallery = Data::new(self);
-        PageServer::open(port, ASSETS, move |api: &mut ServiceConfig| {
+        WebPageServer::open(port, ASSETS, move |api: &mut ServiceConfig| {
             api.app_data(gallery.clone())
                 .app_data(PayloadConfig::new(max_payload))
                 .route("/letters", get().to(list_inbox))
@@ -118,14 +125,14 @@ impl Gallery {
     }
 
     /// Returns the sealed images in the gallery directory.
-    async fn sealed_files(self: &Arc<Self>) -> Result<Vec<(PathBuf, SealedFile)>, Error> {
+    async fn sealed_files(self: &Arc<Self>) -> Result<Vec<(PathBuf, SealedImageFile)>, Error> {
         let gallery = self.clone();
         let read_error = |error| api_error(format!("cannot read {}: {error}", self.scanner.directory().display()));
         web::block(move || gallery.scanner.sealed_files()).await?.map_err(read_error)
     }
 
     /// Returns the sealed images that belong to this cluster, deduplicated.
-    async fn cluster_files(self: &Arc<Self>) -> Result<Vec<(PathBuf, SealedFile)>, Error> {
+    async fn cluster_files(self: &Arc<Self>) -> Result<Vec<(PathBuf, SealedImageFile)>, Error> {
         let mut seen = BTreeSet::new();
         let mut files = self.sealed_files().await?;
         let cluster = self.session.about.cluster_id;
@@ -134,9 +141,9 @@ impl Gallery {
     }
 
     /// Loads an image's header from the catalog or the gallery directory.
-    async fn load_header(self: &Arc<Self>, image: ImageId) -> Result<SealedFile, Error> {
+    async fn load_header(self: &Arc<Self>, image: ImageId) -> Result<SealedImageFile, Error> {
         let entry = self.session.identity.catalog_entry(image).map_err(api_error)?;
-        if let Some(file) = entry.and_then(|entry| SealedFile::from_catalog_entry(&entry, self.limits.clone())) {
+        if let Some(file) = entry.and_then(|entry| SealedImageFile::from_catalog_entry(&entry, self.limits.clone())) {
             return Ok(file);
         }
         let scanned = self.sealed_files().await?.into_iter().find(|(_, file)| file.image == image);
@@ -153,14 +160,14 @@ impl Gallery {
     }
 
     /// Loads a complete sealed file from the gallery directory or the path in the catalog.
-    async fn load_file(self: &Arc<Self>, image: ImageId) -> Result<SealedFile, Error> {
+    async fn load_file(self: &Arc<Self>, image: ImageId) -> Result<SealedImageFile, Error> {
         let scanned_path =
             self.sealed_files().await?.into_iter().find(|(_, file)| file.image == image).map(|(path, _)| path);
         let entry = self.session.identity.catalog_entry(image).map_err(api_error)?.and_then(|entry| entry.file);
         let not_found = || ErrorNotFound("the image file no longer exists; reload the page");
         let path = scanned_path.or(entry).ok_or_else(not_found)?;
         let limits = self.limits.clone();
-        let read = move || SealedFile::parse(std::fs::read(path).ok()?.into(), limits).ok();
+        let read = move || SealedImageFile::parse(std::fs::read(path).ok()?.into(), limits).ok();
         web::block(read).await?.filter(|file| file.image == image).ok_or_else(not_found)
     }
 }
@@ -173,7 +180,7 @@ fn api_error(error: impl Debug + Display + 'static) -> Error {
 type JsonResult<T> = Result<Json<T>, Error>;
 
 #[derive(Serialize)]
-struct InboxView {
+struct GalleryInboxResponse {
     user: UserId,
     name: String,
     letters: Vec<DecryptedInboxItem>,
@@ -182,26 +189,26 @@ struct InboxView {
 }
 
 /// Lists pending requests and offers.
-async fn list_inbox(gallery: Data<Gallery>) -> JsonResult<InboxView> {
+async fn list_inbox(gallery: Data<GalleryAppState>) -> JsonResult<GalleryInboxResponse> {
     let session = &gallery.session;
     let mut items = session.inbox().await.map_err(api_error)?;
     items.retain(|item| item.letter.state == InboxItemState::Open);
     let (user, name) = (session.identity.user(), session.identity.name().to_owned());
-    Ok(Json(InboxView { user, name, letters: items, largest_bytes: gallery.limits.original_bytes }))
+    Ok(Json(GalleryInboxResponse { user, name, letters: items, largest_bytes: gallery.limits.original_bytes }))
 }
 
 /// Responds to a request or an offer.
-async fn respond(gallery: Data<Gallery>, Json(request): Json<InboxRequest>) -> JsonResult<InboxResponse> {
+async fn respond(gallery: Data<GalleryAppState>, Json(request): Json<InboxRequest>) -> JsonResult<InboxResponse> {
     gallery.session.send_inbox_request(&request).await.map(Json).map_err(api_error)
 }
 
 #[derive(Deserialize)]
-struct OfferQuery {
+struct OfferNumberParams {
     number: u64,
 }
 
 /// Downloads an offered image into the gallery directory and returns its file name.
-async fn fetch_offer(gallery: Data<Gallery>, Query(offer): Query<OfferQuery>) -> JsonResult<String> {
+async fn fetch_offer(gallery: Data<GalleryAppState>, Query(offer): Query<OfferNumberParams>) -> JsonResult<String> {
     let session = &gallery.session;
     let item = session.inbox_item(offer.number).await.map_err(api_error)?;
     let incoming = IncomingOffer::from_inbox_item(&item, session.identity.user()).map_err(api_error)?;
@@ -216,7 +223,7 @@ async fn fetch_offer(gallery: Data<Gallery>, Query(offer): Query<OfferQuery>) ->
 }
 
 /// Returns the number of bytes downloaded for an offer.
-async fn fetch_progress(gallery: Data<Gallery>, Query(offer): Query<OfferQuery>) -> Json<u64> {
+async fn fetch_progress(gallery: Data<GalleryAppState>, Query(offer): Query<OfferNumberParams>) -> Json<u64> {
     let downloads = gallery.download_progress.lock();
     Json(downloads.get(&offer.number).copied().unwrap_or_default())
 }
@@ -229,7 +236,7 @@ struct ReceivedImage {
     changed: Option<UnixMillis>,
     /// The owner's name. `None` if the user has no right to the image, since the owner is not disclosed to other users.
     owner: Option<String>,
-    right: Option<Right>,
+    right: Option<ViewBalance>,
     expires: Option<UnixMillis>,
     /// Whether the image was opened but never displayed, so reopening it is free.
     is_unseen: bool,
@@ -240,19 +247,19 @@ struct ReceivedImage {
 }
 
 #[derive(Deserialize)]
-struct ListQuery {
+struct ImageListParams {
     /// The maximum number of files to query, newest first. Unlimited if absent.
     first: Option<usize>,
 }
 
 /// Lists the sealed images owned by other users.
 async fn list_received(
-    gallery: Data<Gallery>,
-    Query(ListQuery { first }): Query<ListQuery>,
+    gallery: Data<GalleryAppState>,
+    Query(ImageListParams { first }): Query<ImageListParams>,
 ) -> JsonResult<Vec<ReceivedImage>> {
     let (session, mut files) = (&gallery.session, gallery.cluster_files().await?);
     files.truncate(first.unwrap_or(usize::MAX));
-    let query_rights = async |(path, file): (PathBuf, SealedFile)| {
+    let query_rights = async |(path, file): (PathBuf, SealedImageFile)| {
         let file_info = (display_name(&path), modified_at(&path));
         match session.cluster.query_rights(session.signer(), new_request_id(), &file.rights_query(u64::MAX)).await {
             Ok(RightsInfo { owned: Some(_), .. }) => Ok(None),
@@ -289,24 +296,27 @@ async fn list_received(
 }
 
 #[derive(Deserialize)]
-struct ViewRequestQuery {
+struct RequestViewsParams {
     image: ImageId,
     views: u64,
 }
 
 /// Requests views from an image's owner.
-async fn request_views(gallery: Data<Gallery>, Query(query): Query<ViewRequestQuery>) -> JsonResult<InboxResponse> {
+async fn request_views(
+    gallery: Data<GalleryAppState>,
+    Query(query): Query<RequestViewsParams>,
+) -> JsonResult<InboxResponse> {
     let file = gallery.load_header(query.image).await?;
     gallery.session.request_views(&file, query.views).await.map(Json).map_err(api_error)
 }
 
 #[derive(Deserialize)]
-struct ImageQuery {
+struct ImageIdParams {
     image: ImageId,
 }
 
 /// Spends a view, or resumes a pending one, and returns the original.
-async fn open_image(gallery: Data<Gallery>, Query(query): Query<ImageQuery>) -> Result<HttpResponse, Error> {
+async fn open_image(gallery: Data<GalleryAppState>, Query(query): Query<ImageIdParams>) -> Result<HttpResponse, Error> {
     let file = gallery.load_file(query.image).await?;
     // Do not spend a view on a corrupt file.
     file.check().map_err(api_error)?;
@@ -316,9 +326,9 @@ async fn open_image(gallery: Data<Gallery>, Query(query): Query<ImageQuery>) -> 
     let left = opened.right.map_or_else(String::new, |right| right.left.to_string());
     let name = utf8_percent_encode(&safe_file_name(&opened.released.name, &original), NON_ALPHANUMERIC).to_string();
     // Detect the type from the contents instead of trusting the owner's media type.
-    let browser_format = Format::detect(&original).filter(|format| BROWSER_FORMATS.contains(format));
+    let browser_format = ImageFileFormat::detect(&original).filter(|format| BROWSER_FORMATS.contains(format));
     Ok(HttpResponse::Ok()
-        .content_type(browser_format.map_or("application/octet-stream", Format::media_type))
+        .content_type(browser_format.map_or("application/octet-stream", ImageFileFormat::media_type))
         .insert_header((CONTENT_SECURITY_POLICY, "sandbox; default-src 'none'"))
         .insert_header((CONTENT_DISPOSITION, "attachment"))
         .insert_header(("x-name", name))
@@ -327,7 +337,7 @@ async fn open_image(gallery: Data<Gallery>, Query(query): Query<ImageQuery>) -> 
 }
 
 /// Records that the page displayed the image or the user saved it.
-async fn mark_seen(gallery: Data<Gallery>, Query(query): Query<ImageQuery>) -> JsonResult<()> {
+async fn mark_seen(gallery: Data<GalleryAppState>, Query(query): Query<ImageIdParams>) -> JsonResult<()> {
     let _guard = gallery.open_lock.lock().await;
     gallery.session.mark_seen(query.image).map(Json).map_err(api_error)
 }

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 
 use actix_web::web::{Data, Json, Query};
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, Right};
+use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, ViewBalance};
 use image_cloud_base::protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
-use super::{Gallery, JsonResult, api_error, display_name, modified_at};
+use super::{GalleryAppState, JsonResult, api_error, display_name, modified_at};
 use crate::api::new_request_id;
-use crate::keystore::{CatalogEntry, OriginalHash};
+use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::{DecryptedShareLink, SharingError};
 
 /// The number of recent audit entries searched for views.
@@ -28,22 +28,22 @@ pub struct OwnedImageCard {
     changed: Option<UnixMillis>,
     expires: Option<UnixMillis>,
     /// All images sealed from the same original: one for registered users and one per share link.
-    locked: Vec<SealedVersion>,
-    readers: Vec<Recipient>,
+    locked: Vec<SealedImageVersion>,
+    readers: Vec<ImageRecipient>,
 }
 
 #[derive(Serialize)]
-struct SealedVersion {
+struct SealedImageVersion {
     image: ImageId,
     entries: u64,
 }
 
 #[derive(Serialize)]
-struct Recipient {
+struct ImageRecipient {
     id: UserId,
     name: String,
     image: ImageId,
-    right: Right,
+    right: ViewBalance,
     /// Whether the recipient is a share link.
     is_link: bool,
     /// The share link's URL, if it is active.
@@ -51,7 +51,7 @@ struct Recipient {
 }
 
 /// Lists the user's own images.
-pub async fn list_owned(gallery: Data<Gallery>) -> JsonResult<Vec<OwnedImageCard>> {
+pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedImageCard>> {
     let session = &gallery.session;
     let images = session.images(&gallery.limits).await.map_err(api_error)?;
     let names = session.names(images.iter().flat_map(|image| image.rights.keys().copied())).await.map_err(api_error)?;
@@ -70,11 +70,18 @@ pub async fn list_owned(gallery: Data<Gallery>) -> JsonResult<Vec<OwnedImageCard
     };
     let cards = images.into_iter().map(|image| {
         let (file_path, entry) = (paths.get(&image.image), catalog.get(&image.image));
-        let to_recipient = |(user, right): (&UserId, &Right)| {
+        let to_recipient = |(user, right): (&UserId, &ViewBalance)| {
             let link = links.iter().find(|link| link.id == *user);
             let is_link = entry.is_some_and(|entry| entry.link.is_some());
             let url = link.and_then(|link| link.url.clone());
-            Recipient { id: *user, name: names.display_name(*user), image: image.image, right: *right, is_link, url }
+            ImageRecipient {
+                id: *user,
+                name: names.display_name(*user),
+                image: image.image,
+                right: *right,
+                is_link,
+                url,
+            }
         };
         let card = OwnedImageCard {
             image: image.image,
@@ -83,7 +90,7 @@ pub async fn list_owned(gallery: Data<Gallery>) -> JsonResult<Vec<OwnedImageCard
             albums: album_names(image.image),
             changed: file_path.and_then(|path| modified_at(path)),
             expires: image.expires,
-            locked: vec![SealedVersion { image: image.image, entries: image.entries }],
+            locked: vec![SealedImageVersion { image: image.image, entries: image.entries }],
             readers: image.rights.iter().map(to_recipient).collect(),
         };
         let is_for_link = entry.is_some_and(|entry| entry.link.is_some());
@@ -93,9 +100,9 @@ pub async fn list_owned(gallery: Data<Gallery>) -> JsonResult<Vec<OwnedImageCard
 }
 
 /// Merges each share link's card into the card with the same original.
-fn merge_cards(mut cards: Vec<(OwnedImageCard, Option<OriginalHash>, bool)>) -> Vec<OwnedImageCard> {
+fn merge_cards(mut cards: Vec<(OwnedImageCard, Option<OriginalImageHash>, bool)>) -> Vec<OwnedImageCard> {
     cards.sort_by_key(|(_, _, is_for_link)| *is_for_link);
-    let mut index_by_original: BTreeMap<OriginalHash, usize> = BTreeMap::new();
+    let mut index_by_original: BTreeMap<OriginalImageHash, usize> = BTreeMap::new();
     let mut merged: Vec<OwnedImageCard> = Vec::new();
     for (card, original, is_for_link) in cards {
         if let Some(index) =
@@ -111,7 +118,7 @@ fn merge_cards(mut cards: Vec<(OwnedImageCard, Option<OriginalHash>, bool)>) -> 
     merged
 }
 
-async fn share_links(gallery: &Gallery) -> Result<Vec<DecryptedShareLink>, actix_web::Error> {
+async fn share_links(gallery: &GalleryAppState) -> Result<Vec<DecryptedShareLink>, actix_web::Error> {
     if !gallery.session.about.keeps_pictures {
         return Ok(Vec::new());
     }
@@ -119,13 +126,13 @@ async fn share_links(gallery: &Gallery) -> Result<Vec<DecryptedShareLink>, actix
 }
 
 #[derive(Deserialize)]
-pub struct HistoryQuery {
+pub struct ViewHistoryParams {
     image: ImageId,
     entries: u64,
 }
 
 #[derive(Serialize)]
-pub struct ViewRecord {
+pub struct ViewHistoryEntry {
     who: String,
     at: UnixMillis,
     /// The number of views leased, or `None` for a single online view.
@@ -133,33 +140,36 @@ pub struct ViewRecord {
 }
 
 /// Lists the views of one of the user's images, newest first.
-pub async fn view_history(gallery: Data<Gallery>, Query(query): Query<HistoryQuery>) -> JsonResult<Vec<ViewRecord>> {
+pub async fn view_history(
+    gallery: Data<GalleryAppState>,
+    Query(query): Query<ViewHistoryParams>,
+) -> JsonResult<Vec<ViewHistoryEntry>> {
     let (session, file) = (&gallery.session, gallery.load_header(query.image).await?);
     let request = file.rights_query(query.entries.saturating_sub(MAX_AUDIT_ENTRIES));
     let info = session.cluster.query_rights(session.signer(), new_request_id(), &request).await.map_err(api_error)?;
     let audit = info.owned.ok_or_else(|| api_error(SharingError::NotTheOwner))?.audit;
     let names = session.names(audit.iter().map(|entry| entry.by)).await.map_err(api_error)?;
-    let to_record = |entry: &AuditEntry| {
+    let to_record = |entry: &ImageAuditEntry| {
         let leased = match entry.action {
-            ImageAction::View => None,
-            ImageAction::Lease { views, .. } => Some(views),
+            ImageRightsAction::View => None,
+            ImageRightsAction::Lease { views, .. } => Some(views),
             _ => return None,
         };
-        Some(ViewRecord { who: names.display_name(entry.by), at: entry.at, leased })
+        Some(ViewHistoryEntry { who: names.display_name(entry.by), at: entry.at, leased })
     };
     Ok(Json(audit.iter().rev().filter_map(to_record).collect()))
 }
 
 #[derive(Deserialize)]
-pub struct RecipientQuery {
+pub struct ImageRecipientParams {
     image: ImageId,
     reader: UserId,
 }
 
 /// Revokes a recipient's remaining views of an image. A share link that contains only this image is closed.
 pub async fn revoke_views(
-    gallery: Data<Gallery>,
-    Query(RecipientQuery { image, reader: recipient }): Query<RecipientQuery>,
+    gallery: Data<GalleryAppState>,
+    Query(ImageRecipientParams { image, reader: recipient }): Query<ImageRecipientParams>,
 ) -> JsonResult<()> {
     let session = &gallery.session;
     let links = share_links(&gallery).await?;
@@ -168,16 +178,16 @@ pub async fn revoke_views(
         return Ok(Json(()));
     }
     let file = gallery.load_header(image).await?;
-    let revoke = ImageAction::Revoke { user: recipient };
+    let revoke = ImageRightsAction::Revoke { user: recipient };
     session.act(&file, revoke, new_request_id()).await.map(|_| Json(())).map_err(api_error)
 }
 
 /// Grants a recipient one more view.
 pub async fn grant_view(
-    gallery: Data<Gallery>,
-    Query(RecipientQuery { image, reader: recipient }): Query<RecipientQuery>,
+    gallery: Data<GalleryAppState>,
+    Query(ImageRecipientParams { image, reader: recipient }): Query<ImageRecipientParams>,
 ) -> JsonResult<()> {
     let file = gallery.load_header(image).await?;
-    let grant = ImageAction::Grant { user: recipient, views: 1 };
+    let grant = ImageRightsAction::Grant { user: recipient, views: 1 };
     gallery.session.act(&file, grant, new_request_id()).await.map(|_| Json(())).map_err(api_error)
 }

@@ -8,31 +8,31 @@ use image_cloud_base::protocol::inbox::InboxItemKind;
 use image_cloud_image::PreviewKind;
 use serde::Deserialize;
 
-use super::{Gallery, JsonResult, api_error};
+use super::{GalleryAppState, JsonResult, api_error};
 use crate::sharing::PreviewMetadata;
 
 #[derive(Deserialize)]
-pub struct ImageQuery {
+pub struct ImagePreviewParams {
     image: ImageId,
 }
 
 /// Returns the cached preview of a downloaded image.
 pub async fn received_preview(
-    gallery: Data<Gallery>,
-    Query(ImageQuery { image }): Query<ImageQuery>,
+    gallery: Data<GalleryAppState>,
+    Query(ImagePreviewParams { image }): Query<ImagePreviewParams>,
 ) -> Json<PreviewMetadata> {
     Json(gallery.session.identity.preview_metadata(image).unwrap_or_default())
 }
 
 #[derive(Deserialize)]
-pub struct OfferQuery {
+pub struct OfferPreviewParams {
     letter: u64,
 }
 
 /// Returns the preview of an offered image.
 pub async fn offer_preview(
-    gallery: Data<Gallery>,
-    Query(OfferQuery { letter: number }): Query<OfferQuery>,
+    gallery: Data<GalleryAppState>,
+    Query(OfferPreviewParams { letter: number }): Query<OfferPreviewParams>,
 ) -> JsonResult<PreviewMetadata> {
     let session = &gallery.session;
     let item = session.inbox_item(number).await.map_err(api_error)?.letter;
@@ -45,8 +45,8 @@ pub async fn offer_preview(
 
 /// Returns the preview of one of the user's own images, generating and caching it on first use.
 pub async fn owned_preview(
-    gallery: Data<Gallery>,
-    Query(ImageQuery { image }): Query<ImageQuery>,
+    gallery: Data<GalleryAppState>,
+    Query(ImagePreviewParams { image }): Query<ImagePreviewParams>,
 ) -> JsonResult<PreviewMetadata> {
     let session = &gallery.session;
     if let Some(cached) = session.identity.owner_preview(image) {
@@ -55,7 +55,7 @@ pub async fn owned_preview(
     // Decode one image at a time, since each takes a CPU core and memory for the full bitmap.
     let _guard = gallery.preview_lock.lock().await;
     let original = gallery.open_as_owner(image).await?;
-    let shared: Arc<Gallery> = gallery.clone().into_inner();
+    let shared: Arc<GalleryAppState> = gallery.clone().into_inner();
     let task = web::block(move || {
         let metadata = PreviewMetadata::default().with_preview(&original, PreviewKind::Sharp, &shared.limits);
         // Best effort: if caching fails, the preview is regenerated on the next page load.

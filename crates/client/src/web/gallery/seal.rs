@@ -14,14 +14,14 @@ use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::{PreviewKind, detect_corruption, has_sealed_prefix};
 use serde::{Deserialize, Serialize};
 
-use super::{Gallery, JsonResult, api_error, display_name};
-use crate::SealedFile;
-use crate::keystore::{CatalogEntry, OriginalHash};
-use crate::sharing::output_file::{Sink, default_sealed_name};
+use super::{GalleryAppState, JsonResult, api_error, display_name};
+use crate::SealedImageFile;
+use crate::keystore::{CatalogEntry, OriginalImageHash};
+use crate::sharing::output_file::{OutputDestination, default_sealed_name};
 use crate::sharing::{PreviewMetadata, ShareOptions};
 
 #[derive(Deserialize)]
-pub struct SealQuery {
+pub struct GallerySealParams {
     name: String,
     /// Recipients and view quotas, e.g. `bob=3,carol=1`. Empty for an owner-only image.
     to: String,
@@ -30,7 +30,7 @@ pub struct SealQuery {
 }
 
 #[derive(Serialize)]
-pub struct SealResponse {
+pub struct GallerySealResponse {
     file: String,
     /// Whether the image was offered to every recipient.
     is_offered: bool,
@@ -39,15 +39,15 @@ pub struct SealResponse {
 
 /// Seals an image if necessary, saves it in the gallery directory and offers it to its recipients, like `client share`.
 pub async fn seal_and_offer(
-    gallery: Data<Gallery>,
-    Query(query): Query<SealQuery>,
+    gallery: Data<GalleryAppState>,
+    Query(query): Query<GallerySealParams>,
     upload: Bytes,
-) -> JsonResult<SealResponse> {
+) -> JsonResult<GallerySealResponse> {
     let (session, name) = (&gallery.session, sanitize_name(&query.name));
     let quotas = if query.to.is_empty() { Vec::new() } else { parse_rights(&query.to).map_err(api_error)? };
     // Validate the recipients before sealing.
     let recipients = session.resolve_recipients(&quotas).await.map_err(api_error)?;
-    let original = (!has_sealed_prefix(&upload)).then(|| OriginalHash::from_bytes(&upload));
+    let original = (!has_sealed_prefix(&upload)).then(|| OriginalImageHash::from_bytes(&upload));
     let warning = detect_corruption(&upload).map(|damage| format!("{damage}; it was encrypted unchanged"));
     let metadata = PreviewMetadata { name: Some(name.clone()), ..PreviewMetadata::default() };
     let metadata = match query.preview.filter(|_| original.is_some()) {
@@ -65,7 +65,8 @@ pub async fn seal_and_offer(
     let path = match existing_path {
         Some(path) => Some(path),
         None => {
-            let sink = Sink::Numbered(gallery.scanner.directory().join(default_sealed_name(Path::new(&name))));
+            let sink =
+                OutputDestination::Numbered(gallery.scanner.directory().join(default_sealed_name(Path::new(&name))));
             let sink = sink.write(&file.bytes).map_err(api_error)?;
             sink.file().and_then(|path| std::path::absolute(path).ok())
         }
@@ -101,19 +102,19 @@ pub async fn seal_and_offer(
         warning.into_iter().chain(upload_warning).chain(offer_warnings).collect::<Vec<_>>(),
     );
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
-    Ok(Json(SealResponse { file: display_name, is_offered, warning }))
+    Ok(Json(GallerySealResponse { file: display_name, is_offered, warning }))
 }
 
 /// Seals an image for its recipients or, if it is already sealed, sets their quotas.
 async fn seal_or_grant(
-    gallery: &Gallery,
+    gallery: &GalleryAppState,
     name: &str,
     upload: Bytes,
     quotas: Vec<(String, u64)>,
     recipients: &BTreeMap<UserId, u64>,
-) -> Result<SealedFile, Error> {
+) -> Result<SealedImageFile, Error> {
     let session = &gallery.session;
-    if let Ok(file) = SealedFile::parse(upload.clone(), gallery.limits.clone()) {
+    if let Ok(file) = SealedImageFile::parse(upload.clone(), gallery.limits.clone()) {
         if recipients.is_empty() {
             let directory = gallery.scanner.directory().display();
             let message = format!(
@@ -126,5 +127,5 @@ async fn seal_or_grant(
     }
     let (options, limits) = (ShareOptions { to: quotas, ..ShareOptions::default() }, &gallery.limits);
     let sealed = session.seal_locally((name, &upload), recipients, &options, limits).await.map_err(api_error)?;
-    SealedFile::parse(sealed, limits.clone()).map_err(api_error)
+    SealedImageFile::parse(sealed, limits.clone()).map_err(api_error)
 }

@@ -11,14 +11,14 @@ use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use serde::Deserialize;
 
-use super::{Gallery, JsonResult, api_error};
-use crate::sharing::{CreatedShareLink, Rendition, ShareLinkOptions};
+use super::{GalleryAppState, JsonResult, api_error};
+use crate::sharing::{CreatedShareLink, ShareLinkImageCopy, ShareLinkOptions};
 
 /// The total size of staged renditions above which the oldest are evicted.
 const MAX_STAGED_BYTES: usize = 512 << 20;
 
 #[derive(Deserialize)]
-pub struct RenditionSource {
+pub struct ShareLinkImageParams {
     /// One of the user's sealed images. If absent, the request body is the original.
     image: Option<ImageId>,
     #[serde(default)]
@@ -27,8 +27,8 @@ pub struct RenditionSource {
 
 /// Stages a rendition for the next share link and returns its number.
 pub async fn stage_rendition(
-    gallery: Data<Gallery>,
-    Query(source): Query<RenditionSource>,
+    gallery: Data<GalleryAppState>,
+    Query(source): Query<ShareLinkImageParams>,
     body: Bytes,
 ) -> JsonResult<u64> {
     let (original, name) = match source.image {
@@ -40,12 +40,14 @@ pub async fn stage_rendition(
         }
     };
     let limits = gallery.limits.clone();
-    let rendition =
-        web::block(move || Rendition::from_original(&name, original, false, &limits)).await?.map_err(api_error)?;
+    let rendition = web::block(move || ShareLinkImageCopy::from_original(&name, original, false, &limits))
+        .await?
+        .map_err(api_error)?;
     let number = gallery.next_rendition_id.fetch_add(1, Ordering::Relaxed);
     let mut staged = gallery.staged_renditions.lock();
     // Evict renditions left by a page that was closed before it created its link.
-    while staged.len() >= MAX_IMAGES_PER_LINK || staged.values().map(Rendition::size).sum::<usize>() > MAX_STAGED_BYTES
+    while staged.len() >= MAX_IMAGES_PER_LINK
+        || staged.values().map(ShareLinkImageCopy::size).sum::<usize>() > MAX_STAGED_BYTES
     {
         staged.pop_first();
     }
@@ -54,7 +56,7 @@ pub async fn stage_rendition(
 }
 
 #[derive(Deserialize)]
-pub struct CreateLinkRequest {
+pub struct GalleryShareLinkRequest {
     /// Rendition numbers returned by [`stage_rendition`].
     copies: Vec<u64>,
     name: String,
@@ -64,10 +66,10 @@ pub struct CreateLinkRequest {
 
 /// Creates a share link from staged renditions.
 pub async fn create_link(
-    gallery: Data<Gallery>,
-    Json(request): Json<CreateLinkRequest>,
+    gallery: Data<GalleryAppState>,
+    Json(request): Json<GalleryShareLinkRequest>,
 ) -> JsonResult<CreatedShareLink> {
-    let renditions: Option<Vec<Rendition>> = {
+    let renditions: Option<Vec<ShareLinkImageCopy>> = {
         let staged = gallery.staged_renditions.lock();
         request.copies.iter().map(|number| staged.get(number).cloned()).collect()
     };

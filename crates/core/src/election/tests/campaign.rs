@@ -15,7 +15,7 @@ fn agreed_death() -> ElectionMessage {
     nomination(round(2, 1), vec![standing(3, 20, GONE), standing(2, 50, GONE)], CampaignKind::AgreedDeath)
 }
 
-fn nomination_ack() -> Effect {
+fn nomination_ack() -> ElectionEffect {
     send(2, ElectionMessage::Ok { round: round(2, 1) })
 }
 
@@ -28,7 +28,7 @@ fn e3_agreed_death_uses_transfer_path() {
         election.step(ms(13), received(2, agreed_death())),
         [nomination_ack(), campaign(CampaignKind::AgreedDeath, 1)]
     );
-    assert_eq!(election.phase(), Phase::Campaigning);
+    assert_eq!(election.phase(), ElectionPhase::Campaigning);
     assert_eq!(
         election.step(ms(14), received(2, agreed_death())),
         [nomination_ack()],
@@ -39,7 +39,7 @@ fn e3_agreed_death_uses_transfer_path() {
 #[test]
 fn e3_nomination_is_accepted_during_own_round() {
     let mut election = nominee_with_verdict(GONE);
-    let mut effects = vec![Effect::CoordinatorLost];
+    let mut effects = vec![ElectionEffect::CoordinatorLost];
     effects.extend(round_effects(3, 1));
     assert_eq!(election.step(ms(13), suspected(1)), effects);
     assert_eq!(
@@ -87,11 +87,11 @@ fn e1_lagging_nominee_ignores_nomination() {
 #[test]
 fn e3_agreed_death_is_valid_only_in_latest_term() {
     let mut election = nominee_with_verdict(GONE);
-    election.step(ms(13), Input::Raft(view(2, Some(2))));
+    election.step(ms(13), ElectionInput::Raft(view(2, Some(2))));
     assert_eq!(election.step(ms(14), received(2, agreed_death())), []);
 
     let mut election = nominee_with_verdict(GONE);
-    election.step(ms(13), Input::Raft(view(2, None)));
+    election.step(ms(13), ElectionInput::Raft(view(2, None)));
     assert_eq!(
         election.step(ms(14), received(2, agreed_death())),
         [nomination_ack(), campaign(CampaignKind::PreVote, 2)]
@@ -106,15 +106,15 @@ fn e2_rejected_campaign_is_retried_after_backoff() {
     election.step(ms(13), suspected(1));
     election.step(ms(13), received(2, agreed_death()));
     assert_eq!(election.step(ms(14), campaign_rejected(0)), [], "a late rejection from an older term is ignored");
-    assert_eq!(election.phase(), Phase::Campaigning);
+    assert_eq!(election.phase(), ElectionPhase::Campaigning);
     assert_eq!(
         election.step(ms(15), campaign_rejected(1)),
-        [Effect::CampaignRefused { term: Term(1), why: "no".into() }]
+        [ElectionEffect::CampaignRefused { term: Term(1), why: "no".into() }]
     );
-    assert_eq!(election.phase(), Phase::RaftSaidNo);
+    assert_eq!(election.phase(), ElectionPhase::RaftSaidNo);
     assert_eq!(election.step(ms(15), campaign_rejected(1)), [], "a duplicate rejection is not reported");
-    assert_eq!(election.step(ms(54), Input::Tick), []);
-    assert_eq!(election.step(ms(55), Input::Tick), [campaign(CampaignKind::AgreedDeath, 1)]);
+    assert_eq!(election.step(ms(54), ElectionInput::Tick), []);
+    assert_eq!(election.step(ms(55), ElectionInput::Tick), [campaign(CampaignKind::AgreedDeath, 1)]);
 }
 
 /// E2: a node backs off between campaigns for the same vacancy, even if it is nominated again in between.
@@ -125,8 +125,8 @@ fn e2_renomination_does_not_bypass_backoff() {
     election.step(ms(13), received(2, agreed_death()));
     election.step(ms(14), campaign_rejected(1));
     assert_eq!(election.step(ms(20), received(2, agreed_death())), [nomination_ack()]);
-    assert_eq!(election.step(ms(53), Input::Tick), []);
-    assert_eq!(election.step(ms(54), Input::Tick), [campaign(CampaignKind::AgreedDeath, 1)]);
+    assert_eq!(election.step(ms(53), ElectionInput::Tick), []);
+    assert_eq!(election.step(ms(54), ElectionInput::Tick), [campaign(CampaignKind::AgreedDeath, 1)]);
 }
 
 /// E3: a candidacy expires at its deadline, and a later nomination starts a new one.
@@ -134,8 +134,8 @@ fn e2_renomination_does_not_bypass_backoff() {
 fn e3_candidacy_expires_at_deadline() {
     let mut election = nominee_with_verdict(GONE);
     election.step(ms(13), received(2, agreed_death()));
-    assert_eq!(election.step(ms(163), Input::Tick), []);
-    assert_eq!(election.phase(), Phase::Idle);
+    assert_eq!(election.step(ms(163), ElectionInput::Tick), []);
+    assert_eq!(election.phase(), ElectionPhase::Idle);
     assert_eq!(
         election.step(ms(164), received(2, agreed_death())),
         [nomination_ack(), campaign(CampaignKind::AgreedDeath, 1)]
@@ -146,16 +146,20 @@ fn e3_candidacy_expires_at_deadline() {
 #[test]
 fn e3_nominee_retries_pre_vote() {
     let mut election = nominee_with_verdict(ProbeVerdict::RaftSilent);
-    election.step(ms(12), Input::Suspected { node: node(1), cause: ElectionCause::RaftSilence });
+    election.step(ms(12), ElectionInput::Suspected { node: node(1), cause: ElectionCause::RaftSilence });
     let standings = vec![standing(3, 20, ProbeVerdict::RaftSilent), standing(2, 50, GONE)];
     let message = nomination(round(2, 1), standings, CampaignKind::PreVote);
     assert_eq!(election.step(ms(13), received(2, message)), [nomination_ack(), campaign(CampaignKind::PreVote, 1)]);
-    assert_eq!(election.step(ms(52), Input::Tick), []);
-    assert_eq!(election.step(ms(53), Input::Tick), [campaign(CampaignKind::PreVote, 1)]);
-    assert_eq!(election.step(ms(93), Input::Tick), [campaign(CampaignKind::PreVote, 1)]);
-    assert_eq!(election.step(ms(462), Input::Tick), [campaign(CampaignKind::PreVote, 1)], "1 ms before the deadline");
-    election.step(ms(463), Input::Tick);
-    assert_eq!(election.phase(), Phase::Calling, "the candidacy expired, but the vacancy remains");
+    assert_eq!(election.step(ms(52), ElectionInput::Tick), []);
+    assert_eq!(election.step(ms(53), ElectionInput::Tick), [campaign(CampaignKind::PreVote, 1)]);
+    assert_eq!(election.step(ms(93), ElectionInput::Tick), [campaign(CampaignKind::PreVote, 1)]);
+    assert_eq!(
+        election.step(ms(462), ElectionInput::Tick),
+        [campaign(CampaignKind::PreVote, 1)],
+        "1 ms before the deadline"
+    );
+    election.step(ms(463), ElectionInput::Tick);
+    assert_eq!(election.phase(), ElectionPhase::Calling, "the candidacy expired, but the vacancy remains");
 }
 
 #[test]
@@ -165,11 +169,11 @@ fn e3_campaign_is_not_retried_once_coordinator_is_reachable() {
     election.step(ms(13), received(2, agreed_death()));
     election.step(ms(14), campaign_rejected(1));
     assert_eq!(
-        election.step(ms(20), Input::Trusted { node: node(1) }),
-        [Effect::CoordinatorConfirmed(leadership(1, 1))]
+        election.step(ms(20), ElectionInput::Trusted { node: node(1) }),
+        [ElectionEffect::CoordinatorConfirmed(leadership(1, 1))]
     );
-    assert_eq!(election.step(ms(54), Input::Tick), []);
-    assert_eq!(election.phase(), Phase::Idle);
+    assert_eq!(election.step(ms(54), ElectionInput::Tick), []);
+    assert_eq!(election.phase(), ElectionPhase::Idle);
 }
 
 /// E3: a node clears its verdict when the coordinator is reachable again, and ignores nominations that rely on it.
@@ -177,7 +181,7 @@ fn e3_campaign_is_not_retried_once_coordinator_is_reachable() {
 fn e3_verdict_is_cleared_once_coordinator_is_reachable() {
     let mut election = nominee_with_verdict(GONE);
     election.step(ms(13), suspected(1));
-    election.step(ms(14), Input::Trusted { node: node(1) });
+    election.step(ms(14), ElectionInput::Trusted { node: node(1) });
     assert_eq!(election.step(ms(15), received(2, agreed_death())), []);
 }
 
@@ -186,7 +190,7 @@ fn e3_verdict_is_cleared_once_coordinator_is_reachable() {
 #[test]
 fn e2_late_report_of_vacant_leadership_keeps_candidacy() {
     let mut election = Election::new(settings(3), 0);
-    election.step(ms(0), Input::Raft(view(1, None)));
+    election.step(ms(0), ElectionInput::Raft(view(1, None)));
     election.step(ms(0), local_load(20));
     election.step(ms(10), received(2, query(round(2, 1), Some(leadership(1, 1)), ElectionCause::ConnectionRefused)));
     election.step(ms(12), probe_result(round(2, 1), GONE));
@@ -194,7 +198,10 @@ fn e2_late_report_of_vacant_leadership_keeps_candidacy() {
         election.step(ms(13), received(2, agreed_death())),
         [nomination_ack(), campaign(CampaignKind::AgreedDeath, 1)]
     );
-    assert_eq!(election.step(ms(14), Input::Raft(view(1, Some(1)))), [Effect::CoordinatorConfirmed(leadership(1, 1))]);
-    assert_eq!(election.phase(), Phase::Campaigning);
-    assert_eq!(election.step(ms(15), suspected(1)), [Effect::CoordinatorLost]);
+    assert_eq!(
+        election.step(ms(14), ElectionInput::Raft(view(1, Some(1)))),
+        [ElectionEffect::CoordinatorConfirmed(leadership(1, 1))]
+    );
+    assert_eq!(election.phase(), ElectionPhase::Campaigning);
+    assert_eq!(election.step(ms(15), suspected(1)), [ElectionEffect::CoordinatorLost]);
 }

@@ -6,7 +6,7 @@ use super::*;
 fn coordinator() -> Election {
     let mut election = Election::new(settings(1), 0);
     election.step(ms(0), local_load(10));
-    election.step(ms(0), Input::Raft(view(1, Some(1))));
+    election.step(ms(0), ElectionInput::Raft(view(1, Some(1))));
     for peer in [2, 3] {
         election.step(ms(0), heartbeat(peer, leadership(1, 1)));
     }
@@ -21,11 +21,14 @@ fn e8_coordinator_without_quorum_mutes_itself() {
     let mut election = coordinator();
     assert_eq!(election.step(ms(100), suspected(2)), []);
     assert_eq!(election.step(ms(110), suspected(3)), []);
-    assert_eq!(election.step(ms(259), Input::Tick), [], "node 3 may still recover");
-    assert_eq!(election.step(ms(260), Input::Tick), [Effect::FallSilent, Effect::CoordinatorLost]);
-    assert_eq!(election.step(ms(1_000), Input::Tick), []);
-    let trusted = Input::Trusted { node: node(3) };
-    let expected = [Effect::SpeakAgain, Effect::CoordinatorConfirmed(leadership(1, 1))];
+    assert_eq!(election.step(ms(259), ElectionInput::Tick), [], "node 3 may still recover");
+    assert_eq!(
+        election.step(ms(260), ElectionInput::Tick),
+        [ElectionEffect::FallSilent, ElectionEffect::CoordinatorLost]
+    );
+    assert_eq!(election.step(ms(1_000), ElectionInput::Tick), []);
+    let trusted = ElectionInput::Trusted { node: node(3) };
+    let expected = [ElectionEffect::SpeakAgain, ElectionEffect::CoordinatorConfirmed(leadership(1, 1))];
     assert_eq!(election.step(ms(1_001), trusted), expected);
 }
 
@@ -33,11 +36,14 @@ fn e8_coordinator_without_quorum_mutes_itself() {
 #[test]
 fn e8_high_latency_extends_timeout_to_three_round_trips() {
     let mut election = coordinator();
-    election.step(ms(0), Input::RoundTrip(Duration::from_millis(200)));
+    election.step(ms(0), ElectionInput::RoundTrip(Duration::from_millis(200)));
     election.step(ms(150), suspected(2));
     election.step(ms(150), suspected(3));
-    assert_eq!(election.step(ms(599), Input::Tick), []);
-    assert_eq!(election.step(ms(600), Input::Tick), [Effect::FallSilent, Effect::CoordinatorLost]);
+    assert_eq!(election.step(ms(599), ElectionInput::Tick), []);
+    assert_eq!(
+        election.step(ms(600), ElectionInput::Tick),
+        [ElectionEffect::FallSilent, ElectionEffect::CoordinatorLost]
+    );
 }
 
 /// E8: a voter that has never sent this process a heartbeat does not count toward the quorum.
@@ -45,11 +51,14 @@ fn e8_high_latency_extends_timeout_to_three_round_trips() {
 fn e8_peer_without_heartbeat_does_not_count_toward_quorum() {
     let mut election = Election::new(settings(1), 0);
     election.step(ms(0), local_load(10));
-    election.step(ms(0), Input::Raft(view(1, Some(1))));
+    election.step(ms(0), ElectionInput::Raft(view(1, Some(1))));
     election.step(ms(10), heartbeat(2, leadership(1, 1)));
-    assert_eq!(election.step(ms(1_000), Input::Tick), []);
+    assert_eq!(election.step(ms(1_000), ElectionInput::Tick), []);
     election.step(ms(1_000), suspected(2));
-    assert_eq!(election.step(ms(1_150), Input::Tick), [Effect::FallSilent, Effect::CoordinatorLost]);
+    assert_eq!(
+        election.step(ms(1_150), ElectionInput::Tick),
+        [ElectionEffect::FallSilent, ElectionEffect::CoordinatorLost]
+    );
 }
 
 /// E8: neither a coordinator that can reach one of its two peers nor a fully partitioned follower mutes itself.
@@ -57,13 +66,13 @@ fn e8_peer_without_heartbeat_does_not_count_toward_quorum() {
 fn e8_followers_and_coordinators_with_quorum_stay_unmuted() {
     let mut election = coordinator();
     election.step(ms(100), suspected(2));
-    assert_eq!(election.step(ms(1_000), Input::Tick), []);
+    assert_eq!(election.step(ms(1_000), ElectionInput::Tick), []);
 
     let mut follower = follower(2, 10);
     follower.step(ms(100), suspected(1));
     follower.step(ms(100), suspected(3));
     for now in 101..1_000 {
-        assert!(!follower.step(ms(now), Input::Tick).contains(&Effect::FallSilent));
+        assert!(!follower.step(ms(now), ElectionInput::Tick).contains(&ElectionEffect::FallSilent));
     }
 }
 
@@ -73,7 +82,7 @@ fn e8_new_leader_unmutes_old_coordinator() {
     let mut election = coordinator();
     election.step(ms(100), suspected(2));
     election.step(ms(100), suspected(3));
-    assert!(election.step(ms(250), Input::Tick).contains(&Effect::FallSilent));
-    let effects = election.step(ms(300), Input::Raft(view(2, Some(2))));
-    assert!(effects.contains(&Effect::SpeakAgain), "{effects:?}");
+    assert!(election.step(ms(250), ElectionInput::Tick).contains(&ElectionEffect::FallSilent));
+    let effects = election.step(ms(300), ElectionInput::Raft(view(2, Some(2))));
+    assert!(effects.contains(&ElectionEffect::SpeakAgain), "{effects:?}");
 }

@@ -7,9 +7,9 @@ fn winner() -> Election {
     let mut election = initiator_in_round(2, 50);
     let lagging = CandidateStatus { last_log: log(1, 9), ..standing(3, 0, GONE) };
     election.step(ms(13), received(3, response(round(2, 1), lagging, None)));
-    let effects = election.step(ms(16), Input::Raft(leader_view(log(1, 9))));
+    let effects = election.step(ms(16), ElectionInput::Raft(leader_view(log(1, 9))));
     assert_eq!(effects.len(), 3, "two announcements, one confirmation, no result yet: {effects:?}");
-    assert_eq!(election.phase(), Phase::HandingOver);
+    assert_eq!(election.phase(), ElectionPhase::HandingOver);
     assert_eq!(election.step(ms(16), heartbeat(3, leadership(2, 2))), [], "this heartbeat gives the winner a quorum");
     election
 }
@@ -20,9 +20,9 @@ fn leader_view(matched: LogPosition) -> RaftView {
 }
 
 /// Returns the transfer target recorded in the election result, if a result was emitted.
-fn reported_successor(effects: &[Effect]) -> Option<Option<NodeId>> {
+fn reported_successor(effects: &[ElectionEffect]) -> Option<Option<NodeId>> {
     effects.iter().find_map(|effect| match effect {
-        Effect::Decided(result) => Some(result.handed_over_to),
+        ElectionEffect::Decided(result) => Some(result.handed_over_to),
         _ => None,
     })
 }
@@ -31,21 +31,21 @@ fn reported_successor(effects: &[Effect]) -> Option<Option<NodeId>> {
 #[test]
 fn e1_transfers_to_least_loaded_node_once_caught_up() {
     let mut election = winner();
-    assert_eq!(election.step(ms(17), Input::Raft(leader_view(log(1, 10)))), [], "node 3 has not caught up yet");
+    assert_eq!(election.step(ms(17), ElectionInput::Raft(leader_view(log(1, 10)))), [], "node 3 has not caught up yet");
     let transfer =
-        Effect::HandOver { to: member(3), term: Term(2), cause: ElectionCause::HandOver, with_entries: true };
-    assert_eq!(election.step(ms(18), Input::Raft(leader_view(log(2, 11)))), [transfer]);
-    let effects = election.step(ms(20), Input::Raft(view(3, Some(3))));
+        ElectionEffect::HandOver { to: member(3), term: Term(2), cause: ElectionCause::HandOver, with_entries: true };
+    assert_eq!(election.step(ms(18), ElectionInput::Raft(leader_view(log(2, 11)))), [transfer]);
+    let effects = election.step(ms(20), ElectionInput::Raft(view(3, Some(3))));
     assert_eq!(reported_successor(&effects), Some(Some(node(3))));
-    assert!(effects.contains(&Effect::CoordinatorConfirmed(leadership(3, 3))));
+    assert!(effects.contains(&ElectionEffect::CoordinatorConfirmed(leadership(3, 3))));
 }
 
 /// E1, E7: the new coordinator records the transfer from the old one.
 #[test]
 fn e7_successor_records_transfer() {
     let mut election = follower(3, 0);
-    let effects = election.step(ms(20), Input::Raft(view(2, Some(3))));
-    let Some(Effect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };
+    let effects = election.step(ms(20), ElectionInput::Raft(view(2, Some(3))));
+    let Some(ElectionEffect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };
     assert_eq!((result.cause, result.vacancy), (ElectionCause::HandOver, Some(leadership(1, 1))));
     assert_eq!(result.caller, Some(node(1)), "the old coordinator is recorded as the initiator");
 }
@@ -56,11 +56,11 @@ fn e7_successor_records_transfer() {
 fn e1_no_transfer_to_suspected_or_slow_node() {
     let mut election = winner();
     assert_eq!(reported_successor(&election.step(ms(17), suspected(3))), Some(None));
-    assert_eq!(election.phase(), Phase::Idle);
+    assert_eq!(election.phase(), ElectionPhase::Idle);
     let mut election = winner();
-    assert_eq!(election.step(ms(2015), Input::Tick), []);
-    assert_eq!(reported_successor(&election.step(ms(2016), Input::Tick)), Some(None));
-    assert_eq!(election.step(ms(2017), Input::Raft(leader_view(log(2, 11)))), []);
+    assert_eq!(election.step(ms(2015), ElectionInput::Tick), []);
+    assert_eq!(reported_successor(&election.step(ms(2016), ElectionInput::Tick)), Some(None));
+    assert_eq!(election.step(ms(2017), ElectionInput::Raft(leader_view(log(2, 11)))), []);
 }
 
 /// E1: a failed transfer leaves a leader that rejects writes, so after 400 ms that leader starts a round to replace
@@ -68,13 +68,13 @@ fn e1_no_transfer_to_suspected_or_slow_node() {
 #[test]
 fn e1_failed_transfer_triggers_new_election() {
     let mut election = winner();
-    election.step(ms(18), Input::Raft(leader_view(log(2, 11))));
-    assert_eq!(election.step(ms(417), Input::Tick), []);
-    let effects = election.step(ms(418), Input::Tick);
+    election.step(ms(18), ElectionInput::Raft(leader_view(log(2, 11))));
+    assert_eq!(election.step(ms(417), ElectionInput::Tick), []);
+    let effects = election.step(ms(418), ElectionInput::Tick);
     let vacancy = Some(leadership(2, 2));
     assert_eq!(
         effects[0],
-        Effect::Alarm("the hand-over to node 3 did not come off: another election is called".into())
+        ElectionEffect::Alarm("the hand-over to node 3 did not come off: another election is called".into())
     );
     assert_eq!(reported_successor(&effects), Some(None));
     let query_to = |to| send(to, query(round(2, 2), vacancy, ElectionCause::HandOver));
@@ -83,7 +83,7 @@ fn e1_failed_transfer_triggers_new_election() {
     election.step(ms(420), received(1, load_response));
     let caught_up = CandidateStatus { last_log: log(2, 11), ..standing(3, 0, GONE) };
     let effects = election.step(ms(421), received(3, response(round(2, 2), caught_up, vacancy)));
-    let Some(Effect::Send { to, message: ElectionMessage::Election { campaign, .. } }) = effects.first() else {
+    let Some(ElectionEffect::Send { to, message: ElectionMessage::Election { campaign, .. } }) = effects.first() else {
         panic!("{effects:?}")
     };
     assert_eq!((*to, *campaign), (node(3), CampaignKind::AgreedDeath));
@@ -118,14 +118,14 @@ fn e1_nominee_of_stuck_coordinator_retries_campaign() {
         election.step(ms(11), received(1, message)),
         [send(1, ElectionMessage::Ok { round: id }), campaign(CampaignKind::PreVote, 1)]
     );
-    assert_eq!(election.step(ms(51), Input::Tick), [campaign(CampaignKind::PreVote, 1)]);
+    assert_eq!(election.step(ms(51), ElectionInput::Tick), [campaign(CampaignKind::PreVote, 1)]);
 }
 
 /// E5, E7: a winner that becomes Failed before the transfer still reports its election result.
 #[test]
 fn e7_failed_winner_still_reports_result() {
     let mut election = winner();
-    let failed = Input::Own { load: Load::from_hundredths(50), state: NodeState::Failed };
+    let failed = ElectionInput::Own { load: NodeLoad::from_hundredths(50), state: NodeState::Failed };
     assert_eq!(reported_successor(&election.step(ms(17), failed)), Some(None));
 }
 
@@ -133,15 +133,15 @@ fn e7_failed_winner_still_reports_result() {
 #[test]
 fn e1_node_missing_committed_entry_is_not_caught_up() {
     let mut election = winner();
-    assert_eq!(election.step(ms(17), Input::Raft(leader_view(log(2, 9)))), []);
+    assert_eq!(election.step(ms(17), ElectionInput::Raft(leader_view(log(2, 9)))), []);
 }
 
 /// E1: if a third node becomes leader, the result records no transfer.
 #[test]
 fn e1_result_has_no_successor_if_third_node_wins() {
     let mut election = winner();
-    election.step(ms(18), Input::Raft(leader_view(log(2, 11))));
-    assert_eq!(reported_successor(&election.step(ms(20), Input::Raft(view(3, Some(1))))), Some(None));
+    election.step(ms(18), ElectionInput::Raft(leader_view(log(2, 11))));
+    assert_eq!(reported_successor(&election.step(ms(20), ElectionInput::Raft(view(3, Some(1))))), Some(None));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn e1_no_transfer_for_equal_load() {
     let mut election = initiator_in_round(2, 50);
     let lagging = CandidateStatus { last_log: log(1, 9), ..standing(3, 50, GONE) };
     election.step(ms(13), received(3, response(round(2, 1), lagging, None)));
-    assert_eq!(reported_successor(&election.step(ms(16), Input::Raft(leader_view(log(1, 9))))), Some(None));
+    assert_eq!(reported_successor(&election.step(ms(16), ElectionInput::Raft(leader_view(log(1, 9))))), Some(None));
 }
 
 /// E1: if the target turns out not to be ready, Raft starts no transfer, so the winner remains leader and starts no
@@ -157,12 +157,12 @@ fn e1_no_transfer_for_equal_load() {
 #[test]
 fn e1_winner_stays_leader_after_rejected_transfer() {
     let mut election = winner();
-    election.step(ms(18), Input::Raft(leader_view(log(2, 11))));
-    let rejection = || Input::HandOverRefused { term: Term(2), why: "not ready".into() };
+    election.step(ms(18), ElectionInput::Raft(leader_view(log(2, 11))));
+    let rejection = || ElectionInput::HandOverRefused { term: Term(2), why: "not ready".into() };
     let effects = election.step(ms(19), rejection());
-    assert_eq!(effects[0], Effect::HandOverRefused { to: node(3), term: Term(2), why: "not ready".into() });
+    assert_eq!(effects[0], ElectionEffect::HandOverRefused { to: node(3), term: Term(2), why: "not ready".into() });
     assert_eq!(reported_successor(&effects), Some(None));
     assert_eq!(election.step(ms(20), rejection()), [], "a duplicate rejection is not reported");
-    assert_eq!(election.step(ms(1000), Input::Tick), [], "no round is started");
+    assert_eq!(election.step(ms(1000), ElectionInput::Tick), [], "no round is started");
     assert_eq!(election.coordinator(), Some(leadership(2, 2)));
 }

@@ -3,19 +3,19 @@
 //! the violation is detected.
 
 use super::*;
-use crate::election::jitter::Jitter;
+use crate::election::jitter::JitterRng;
 
 const STEP_MS: u64 = 250;
 const HOUR_MS: u64 = 3_600_000;
 
 /// A leadership transfer: time in milliseconds and target node.
-type Transfer = (u64, NodeId);
+type LeaderTransferRecord = (u64, NodeId);
 
 struct Cluster {
     nodes: Vec<Election>,
     leader: u16,
     term: u64,
-    transfers: Vec<Transfer>,
+    transfers: Vec<LeaderTransferRecord>,
 }
 
 impl Cluster {
@@ -23,7 +23,7 @@ impl Cluster {
         let nodes = (1..=3)
             .map(|node_id| {
                 Election::new(
-                    Settings { broken: disabled_rule.into_iter().collect(), ..settings(node_id) },
+                    ElectionSettings { broken: disabled_rule.into_iter().collect(), ..settings(node_id) },
                     u64::from(node_id),
                 )
             })
@@ -40,7 +40,7 @@ impl Cluster {
         let matched = [1, 2, 3].map(|number| (member(number), position)).into();
         let view = RaftView { matched, last_log: position, commit: position.length, ..view(self.term, Some(leader)) };
         for election in &mut self.nodes {
-            election.step(ms(now), Input::Raft(view.clone()));
+            election.step(ms(now), ElectionInput::Raft(view.clone()));
         }
     }
 
@@ -48,17 +48,20 @@ impl Cluster {
     fn step(&mut self, now: u64, loads: [u32; 3]) {
         let heartbeat_from = |from: u16, cluster: &Cluster| {
             let current = leadership(cluster.term, cluster.leader);
-            let Input::Heartbeat(template) = heartbeat(from, current) else {
+            let ElectionInput::Heartbeat(template) = heartbeat(from, current) else {
                 unreachable!("expected a heartbeat input")
             };
-            Input::Heartbeat(Heartbeat { load: Load::from_hundredths(loads[usize::from(from) - 1]), ..template })
+            ElectionInput::Heartbeat(Heartbeat {
+                load: NodeLoad::from_hundredths(loads[usize::from(from) - 1]),
+                ..template
+            })
         };
         for node_id in 1..=3_u16 {
             let peers = [1, 2, 3].into_iter().filter(|peer| *peer != node_id);
-            let heartbeats: Vec<Input> = peers.map(|peer| heartbeat_from(peer, self)).collect();
+            let heartbeats: Vec<ElectionInput> = peers.map(|peer| heartbeat_from(peer, self)).collect();
             for input in [local_load(loads[usize::from(node_id) - 1])].into_iter().chain(heartbeats) {
                 for effect in self.nodes[usize::from(node_id) - 1].step(ms(now), input) {
-                    if let Effect::HandOver { to, .. } = effect {
+                    if let ElectionEffect::HandOver { to, .. } = effect {
                         self.transfers.push((now, to.node));
                         self.elect(now, to.node.0);
                     }
@@ -73,7 +76,7 @@ fn simulate(
     disabled_rule: Option<ElectionRule>,
     hours: u64,
     mut loads_at: impl FnMut(u64) -> [u32; 3],
-) -> Vec<Transfer> {
+) -> Vec<LeaderTransferRecord> {
     let mut cluster = Cluster::new(disabled_rule);
     for now in (0..hours * HOUR_MS).step_by(STEP_MS as usize) {
         cluster.step(now, loads_at(now));
@@ -82,13 +85,13 @@ fn simulate(
 }
 
 /// Returns a random number below `limit`.
-fn random_below(jitter: &mut Jitter, limit: u64) -> u64 {
+fn random_below(jitter: &mut JitterRng, limit: u64) -> u64 {
     jitter.sample_below(Duration::from_micros(limit)).as_micros() as u64
 }
 
 /// Equal average load on all nodes, with random noise at each step.
 fn even_loads(seed: u64) -> impl FnMut(u64) -> [u32; 3] {
-    let mut jitter = Jitter::new(seed);
+    let mut jitter = JitterRng::new(seed);
     move |_| [(); 3].map(|()| 300 + random_below(&mut jitter, 200) as u32)
 }
 
@@ -112,7 +115,7 @@ fn alternating_spikes(now: u64) -> [u32; 3] {
 
 /// Each node independently alternates between idle and busy periods of up to 25 s.
 fn random_bursts(seed: u64) -> impl FnMut(u64) -> [u32; 3] {
-    let mut jitter = Jitter::new(seed);
+    let mut jitter = JitterRng::new(seed);
     let mut phase_end = [0; 3];
     let mut loads = [0; 3];
     move |now| {
@@ -127,7 +130,7 @@ fn random_bursts(seed: u64) -> impl FnMut(u64) -> [u32; 3] {
 }
 
 /// The shortest interval between two transfers.
-fn shortest_interval(transfers: &[Transfer]) -> Option<u64> {
+fn shortest_interval(transfers: &[LeaderTransferRecord]) -> Option<u64> {
     transfers.windows(2).map(|pair| pair[1].0 - pair[0].0).min()
 }
 

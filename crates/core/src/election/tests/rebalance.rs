@@ -5,12 +5,12 @@ use super::*;
 const SECOND: u64 = 1000;
 
 /// Returns node 1 as coordinator, confirmed in term 2 at 0 ms, with load 5.00. Both followers are caught up.
-fn coordinator_with(settings: Settings) -> Election {
+fn coordinator_with(settings: ElectionSettings) -> Election {
     let mut election = Election::new(settings, 0);
-    election.step(ms(0), Input::Raft(view(1, None)));
+    election.step(ms(0), ElectionInput::Raft(view(1, None)));
     let matched = [(member(2), log(2, 11)), (member(3), log(2, 11))].into();
     let leader_view = RaftView { matched, last_log: log(2, 11), commit: 11, ..view(2, Some(1)) };
-    election.step(ms(0), Input::Raft(leader_view));
+    election.step(ms(0), ElectionInput::Raft(leader_view));
     election.step(ms(0), local_load(500));
     assert_eq!(election.coordinator(), Some(leadership(2, 1)));
     election
@@ -20,11 +20,11 @@ fn coordinator() -> Election {
     coordinator_with(settings(1))
 }
 
-fn peer_report(from: u16, load: u32, state: NodeState) -> Input {
-    let Input::Heartbeat(heartbeat) = heartbeat(from, leadership(2, 1)) else {
+fn peer_report(from: u16, load: u32, state: NodeState) -> ElectionInput {
+    let ElectionInput::Heartbeat(heartbeat) = heartbeat(from, leadership(2, 1)) else {
         unreachable!("expected a heartbeat input")
     };
-    Input::Heartbeat(Heartbeat { load: Load::from_hundredths(load), state, ..heartbeat })
+    ElectionInput::Heartbeat(Heartbeat { load: NodeLoad::from_hundredths(load), state, ..heartbeat })
 }
 
 /// Feeds heartbeats with `loads` from nodes 2 and 3 every 100 ms over the given time range. Returns the first effects
@@ -34,7 +34,7 @@ fn run_until_effects(
     start_ms: u64,
     end_ms: u64,
     loads: [u32; 2],
-) -> Option<(u64, Vec<Effect>)> {
+) -> Option<(u64, Vec<ElectionEffect>)> {
     (start_ms..=end_ms).step_by(100).find_map(|now| {
         let mut effects = election.step(ms(now), peer_report(2, loads[0], NodeState::Active));
         effects.extend(election.step(ms(now), peer_report(3, loads[1], NodeState::Active)));
@@ -43,9 +43,9 @@ fn run_until_effects(
 }
 
 /// The effects that node 1 emits to start a leadership transfer.
-fn transfer_effects(to: u16, cause: ElectionCause) -> Vec<Effect> {
+fn transfer_effects(to: u16, cause: ElectionCause) -> Vec<ElectionEffect> {
     let message = ElectionMessage::HandingOver { leadership: leadership(2, 1), cause };
-    vec![send(to, message), Effect::HandOver { to: member(to), term: Term(2), cause, with_entries: true }]
+    vec![send(to, message), ElectionEffect::HandOver { to: member(to), term: Term(2), cause, with_entries: true }]
 }
 
 /// E4: leadership moves to the least-loaded node once it has been much less loaded for the hold time (30 s) and the
@@ -60,13 +60,13 @@ fn e4_transfers_to_least_loaded_node_after_hold_and_cooldown() {
         (60 * SECOND, transfer_effects(3, ElectionCause::LessLoaded)),
         "the cooldown outlasts the hold time"
     );
-    let effects = election.step(ms(transfer_ms + 4), Input::Raft(view(3, Some(3))));
+    let effects = election.step(ms(transfer_ms + 4), ElectionInput::Raft(view(3, Some(3))));
     let (from, took) = (leadership(2, 1), Duration::from_millis(4));
     assert_eq!(
         effects,
         [
-            Effect::CoordinatorConfirmed(leadership(3, 3)),
-            Effect::HandedOver { from, to: node(3), cause: ElectionCause::LessLoaded, took }
+            ElectionEffect::CoordinatorConfirmed(leadership(3, 3)),
+            ElectionEffect::HandedOver { from, to: node(3), cause: ElectionCause::LessLoaded, took }
         ]
     );
 }
@@ -78,8 +78,8 @@ fn e7_successor_records_transfer_source_and_cause() {
     let message = ElectionMessage::HandingOver { leadership: leadership(1, 1), cause: ElectionCause::PlannedStop };
     assert_eq!(election.step(ms(10), received(2, message.clone())), [], "a notice from a non-coordinator is ignored");
     assert_eq!(election.step(ms(10), received(1, message)), []);
-    let effects = election.step(ms(14), Input::Raft(view(2, Some(3))));
-    let Some(Effect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };
+    let effects = election.step(ms(14), ElectionInput::Raft(view(2, Some(3))));
+    let Some(ElectionEffect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };
     assert_eq!((result.cause, result.caller, result.took_micros), (ElectionCause::PlannedStop, Some(node(1)), 4000));
     assert_eq!(result.vacancy, Some(leadership(1, 1)));
 }
@@ -135,7 +135,7 @@ fn e4_transfer_requires_ready_target() {
         peer_report(3, 0, NodeState::Recovering),
         peer_report(3, 0, NodeState::Stopping),
         suspected(3),
-        Input::Raft(RaftView {
+        ElectionInput::Raft(RaftView {
             matched: [(member(2), log(2, 11)), (member(3), log(2, 10))].into(),
             last_log: log(2, 11),
             commit: 11,
@@ -152,7 +152,7 @@ fn e4_transfer_requires_ready_target() {
 
 #[test]
 fn e4_raft_strategy_has_no_voluntary_transfer() {
-    let mut election = coordinator_with(Settings { strategy: Strategy::Raft, ..settings(1) });
+    let mut election = coordinator_with(ElectionSettings { strategy: ElectionStrategy::Raft, ..settings(1) });
     assert_eq!(run_until_effects(&mut election, 0, 300 * SECOND, [0, 0]), None);
 }
 
@@ -161,7 +161,7 @@ fn e4_raft_strategy_has_no_voluntary_transfer() {
 fn e4_rejected_transfer_starts_cooldown() {
     let mut election = coordinator();
     let (transfer_ms, _) = run_until_effects(&mut election, 0, 100 * SECOND, [300, 50]).unwrap();
-    election.step(ms(transfer_ms + 1), Input::HandOverRefused { term: Term(2), why: "no".into() });
+    election.step(ms(transfer_ms + 1), ElectionInput::HandOverRefused { term: Term(2), why: "no".into() });
     let (retry_ms, _) =
         run_until_effects(&mut election, transfer_ms + 100, transfer_ms + 100 * SECOND, [300, 50]).unwrap();
     assert_eq!(retry_ms, transfer_ms + 60 * SECOND + 100);
@@ -171,7 +171,7 @@ fn e4_rejected_transfer_starts_cooldown() {
 /// the hold time.
 #[test]
 fn e4_leadership_returns_to_preferred_node_after_hold_time() {
-    let prefer = |order: &[u16]| Settings { prefer: order.iter().copied().map(node).collect(), ..settings(1) };
+    let prefer = |order: &[u16]| ElectionSettings { prefer: order.iter().copied().map(node).collect(), ..settings(1) };
     let mut election = coordinator_with(prefer(&[1]));
     assert_eq!(
         run_until_effects(&mut election, 0, 200 * SECOND, [0, 0]),
@@ -188,7 +188,7 @@ fn e4_leadership_returns_to_preferred_node_after_hold_time() {
     let mut election = coordinator_with(prefer(&[2, 1]));
     election.step(ms(0), suspected(2));
     assert_eq!(run_until_effects(&mut election, 0, 200_000, [0, 0]), None);
-    election.step(ms(200_001), Input::Trusted { node: node(2) });
+    election.step(ms(200_001), ElectionInput::Trusted { node: node(2) });
     let (transfer_ms, _) = run_until_effects(&mut election, 200_100, 300_000, [0, 0]).unwrap();
     assert_eq!(transfer_ms, 230_100);
 }
@@ -196,7 +196,7 @@ fn e4_leadership_returns_to_preferred_node_after_hold_time() {
 /// E1: in a round, preference takes priority over load.
 #[test]
 fn e1_preferred_node_outranks_less_loaded_node() {
-    let mut election = follower_with(Settings { prefer: vec![node(3), node(1)], ..settings(2) }, 0);
+    let mut election = follower_with(ElectionSettings { prefer: vec![node(3), node(1)], ..settings(2) }, 0);
     election.step(ms(10), suspected(1));
     election.step(ms(11), probe_result(round(2, 1), GONE));
     let standings = vec![standing(3, 900, GONE), standing(2, 0, GONE)];
@@ -206,8 +206,8 @@ fn e1_preferred_node_outranks_less_loaded_node() {
     );
 }
 
-fn stopping() -> Input {
-    Input::Own { load: Load::from_hundredths(500), state: NodeState::Stopping }
+fn stopping() -> ElectionInput {
+    ElectionInput::Own { load: NodeLoad::from_hundredths(500), state: NodeState::Stopping }
 }
 
 /// E4: a stopping coordinator transfers leadership immediately, even during the cooldown. It tries an Active node
@@ -219,9 +219,9 @@ fn e4_stopping_coordinator_transfers_immediately() {
     election.step(ms(5), peer_report(3, 900, NodeState::Active));
     assert_eq!(election.step(ms(6), stopping()), transfer_effects(3, ElectionCause::PlannedStop));
     // Node 3 is not ready, so after the backoff node 2 is tried even though it is Recovering.
-    election.step(ms(7), Input::HandOverRefused { term: Term(2), why: "no".into() });
-    assert_eq!(election.step(ms(46), Input::Tick), []);
-    assert_eq!(election.step(ms(47), Input::Tick), transfer_effects(2, ElectionCause::PlannedStop));
+    election.step(ms(7), ElectionInput::HandOverRefused { term: Term(2), why: "no".into() });
+    assert_eq!(election.step(ms(46), ElectionInput::Tick), []);
+    assert_eq!(election.step(ms(47), ElectionInput::Tick), transfer_effects(2, ElectionCause::PlannedStop));
 }
 
 /// E4: a stopping coordinator remains leader if no other voter is ready.
@@ -241,18 +241,22 @@ fn e4_stopping_coordinator_stays_leader_without_ready_target() {
 fn e5_stopping_node_is_not_a_candidate() {
     let mut election = follower(2, 0);
     election.step(ms(1), stopping());
-    assert_eq!(election.step(ms(10), suspected(1)), [Effect::CoordinatorLost]);
-    assert_eq!(election.step(ms(1000), Input::Tick), [], "a stopping node starts no round");
+    assert_eq!(election.step(ms(10), suspected(1)), [ElectionEffect::CoordinatorLost]);
+    assert_eq!(election.step(ms(1000), ElectionInput::Tick), [], "a stopping node starts no round");
     let id = round(3, 7);
     let effects = election.step(ms(1001), received(3, query(id, Some(leadership(1, 1)), ElectionCause::Silence)));
-    assert_eq!(effects, [Effect::AskFinding { round: id, node: node(1) }], "a stopping node still handles queries");
+    assert_eq!(
+        effects,
+        [ElectionEffect::AskFinding { round: id, node: node(1) }],
+        "a stopping node still handles queries"
+    );
     election.step(ms(1002), probe_result(id, GONE));
     let stopping_standing = CandidateStatus { state: NodeState::Stopping, ..standing(2, 500, GONE) };
     let message = nomination(id, vec![stopping_standing.clone(), standing(3, 900, GONE)], CampaignKind::AgreedDeath);
     assert_eq!(election.step(ms(1003), received(3, message)), []);
 
     let mut initiator = initiator_in_round(3, 900);
-    let load_response = response(round(3, 1), CandidateStatus { load: Load::default(), ..stopping_standing }, None);
+    let load_response = response(round(3, 1), CandidateStatus { load: NodeLoad::default(), ..stopping_standing }, None);
     assert_eq!(
         initiator.step(ms(13), received(2, load_response)),
         [campaign(CampaignKind::AgreedDeath, 1)],
@@ -266,14 +270,14 @@ fn e5_stopping_node_is_not_a_candidate() {
 fn e4_disk_stall_triggers_transfer() {
     let mut election = coordinator();
     election.step(ms(5), peer_report(2, 900, NodeState::Active));
-    let disk = |milliseconds| Input::Disk { waits: Duration::from_millis(milliseconds) };
+    let disk = |milliseconds| ElectionInput::Disk { waits: Duration::from_millis(milliseconds) };
     assert_eq!(election.step(ms(1000), disk(499)), []);
     assert_eq!(election.step(ms(1001), disk(500)), transfer_effects(2, ElectionCause::DiskStall));
     let mut on_shared_disk = coordinator();
-    let Input::Heartbeat(heartbeat) = peer_report(2, 0, NodeState::Active) else {
+    let ElectionInput::Heartbeat(heartbeat) = peer_report(2, 0, NodeState::Active) else {
         unreachable!("expected a heartbeat input")
     };
-    on_shared_disk.step(ms(5), Input::Heartbeat(Heartbeat { disk_waits_ms: 250, ..heartbeat }));
+    on_shared_disk.step(ms(5), ElectionInput::Heartbeat(Heartbeat { disk_waits_ms: 250, ..heartbeat }));
     assert_eq!(on_shared_disk.step(ms(1001), disk(9000)), [], "node 2's disk is also slow");
     let mut follower = follower(2, 0);
     assert_eq!(follower.step(ms(1000), disk(5000)), [], "a follower has no leadership to transfer");
@@ -285,9 +289,11 @@ fn e4_disk_stall_triggers_transfer() {
 fn e4_replication_stall_triggers_transfer() {
     let mut election = coordinator();
     election.step(ms(5), peer_report(2, 900, NodeState::Active));
-    let entries = |milliseconds| Input::Entries { unconfirmed: Duration::from_millis(milliseconds) };
+    let entries = |milliseconds| ElectionInput::Entries { unconfirmed: Duration::from_millis(milliseconds) };
     assert_eq!(election.step(ms(1000), entries(1999)), []);
-    let [notice, Effect::HandOver { with_entries: false, to, .. }] = &election.step(ms(1001), entries(2000))[..] else {
+    let [notice, ElectionEffect::HandOver { with_entries: false, to, .. }] =
+        &election.step(ms(1001), entries(2000))[..]
+    else {
         panic!("expected a leadership transfer")
     };
     assert_eq!((notice, *to), (&transfer_effects(2, ElectionCause::HandOver)[0], member(2)));
@@ -298,12 +304,12 @@ fn e4_replication_stall_triggers_transfer() {
 fn e4_pending_removal_triggers_transfer() {
     let mut election = coordinator();
     run_until_effects(&mut election, 0, 0, [50, 50]);
-    let effects = election.step(ms(10), Input::GiveUpLead { until: ms(5010) });
+    let effects = election.step(ms(10), ElectionInput::GiveUpLead { until: ms(5010) });
     assert_eq!(effects, transfer_effects(2, ElectionCause::MembershipChange));
     let mut expired_request = coordinator();
     run_until_effects(&mut expired_request, 0, 0, [50, 50]);
     assert_eq!(
-        expired_request.step(ms(5010), Input::GiveUpLead { until: ms(5010) }),
+        expired_request.step(ms(5010), ElectionInput::GiveUpLead { until: ms(5010) }),
         [],
         "the step-down request has expired"
     );
@@ -314,16 +320,16 @@ fn e4_pending_removal_triggers_transfer() {
 fn heartbeats_from_non_voter_incarnation_are_ignored() {
     let mut election = coordinator();
     let new_member = MemberId { node: node(2), incarnation: Incarnation(9) };
-    let Input::Heartbeat(old_heartbeat) = peer_report(2, 10, NodeState::Active) else {
+    let ElectionInput::Heartbeat(old_heartbeat) = peer_report(2, 10, NodeState::Active) else {
         unreachable!("expected a heartbeat input")
     };
-    election.step(ms(0), Input::Heartbeat(Heartbeat { member: new_member, ..old_heartbeat }));
+    election.step(ms(0), ElectionInput::Heartbeat(Heartbeat { member: new_member, ..old_heartbeat }));
     assert!(!election.peer_reports.contains_key(&node(2)), "the new incarnation is a learner");
-    election.step(ms(0), Input::Heartbeat(old_heartbeat.clone()));
+    election.step(ms(0), ElectionInput::Heartbeat(old_heartbeat.clone()));
     assert!(election.peer_reports.contains_key(&node(2)));
     let voters = vec![member(1), new_member, member(3)];
-    election.step(ms(1), Input::Raft(RaftView { voters, ..view(2, Some(1)) }));
+    election.step(ms(1), ElectionInput::Raft(RaftView { voters, ..view(2, Some(1)) }));
     assert!(!election.peer_reports.contains_key(&node(2)), "the old incarnation's report is dropped");
-    election.step(ms(2), Input::Heartbeat(old_heartbeat));
+    election.step(ms(2), ElectionInput::Heartbeat(old_heartbeat));
     assert!(!election.peer_reports.contains_key(&node(2)), "the old incarnation is now ignored");
 }

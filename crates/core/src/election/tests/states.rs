@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn local_state(state: NodeState) -> Input {
-    Input::Own { load: Load::from_hundredths(20), state }
+fn local_state(state: NodeState) -> ElectionInput {
+    ElectionInput::Own { load: NodeLoad::from_hundredths(20), state }
 }
 
 /// E5: a Failed node abandons its round, sends no responses and starts no rounds. After recovering, it first waits for
@@ -12,16 +12,16 @@ fn local_state(state: NodeState) -> Input {
 fn e5_failed_node_does_not_participate() {
     let mut election = initiator_in_round(2, 20);
     assert_eq!(election.step(ms(12), local_state(NodeState::Failed)), []);
-    assert_eq!(election.phase(), Phase::Idle);
+    assert_eq!(election.phase(), ElectionPhase::Idle);
     assert_eq!(election.step(ms(13), received(3, response(round(2, 1), standing(3, 50, GONE), None))), []);
     assert_eq!(
         election.step(ms(14), received(3, query(round(3, 1), Some(leadership(1, 1)), ElectionCause::Silence))),
         []
     );
-    assert_eq!(election.step(ms(20_000), Input::Tick), []);
+    assert_eq!(election.step(ms(20_000), ElectionInput::Tick), []);
     assert_eq!(election.step(ms(20_001), local_state(NodeState::Recovering)), [], "the dead-man switch stays off");
-    assert_eq!(election.step(ms(20_040), Input::Tick), []);
-    assert_eq!(election.step(ms(20_041), Input::Tick), round_effects(2, 2));
+    assert_eq!(election.step(ms(20_040), ElectionInput::Tick), []);
+    assert_eq!(election.step(ms(20_041), ElectionInput::Tick), round_effects(2, 2));
 }
 
 /// E5: a Recovering node responds to a round and reports its state in its standing.
@@ -43,18 +43,18 @@ fn e5_recovering_node_responds() {
 #[test]
 fn e6_dead_man_switch_enables_native_elections() {
     let mut election = initiator_in_round(2, 20);
-    let enable = Effect::NativeElections(NativeElections::On);
-    let disable = Effect::NativeElections(NativeElections::Off);
+    let enable = ElectionEffect::NativeElections(RaftElectionToggle::On);
+    let disable = ElectionEffect::NativeElections(RaftElectionToggle::Off);
     for now in 12..5010 {
-        assert!(!election.step(ms(now), Input::Tick).contains(&enable), "at {now} ms");
+        assert!(!election.step(ms(now), ElectionInput::Tick).contains(&enable), "at {now} ms");
     }
-    let effects = election.step(ms(5010), Input::Tick);
+    let effects = election.step(ms(5010), ElectionInput::Tick);
     assert!(effects.contains(&enable), "{effects:?}");
     let mut run_round = |start_ms: u64| {
         let round_started_at = |now| {
-            let effects = election.step(ms(now), Input::Tick);
+            let effects = election.step(ms(now), ElectionInput::Tick);
             effects.into_iter().find_map(|effect| match effect {
-                Effect::AskFinding { round, .. } => Some((now, round)),
+                ElectionEffect::AskFinding { round, .. } => Some((now, round)),
                 _ => None,
             })
         };
@@ -62,7 +62,7 @@ fn e6_dead_man_switch_enables_native_elections() {
             (start_ms..start_ms + 200).find_map(round_started_at).expect("a round should start every 100 ms");
         election.step(ms(now + 1), probe_result(id, GONE));
         let effects = election.step(ms(now + 2), received(3, response(id, standing(3, 50, GONE), None)));
-        election.step(ms(now + 3), Input::Trusted { node: node(1) });
+        election.step(ms(now + 3), ElectionInput::Trusted { node: node(1) });
         election.step(ms(now + 4), suspected(1));
         effects
     };
@@ -75,16 +75,19 @@ fn e6_dead_man_switch_enables_native_elections() {
 /// from heartbeats.
 #[test]
 fn e6_raft_strategy_starts_no_rounds() {
-    let mut election = Election::new(Settings { strategy: Strategy::Raft, ..settings(2) }, 0);
+    let mut election = Election::new(ElectionSettings { strategy: ElectionStrategy::Raft, ..settings(2) }, 0);
     assert_eq!(
-        election.step(ms(0), Input::Raft(view(1, Some(1)))),
-        [Effect::CoordinatorConfirmed(leadership(1, 1)), Effect::NativeElections(NativeElections::On)]
+        election.step(ms(0), ElectionInput::Raft(view(1, Some(1)))),
+        [
+            ElectionEffect::CoordinatorConfirmed(leadership(1, 1)),
+            ElectionEffect::NativeElections(RaftElectionToggle::On)
+        ]
     );
     election.step(ms(0), local_load(20));
     assert_eq!(election.step(ms(5), heartbeat(3, leadership(1, 1))), []);
-    assert_eq!(election.step(ms(10), suspected(1)), [Effect::CoordinatorLost]);
-    assert_eq!(election.step(ms(300), Input::Tick), []);
-    let effects = election.step(ms(310), Input::Raft(view(2, Some(2))));
+    assert_eq!(election.step(ms(10), suspected(1)), [ElectionEffect::CoordinatorLost]);
+    assert_eq!(election.step(ms(300), ElectionInput::Tick), []);
+    let effects = election.step(ms(310), ElectionInput::Raft(view(2, Some(2))));
     let result = ElectionResult {
         coordinator: leadership(2, 2),
         vacancy: Some(leadership(1, 1)),
@@ -97,5 +100,5 @@ fn e6_raft_strategy_starts_no_rounds() {
         took_micros: 300_000,
         handed_over_to: None,
     };
-    assert_eq!(effects[2..], [Effect::Decided(result), Effect::CoordinatorConfirmed(leadership(2, 2))]);
+    assert_eq!(effects[2..], [ElectionEffect::Decided(result), ElectionEffect::CoordinatorConfirmed(leadership(2, 2))]);
 }

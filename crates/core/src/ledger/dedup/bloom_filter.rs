@@ -4,20 +4,20 @@ use super::DedupId;
 
 /// The hash of an ID, computed once and reused for every filter.
 #[derive(Clone, Copy)]
-pub(super) struct IdHash(u64);
+pub(super) struct RequestIdHash(u64);
 
 /// The odd number nearest to 2^64 divided by the golden ratio (Knuth, The Art of Computer Programming 3, 6.4).
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-impl IdHash {
+impl RequestIdHash {
     /// Mixes both halves of the ID into all bits, since clients may put a counter in any of its bytes. A client that
     /// picks colliding IDs only slows down its own lookups, which then search each run.
-    pub fn new(id: &DedupId) -> IdHash {
+    pub fn new(id: &DedupId) -> RequestIdHash {
         let id = u128::from_be_bytes(*id);
         let mixed = ((id >> 64) as u64).wrapping_mul(MULTIPLIER);
         let mixed = (mixed ^ (mixed >> 32)).wrapping_add(id as u64).wrapping_mul(MULTIPLIER);
         let mixed = (mixed ^ (mixed >> 32)).wrapping_mul(MULTIPLIER);
-        IdHash(mixed ^ (mixed >> 32))
+        RequestIdHash(mixed ^ (mixed >> 32))
     }
 }
 
@@ -25,19 +25,19 @@ impl IdHash {
 /// search. All bits for an ID are in one cache line, so a lookup costs one memory access (Putze, Sanders and Singler,
 /// Cache-, Hash- and Space-Efficient Bloom Filters, 2007).
 #[derive(Debug)]
-pub(super) struct BloomFilter(Vec<CacheLine>);
+pub(super) struct BloomFilter(Vec<BloomFilterBlock>);
 
 #[derive(Clone, Debug, Default)]
 #[repr(align(64))]
-struct CacheLine([u64; 8]);
+struct BloomFilterBlock([u64; 8]);
 
 /// Number of bits set per ID.
 const BITS_PER_ID: u32 = 6;
 
 impl BloomFilter {
     /// Builds a filter for `count` IDs, sized at 16 bits per ID.
-    pub fn new(count: usize, ids: impl Iterator<Item = IdHash>) -> BloomFilter {
-        let mut filter = BloomFilter(vec![CacheLine::default(); count / 32 + 1]);
+    pub fn new(count: usize, ids: impl Iterator<Item = RequestIdHash>) -> BloomFilter {
+        let mut filter = BloomFilter(vec![BloomFilterBlock::default(); count / 32 + 1]);
         for id in ids {
             let line = filter.line_index(id);
             for (word, bit) in bit_positions(id) {
@@ -47,19 +47,19 @@ impl BloomFilter {
         filter
     }
 
-    pub fn may_contain(&self, id: IdHash) -> bool {
-        let CacheLine(line) = &self.0[self.line_index(id)];
+    pub fn may_contain(&self, id: RequestIdHash) -> bool {
+        let BloomFilterBlock(line) = &self.0[self.line_index(id)];
         bit_positions(id).all(|(word, bit)| line[word] & bit != 0)
     }
 
-    fn line_index(&self, IdHash(hash): IdHash) -> usize {
+    fn line_index(&self, RequestIdHash(hash): RequestIdHash) -> usize {
         ((u128::from(hash) * self.0.len() as u128) >> 64) as usize
     }
 }
 
 /// Returns the bits that an ID sets in its cache line, as (word index, mask) pairs derived from nine hash bits each.
 /// The hash is remixed first, because its top bits already selected the line.
-fn bit_positions(IdHash(hash): IdHash) -> impl Iterator<Item = (usize, u64)> {
+fn bit_positions(RequestIdHash(hash): RequestIdHash) -> impl Iterator<Item = (usize, u64)> {
     let mixed = hash.wrapping_mul(MULTIPLIER);
     (1..=BITS_PER_ID).map(move |number| {
         let bit_index = mixed >> (64 - 9 * number);
@@ -108,11 +108,12 @@ mod tests {
         }
         const ID_COUNT: u64 = 16_384;
         for (family, make_id) in families.iter().enumerate() {
-            let hashes: Vec<IdHash> = (0..ID_COUNT).map(|number| IdHash::new(&make_id(number))).collect();
+            let hashes: Vec<RequestIdHash> = (0..ID_COUNT).map(|number| RequestIdHash::new(&make_id(number))).collect();
             let filter = BloomFilter::new(hashes.len(), hashes.iter().copied());
             assert!(hashes.iter().all(|hash| filter.may_contain(*hash)));
-            let false_positives =
-                (ID_COUNT..2 * ID_COUNT).filter(|number| filter.may_contain(IdHash::new(&make_id(*number)))).count();
+            let false_positives = (ID_COUNT..2 * ID_COUNT)
+                .filter(|number| filter.may_contain(RequestIdHash::new(&make_id(*number))))
+                .count();
             assert!(
                 false_positives < ID_COUNT as usize / 250,
                 "family {family}: {false_positives} false positives in {ID_COUNT} lookups"

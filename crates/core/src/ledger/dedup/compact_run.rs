@@ -2,12 +2,12 @@
 
 use image_cloud_base::protocol::codec;
 
-use super::{CachedOutcome, CachedResult, DedupId, Fingerprint};
+use super::{CachedCommandOutcome, CachedResult, DedupId, RequestFingerprint};
 
 /// Encoded results, sorted by ID. Each takes 16 bytes for the ID, 4 for its end offset and about 16 for the result of a
 /// single-operation command, compared with 56 bytes when decoded.
 #[derive(Debug)]
-pub(super) struct SortedRun {
+pub(super) struct SortedDedupRun {
     ids: Vec<DedupId>,
     /// End offset of each result in `data`.
     ends: Vec<u32>,
@@ -18,11 +18,11 @@ pub(super) struct SortedRun {
 }
 
 /// An encoded result: request fingerprint, commit delta, revision delta and outcome.
-type Row = ([u8; size_of::<Fingerprint>()], u64, u64, CachedOutcome);
+type EncodedDedupResult = ([u8; size_of::<RequestFingerprint>()], u64, u64, CachedCommandOutcome);
 
-impl SortedRun {
+impl SortedDedupRun {
     /// Encodes `entries`, which must be sorted by ID.
-    pub fn from_sorted(entries: &[(DedupId, CachedResult)]) -> SortedRun {
+    pub fn from_sorted(entries: &[(DedupId, CachedResult)]) -> SortedDedupRun {
         debug_assert!(entries.is_sorted_by(|previous, next| previous.0 < next.0), "run entries must be sorted by ID");
         let min_of =
             |field: fn(&CachedResult) -> u64| entries.iter().map(|(_, cached)| field(cached)).min().unwrap_or(0);
@@ -35,7 +35,7 @@ impl SortedRun {
             ends.push(u32::try_from(data.len()).expect("a run is far smaller than 4 GiB"));
         }
         data.shrink_to_fit();
-        SortedRun { ids: entries.iter().map(|(id, _)| *id).collect(), ends, data, base_commit, base_revision }
+        SortedDedupRun { ids: entries.iter().map(|(id, _)| *id).collect(), ends, data, base_commit, base_revision }
     }
 
     pub fn ids(&self) -> &[DedupId] {
@@ -46,13 +46,14 @@ impl SortedRun {
         self.ids.binary_search(id).ok().map(|index| self.result_at(index))
     }
 
-    /// Decodes the result for the ID at `index` in [`SortedRun::ids`].
+    /// Decodes the result for the ID at `index` in [`SortedDedupRun::ids`].
     pub fn result_at(&self, index: usize) -> CachedResult {
         let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         let row = &self.data[start as usize..self.ends[index] as usize];
-        let (fingerprint, commit, revision, outcome): Row = codec::decode(row).expect("rows are encoded by this type");
+        let (fingerprint, commit, revision, outcome): EncodedDedupResult =
+            codec::decode(row).expect("rows are encoded by this type");
         CachedResult {
-            content: Fingerprint::from_be_bytes(fingerprint),
+            content: RequestFingerprint::from_be_bytes(fingerprint),
             commit: self.base_commit + commit,
             revision: self.base_revision + revision,
             outcome,

@@ -17,14 +17,15 @@ use std::sync::Arc;
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::ledger::{
-    Caller, CommandOutput, CommandRejection, CommandResult, Expectation, KvOperation, KvResult, LedgerTime,
+    CommandCaller, CommandOutput, CommandResult, KvOperation, KvOperationResult, KvPrecondition,
+    LedgerCommandRejection, LedgerTime,
 };
-use image_cloud_base::protocol::rights::{ImageCommand, ImageOutcome};
+use image_cloud_base::protocol::rights::{ImageRightsCommand, ImageRightsOutcome};
 use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use serde::{Deserialize, Serialize};
 
-use self::bloom_filter::IdHash;
-use self::table::ResultTable;
+use self::bloom_filter::RequestIdHash;
+use self::table::DedupResultStore;
 use super::clock;
 
 /// Minimum retention of a cached result, in milliseconds (60 s). A client that retries later must first check whether
@@ -45,7 +46,7 @@ const RESULT_OVERHEAD_BYTES: u64 = 64;
 
 /// A hash of a request's contents: the first 8 bytes of its BLAKE3-256. It detects mistakes, not attacks: a client that
 /// finds a collision gets the first request's result for the second.
-type Fingerprint = u64;
+type RequestFingerprint = u64;
 
 /// The ID under which a result is cached: the request ID for an anonymous caller, or a hash of the caller and request
 /// ID for an authenticated one.
@@ -62,19 +63,20 @@ enum DedupKey {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Answers")]
 pub(super) struct DedupTable {
-    generations: VecDeque<Generation>,
+    generations: VecDeque<DedupGeneration>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Generation {
+#[serde(rename = "Generation")]
+struct DedupGeneration {
     /// When the first result was added.
     begun: LedgerTime,
     /// When the last result was added.
     last: LedgerTime,
     /// Results for anonymous callers, keyed by request ID. The IDs are consecutive if a client numbers its requests.
-    of_anyone: ResultTable,
+    of_anyone: DedupResultStore,
     /// Results for authenticated callers, keyed by a hash of the caller and request ID.
-    of_known: ResultTable,
+    of_known: DedupResultStore,
 }
 
 /// A cached result and its request's fingerprint. The layout is optimized for the common case of a single operation.
@@ -82,20 +84,20 @@ struct Generation {
 // The released format fixtures use this type name.
 #[serde(rename = "Kept")]
 struct CachedResult {
-    content: Fingerprint,
+    content: RequestFingerprint,
     commit: u64,
     revision: u64,
-    outcome: CachedOutcome,
+    outcome: CachedCommandOutcome,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Outcome")]
-enum CachedOutcome {
-    One(KvResult),
+enum CachedCommandOutcome {
+    One(KvOperationResult),
     /// `Arc<Vec<_>>` is one word. `Arc<[_]>` is a fat pointer and would enlarge every cached result.
-    Several(Arc<Vec<KvResult>>),
-    Refused(Box<CommandRejection>),
-    Image(Box<ImageOutcome>),
+    Several(Arc<Vec<KvOperationResult>>),
+    Refused(Box<LedgerCommandRejection>),
+    Image(Box<ImageRightsOutcome>),
 }
 
 /// The outcome of looking up a request ID.
@@ -107,7 +109,7 @@ pub(super) enum DedupLookup {
 }
 
 /// Hashes a write's operations. The request ID and the caller are excluded.
-pub(super) fn kv_fingerprint(operations: &[KvOperation]) -> Fingerprint {
+pub(super) fn kv_fingerprint(operations: &[KvOperation]) -> RequestFingerprint {
     let mut hasher = blake3::Hasher::new();
     for operation in operations {
         match operation {
@@ -117,10 +119,10 @@ pub(super) fn kv_fingerprint(operations: &[KvOperation]) -> Fingerprint {
             }
             KvOperation::Delete { key } => hash_fields(&mut hasher, 1, &[key]),
             KvOperation::Require { key, expect } => match expect {
-                Expectation::Absent => hash_fields(&mut hasher, 2, &[key]),
-                Expectation::Present => hash_fields(&mut hasher, 3, &[key]),
-                Expectation::ModRevision(revision) => hash_fields(&mut hasher, 4, &[key, &revision.to_be_bytes()]),
-                Expectation::Value(value) => hash_fields(&mut hasher, 5, &[key, value]),
+                KvPrecondition::Absent => hash_fields(&mut hasher, 2, &[key]),
+                KvPrecondition::Present => hash_fields(&mut hasher, 3, &[key]),
+                KvPrecondition::ModRevision(revision) => hash_fields(&mut hasher, 4, &[key, &revision.to_be_bytes()]),
+                KvPrecondition::Value(value) => hash_fields(&mut hasher, 5, &[key, value]),
             },
             KvOperation::Add { key, by, floor: None } => hash_fields(&mut hasher, 6, &[key, &by.to_be_bytes()]),
             KvOperation::Add { key, by, floor: Some(floor) } => {
@@ -132,21 +134,21 @@ pub(super) fn kv_fingerprint(operations: &[KvOperation]) -> Fingerprint {
 }
 
 /// Hashes a command's image and action. The terms, node and signature are excluded, because they may differ on a retry.
-pub(super) fn image_fingerprint(command: &ImageCommand) -> Fingerprint {
+pub(super) fn image_fingerprint(command: &ImageRightsCommand) -> RequestFingerprint {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&command.image.0);
     command.action.hash_into(&mut hasher);
     short_hash(&hasher)
 }
 
-fn short_hash(hasher: &blake3::Hasher) -> Fingerprint {
+fn short_hash(hasher: &blake3::Hasher) -> RequestFingerprint {
     let mut prefix = [0; 8];
     hasher.finalize_xof().fill(&mut prefix);
-    Fingerprint::from_be_bytes(prefix)
+    RequestFingerprint::from_be_bytes(prefix)
 }
 
 impl DedupKey {
-    fn new(caller: Caller, request: RequestId) -> DedupKey {
+    fn new(caller: CommandCaller, request: RequestId) -> DedupKey {
         let hashed_key = |parts: &[&[u8]]| {
             let mut hasher = blake3::Hasher::new();
             for part in parts {
@@ -157,9 +159,9 @@ impl DedupKey {
             DedupKey::Authenticated(id)
         };
         match caller {
-            Caller::Anyone => DedupKey::Anonymous(request.0),
-            Caller::Administrator => hashed_key(&[&[1]]),
-            Caller::User(user) => hashed_key(&[&[2], &user.0]),
+            CommandCaller::Anyone => DedupKey::Anonymous(request.0),
+            CommandCaller::Administrator => hashed_key(&[&[1]]),
+            CommandCaller::User(user) => hashed_key(&[&[2], &user.0]),
         }
     }
 }
@@ -173,7 +175,7 @@ fn hash_fields(hasher: &mut blake3::Hasher, kind: u8, fields: &[&[u8]]) {
 }
 
 impl DedupTable {
-    pub fn lookup(&self, caller: Caller, id: RequestId, fingerprint: Fingerprint) -> DedupLookup {
+    pub fn lookup(&self, caller: CommandCaller, id: RequestId, fingerprint: RequestFingerprint) -> DedupLookup {
         let cached = match DedupKey::new(caller, id) {
             DedupKey::Anonymous(id) => self.lookup_in(&id, |generation| &generation.of_anyone),
             DedupKey::Authenticated(id) => self.lookup_in(&id, |generation| &generation.of_known),
@@ -185,8 +187,8 @@ impl DedupTable {
         }
     }
 
-    fn lookup_in(&self, id: &DedupId, table: impl Fn(&Generation) -> &ResultTable) -> Option<CachedResult> {
-        let hash = IdHash::new(id);
+    fn lookup_in(&self, id: &DedupId, table: impl Fn(&DedupGeneration) -> &DedupResultStore) -> Option<CachedResult> {
+        let hash = RequestIdHash::new(id);
         self.generations.iter().rev().find_map(|generation| table(generation).get(id, hash))
     }
 
@@ -194,14 +196,14 @@ impl DedupTable {
     pub fn insert(
         &mut self,
         now: LedgerTime,
-        caller: Caller,
+        caller: CommandCaller,
         id: RequestId,
-        fingerprint: Fingerprint,
+        fingerprint: RequestFingerprint,
         result: &CommandResult,
     ) {
         if self.generations.back().is_none_or(|newest| now.0 - newest.begun.0 >= GENERATION_WINDOW_MS) {
-            self.generations.back_mut().into_iter().for_each(Generation::close);
-            self.generations.push_back(Generation { begun: now, ..Generation::default() });
+            self.generations.back_mut().into_iter().for_each(DedupGeneration::close);
+            self.generations.push_back(DedupGeneration { begun: now, ..DedupGeneration::default() });
         }
         let Some(newest) = self.generations.back_mut() else { return };
         newest.last = now;
@@ -232,7 +234,7 @@ impl DedupTable {
     }
 }
 
-impl Generation {
+impl DedupGeneration {
     fn close(&mut self) {
         self.of_anyone.close();
         self.of_known.close();
@@ -242,32 +244,32 @@ impl Generation {
 impl CachedResult {
     fn size_bytes(&self) -> u64 {
         let results = match &self.outcome {
-            CachedOutcome::One(_) => 0,
-            CachedOutcome::Several(results) => size_of_val(results.as_slice()),
-            CachedOutcome::Refused(_) => size_of::<CommandRejection>(),
-            CachedOutcome::Image(_) => size_of::<ImageOutcome>(),
+            CachedCommandOutcome::One(_) => 0,
+            CachedCommandOutcome::Several(results) => size_of_val(results.as_slice()),
+            CachedCommandOutcome::Refused(_) => size_of::<LedgerCommandRejection>(),
+            CachedCommandOutcome::Image(_) => size_of::<ImageRightsOutcome>(),
         };
         RESULT_OVERHEAD_BYTES + results as u64
     }
 
-    fn new(fingerprint: Fingerprint, result: &CommandResult) -> Self {
+    fn new(fingerprint: RequestFingerprint, result: &CommandResult) -> Self {
         let outcome = match &result.outcome {
-            Ok(CommandOutput::Kv(results)) if results.len() == 1 => CachedOutcome::One(results[0]),
-            Ok(CommandOutput::Kv(results)) => CachedOutcome::Several(Arc::new(results.clone())),
-            Ok(CommandOutput::Image(output)) => CachedOutcome::Image(Box::new(*output)),
+            Ok(CommandOutput::Kv(results)) if results.len() == 1 => CachedCommandOutcome::One(results[0]),
+            Ok(CommandOutput::Kv(results)) => CachedCommandOutcome::Several(Arc::new(results.clone())),
+            Ok(CommandOutput::Image(output)) => CachedCommandOutcome::Image(Box::new(*output)),
             // Results of user and inbox commands are never cached.
-            Ok(CommandOutput::User | CommandOutput::Letter(_)) => CachedOutcome::Several(Arc::default()),
-            Err(error) => CachedOutcome::Refused(Box::new(*error)),
+            Ok(CommandOutput::User | CommandOutput::Letter(_)) => CachedCommandOutcome::Several(Arc::default()),
+            Err(error) => CachedCommandOutcome::Refused(Box::new(*error)),
         };
         CachedResult { content: fingerprint, commit: result.commit, revision: result.revision, outcome }
     }
 
     fn to_result(&self) -> CommandResult {
         let outcome = match &self.outcome {
-            CachedOutcome::One(result) => Ok(CommandOutput::Kv(vec![*result])),
-            CachedOutcome::Several(results) => Ok(CommandOutput::Kv(results.as_ref().clone())),
-            CachedOutcome::Refused(error) => Err(**error),
-            CachedOutcome::Image(output) => Ok(CommandOutput::Image(**output)),
+            CachedCommandOutcome::One(result) => Ok(CommandOutput::Kv(vec![*result])),
+            CachedCommandOutcome::Several(results) => Ok(CommandOutput::Kv(results.as_ref().clone())),
+            CachedCommandOutcome::Refused(error) => Err(**error),
+            CachedCommandOutcome::Image(output) => Ok(CommandOutput::Image(**output)),
         };
         CommandResult { commit: self.commit, revision: self.revision, outcome }
     }

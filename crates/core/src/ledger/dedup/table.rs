@@ -8,8 +8,8 @@ use imbl::OrdMap;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::bloom_filter::{BloomFilter, IdHash};
-use super::compact_run::SortedRun;
+use super::bloom_filter::{BloomFilter, RequestIdHash};
+use super::compact_run::SortedDedupRun;
 use super::{CachedResult, DedupId};
 
 /// Number of results per run. It may differ between replicas, because neither snapshots nor equality depend on run
@@ -18,9 +18,9 @@ const RUN_LENGTH: usize = if cfg!(test) { 4 } else { 1 << 11 };
 
 /// Cached results by unique ID.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ResultTable {
+pub(super) struct DedupResultStore {
     /// Each group has more runs than the next, which keeps the number of groups small.
-    groups: Vec<Arc<RunGroup>>,
+    groups: Vec<Arc<DedupRunGroup>>,
     /// Results not yet flushed to a run. This B-tree uses five times the memory of a run, because sequential request
     /// IDs leave its nodes half empty.
     memtable: OrdMap<DedupId, CachedResult>,
@@ -29,19 +29,19 @@ pub(super) struct ResultTable {
 
 /// Runs that share a Bloom filter. A single filter lookup rules out almost every new ID.
 #[derive(Debug)]
-struct RunGroup {
-    runs: Vec<Arc<SortedRun>>,
+struct DedupRunGroup {
+    runs: Vec<Arc<SortedDedupRun>>,
     filter: BloomFilter,
 }
 
-impl RunGroup {
-    fn new(runs: Vec<Arc<SortedRun>>) -> Arc<RunGroup> {
+impl DedupRunGroup {
+    fn new(runs: Vec<Arc<SortedDedupRun>>) -> Arc<DedupRunGroup> {
         let ids = || runs.iter().flat_map(|run| run.ids());
-        let filter = BloomFilter::new(ids().count(), ids().map(IdHash::new));
-        Arc::new(RunGroup { runs, filter })
+        let filter = BloomFilter::new(ids().count(), ids().map(RequestIdHash::new));
+        Arc::new(DedupRunGroup { runs, filter })
     }
 
-    fn get(&self, id: &DedupId, hash: IdHash) -> Option<CachedResult> {
+    fn get(&self, id: &DedupId, hash: RequestIdHash) -> Option<CachedResult> {
         if !self.filter.may_contain(hash) {
             return None;
         }
@@ -49,14 +49,14 @@ impl RunGroup {
     }
 }
 
-impl ResultTable {
-    pub fn get(&self, id: &DedupId, hash: IdHash) -> Option<CachedResult> {
+impl DedupResultStore {
+    pub fn get(&self, id: &DedupId, hash: RequestIdHash) -> Option<CachedResult> {
         self.memtable.get(id).cloned().or_else(|| self.groups.iter().find_map(|group| group.get(id, hash)))
     }
 
     /// Inserts a result. `id` must not already be in the table.
     pub fn insert(&mut self, id: DedupId, result: CachedResult) {
-        debug_assert!(self.get(&id, IdHash::new(&id)).is_none(), "duplicate ID in result table");
+        debug_assert!(self.get(&id, RequestIdHash::new(&id)).is_none(), "duplicate ID in result table");
         self.size_bytes += result.size_bytes();
         self.memtable.insert(id, result);
         if self.memtable.len() >= RUN_LENGTH {
@@ -75,7 +75,7 @@ impl ResultTable {
     fn flush_memtable(&mut self) {
         if !self.memtable.is_empty() {
             let entries: Vec<(DedupId, CachedResult)> = std::mem::take(&mut self.memtable).into_iter().collect();
-            self.groups.push(RunGroup::new(vec![Arc::new(SortedRun::from_sorted(&entries))]));
+            self.groups.push(DedupRunGroup::new(vec![Arc::new(SortedDedupRun::from_sorted(&entries))]));
         }
     }
 
@@ -87,10 +87,10 @@ impl ResultTable {
         while let Some(previous) = self.groups.pop_if(|previous| should_merge(runs.len(), previous.runs.len())) {
             runs.extend(previous.runs.iter().cloned());
         }
-        self.groups.push(if runs.len() > last.runs.len() { RunGroup::new(runs) } else { last });
+        self.groups.push(if runs.len() > last.runs.len() { DedupRunGroup::new(runs) } else { last });
     }
 
-    fn runs(&self) -> impl Iterator<Item = &SortedRun> {
+    fn runs(&self) -> impl Iterator<Item = &SortedDedupRun> {
         self.groups.iter().flat_map(|group| &group.runs).map(Arc::as_ref)
     }
 
@@ -110,63 +110,64 @@ impl ResultTable {
 
     /// Iterates over all results in ID order. Results in runs are decoded lazily.
     fn iter_sorted(&self) -> impl ExactSizeIterator<Item = (&DedupId, CachedResult)> {
-        let in_runs =
-            self.runs().flat_map(|run| (0..run.ids().len()).map(move |index| ResultLocation::InRun { run, index }));
-        let in_memtable = self.memtable.iter().map(|(id, result)| ResultLocation::InMemtable { id, result });
-        let mut locations: Vec<ResultLocation<'_>> = in_runs.chain(in_memtable).collect();
+        let in_runs = self
+            .runs()
+            .flat_map(|run| (0..run.ids().len()).map(move |index| DedupResultLocation::InRun { run, index }));
+        let in_memtable = self.memtable.iter().map(|(id, result)| DedupResultLocation::InMemtable { id, result });
+        let mut locations: Vec<DedupResultLocation<'_>> = in_runs.chain(in_memtable).collect();
         locations.sort_unstable_by_key(|location| location.id());
         locations.into_iter().map(|location| (location.id(), location.result()))
     }
 }
 
 /// Where a result is stored.
-enum ResultLocation<'a> {
-    InRun { run: &'a SortedRun, index: usize },
+enum DedupResultLocation<'a> {
+    InRun { run: &'a SortedDedupRun, index: usize },
     InMemtable { id: &'a DedupId, result: &'a CachedResult },
 }
 
-impl<'a> ResultLocation<'a> {
+impl<'a> DedupResultLocation<'a> {
     fn id(&self) -> &'a DedupId {
         match self {
-            ResultLocation::InRun { run, index } => &run.ids()[*index],
-            ResultLocation::InMemtable { id, .. } => id,
+            DedupResultLocation::InRun { run, index } => &run.ids()[*index],
+            DedupResultLocation::InMemtable { id, .. } => id,
         }
     }
 
     fn result(&self) -> CachedResult {
         match self {
-            ResultLocation::InRun { run, index } => run.result_at(*index),
-            ResultLocation::InMemtable { result, .. } => (*result).clone(),
+            DedupResultLocation::InRun { run, index } => run.result_at(*index),
+            DedupResultLocation::InMemtable { result, .. } => (*result).clone(),
         }
     }
 }
 
-impl PartialEq for ResultTable {
-    fn eq(&self, other: &ResultTable) -> bool {
+impl PartialEq for DedupResultStore {
+    fn eq(&self, other: &DedupResultStore) -> bool {
         self.iter_sorted().eq(other.iter_sorted())
     }
 }
 
-impl Eq for ResultTable {}
+impl Eq for DedupResultStore {}
 
 /// Serialized as a single map in ID order, independent of run boundaries.
-impl Serialize for ResultTable {
+impl Serialize for DedupResultStore {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.iter_sorted())
     }
 }
 
-impl<'de> Deserialize<'de> for ResultTable {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ResultTable, D::Error> {
-        struct TableVisitor;
-        impl<'de> Visitor<'de> for TableVisitor {
-            type Value = ResultTable;
+impl<'de> Deserialize<'de> for DedupResultStore {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<DedupResultStore, D::Error> {
+        struct DedupStoreVisitor;
+        impl<'de> Visitor<'de> for DedupStoreVisitor {
+            type Value = DedupResultStore;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 formatter.write_str("a map of cached results sorted by ID")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<ResultTable, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<DedupResultStore, A::Error> {
                 let (mut runs, mut run) = (Vec::new(), Vec::<(DedupId, CachedResult)>::new());
                 let (mut last_id, mut size_bytes) = (None, 0);
                 while let Some((id, result)) = access.next_entry::<DedupId, CachedResult>()? {
@@ -176,17 +177,17 @@ impl<'de> Deserialize<'de> for ResultTable {
                     size_bytes += result.size_bytes();
                     run.push((id, result));
                     if run.len() >= RUN_LENGTH {
-                        runs.push(Arc::new(SortedRun::from_sorted(&run)));
+                        runs.push(Arc::new(SortedDedupRun::from_sorted(&run)));
                         run.clear();
                     }
                 }
                 if !run.is_empty() {
-                    runs.push(Arc::new(SortedRun::from_sorted(&run)));
+                    runs.push(Arc::new(SortedDedupRun::from_sorted(&run)));
                 }
-                let groups = if runs.is_empty() { Vec::new() } else { vec![RunGroup::new(runs)] };
-                Ok(ResultTable { groups, memtable: OrdMap::new(), size_bytes })
+                let groups = if runs.is_empty() { Vec::new() } else { vec![DedupRunGroup::new(runs)] };
+                Ok(DedupResultStore { groups, memtable: OrdMap::new(), size_bytes })
             }
         }
-        deserializer.deserialize_map(TableVisitor)
+        deserializer.deserialize_map(DedupStoreVisitor)
     }
 }

@@ -10,35 +10,35 @@ use super::*;
 
 /// An operation on the deduplication table.
 #[derive(Clone, Copy, Debug)]
-enum Event {
+enum DedupTestOperation {
     /// Advances time by this many milliseconds.
     Advance(u64),
     /// A request: caller, request ID and fingerprint.
-    Request(u8, u8, Fingerprint),
+    Request(u8, u8, RequestFingerprint),
     /// Restores the replica from its own snapshot.
     Restore,
 }
 
-fn events() -> impl Strategy<Value = Vec<Event>> {
+fn events() -> impl Strategy<Value = Vec<DedupTestOperation>> {
     let event = prop_oneof![
-        2 => (0..9_000u64).prop_map(Event::Advance),
-        12 => (0..3u8, 0..60u8, 0..2 as Fingerprint).prop_map(|(caller, id, fingerprint)| Event::Request(caller, id, fingerprint)),
-        1 => Just(Event::Restore),
+        2 => (0..9_000u64).prop_map(DedupTestOperation::Advance),
+        12 => (0..3u8, 0..60u8, 0..2 as RequestFingerprint).prop_map(|(caller, id, fingerprint)| DedupTestOperation::Request(caller, id, fingerprint)),
+        1 => Just(DedupTestOperation::Restore),
     ];
     proptest::collection::vec(event, 1..400)
 }
 
-fn caller(number: u8) -> Caller {
+fn caller(number: u8) -> CommandCaller {
     match number {
-        0 => Caller::Anyone,
-        1 => Caller::Administrator,
-        _ => Caller::User(image_cloud_base::id::UserId([7; 32])),
+        0 => CommandCaller::Anyone,
+        1 => CommandCaller::Administrator,
+        _ => CommandCaller::User(image_cloud_base::id::UserId([7; 32])),
     }
 }
 
 /// Returns a result that is unique to `commit`.
 fn result_for(commit: u64) -> CommandResult {
-    let results = (0..commit % 3).map(|number| KvResult::Sum(number as i64)).collect();
+    let results = (0..commit % 3).map(|number| KvOperationResult::Sum(number as i64)).collect();
     CommandResult { commit, revision: commit, outcome: Ok(CommandOutput::Kv(results)) }
 }
 
@@ -50,17 +50,17 @@ proptest! {
         let mut dedup = DedupTable::default();
         // A replica that is never restored from a snapshot.
         let mut reference = DedupTable::default();
-        let mut model: HashMap<(u8, u8), (u64, Fingerprint, u64)> = HashMap::new();
+        let mut model: HashMap<(u8, u8), (u64, RequestFingerprint, u64)> = HashMap::new();
         let mut now = 0;
         for (event, commit) in events.into_iter().zip(1..) {
             match event {
-                Event::Advance(milliseconds) => {
+                DedupTestOperation::Advance(milliseconds) => {
                     now += milliseconds;
                     for replica in [&mut dedup, &mut reference] {
                         replica.expire(LedgerTime(now), DEDUP_TTL_MS);
                     }
                 }
-                Event::Request(caller_index, number, fingerprint) => {
+                DedupTestOperation::Request(caller_index, number, fingerprint) => {
                     let (sender, id) = (caller(caller_index), RequestId([number; 16]));
                     let previous = model.get(&(caller_index, number)).copied();
                     match dedup.lookup(sender, id, fingerprint) {
@@ -77,7 +77,7 @@ proptest! {
                         DedupLookup::IdReused => prop_assert!(previous.is_some_and(|(_, original, _)| original != fingerprint)),
                     }
                 }
-                Event::Restore => dedup = codec::decode(&codec::encode(&dedup).unwrap()).unwrap(),
+                DedupTestOperation::Restore => dedup = codec::decode(&codec::encode(&dedup).unwrap()).unwrap(),
             }
             prop_assert_eq!(dedup.size_bytes(), reference.size_bytes());
             prop_assert_eq!(dedup.len(), reference.len());
@@ -94,7 +94,7 @@ proptest! {
 fn unsorted_snapshot_is_rejected() {
     let mut dedup = DedupTable::default();
     for number in 1..=2u8 {
-        dedup.insert(LedgerTime(1), Caller::Anyone, RequestId([number; 16]), 0, &result_for(1));
+        dedup.insert(LedgerTime(1), CommandCaller::Anyone, RequestId([number; 16]), 0, &result_for(1));
     }
     let mut bytes = codec::encode(&dedup).unwrap();
     let second = bytes.windows(16).position(|window| window == [2; 16]).unwrap();
@@ -106,8 +106,8 @@ fn unsorted_snapshot_is_rejected() {
 /// unaffected by later inserts.
 #[test]
 fn runs_serialize_as_one_map() {
-    let (mut table, mut map) = (ResultTable::default(), std::collections::BTreeMap::new());
-    let mut clone = ResultTable::default();
+    let (mut table, mut map) = (DedupResultStore::default(), std::collections::BTreeMap::new());
+    let mut clone = DedupResultStore::default();
     for number in 0..1_000u64 {
         let id: DedupId = blake3::hash(&number.to_be_bytes()).as_bytes()[..16].try_into().unwrap();
         table.insert(id, CachedResult::new(number, &result_for(number)));
@@ -118,14 +118,14 @@ fn runs_serialize_as_one_map() {
     }
     assert_eq!(codec::encode(&table).unwrap(), codec::encode(&map).unwrap());
     assert_eq!(clone.len(), 903);
-    assert!(map.iter().all(|(id, cached)| table.get(id, IdHash::new(id)).as_ref() == Some(cached)));
+    assert!(map.iter().all(|(id, cached)| table.get(id, RequestIdHash::new(id)).as_ref() == Some(cached)));
 }
 
 /// A new request costs one filter lookup per group, so there must be few groups. The group count equals the popcount of
 /// the run count, and is one after `close`.
 #[test]
 fn runs_are_merged_into_few_groups() {
-    let mut table = ResultTable::default();
+    let mut table = DedupResultStore::default();
     for number in 1..=400u64 {
         table.insert(u128::from(number).to_be_bytes(), CachedResult::new(number, &result_for(number)));
         let runs = number as usize / 4;

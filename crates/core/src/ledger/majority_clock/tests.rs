@@ -180,7 +180,7 @@ fn skew_is_reported_with_hysteresis() {
 
 /// An event in a cluster with a minority of faulty clocks.
 #[derive(Clone, Debug)]
-enum Event {
+enum ClockTestEvent {
     /// Advances time by this many milliseconds.
     Advance(u64),
     /// A node receives a heartbeat that was delayed by `delay_ms` milliseconds.
@@ -193,16 +193,16 @@ enum Event {
     Write { node: usize, has_all_heartbeats: bool },
 }
 
-fn event() -> impl Strategy<Value = Event> {
-    let advance = prop_oneof![0..2_000_u64, 0..3 * DAY as u64].prop_map(Event::Advance);
+fn event() -> impl Strategy<Value = ClockTestEvent> {
+    let advance = prop_oneof![0..2_000_u64, 0..3 * DAY as u64].prop_map(ClockTestEvent::Advance);
     let skew = prop_oneof![-2_000..2_000_i64, -120 * SECOND..120 * SECOND, -90 * DAY..90 * DAY];
     let node = 0..7_usize;
     prop_oneof![
         2 => advance,
-        8 => (node.clone(), node.clone(), 0..100_u64).prop_map(|(node, sender, delay_ms)| Event::Heartbeat { node, sender, delay_ms }),
-        2 => (node.clone(), skew).prop_map(|(faulty, skew)| Event::SetClock { faulty, skew }),
-        1 => node.clone().prop_map(Event::Restart),
-        4 => (node, any::<bool>()).prop_map(|(node, has_all_heartbeats)| Event::Write { node, has_all_heartbeats }),
+        8 => (node.clone(), node.clone(), 0..100_u64).prop_map(|(node, sender, delay_ms)| ClockTestEvent::Heartbeat { node, sender, delay_ms }),
+        2 => (node.clone(), skew).prop_map(|(faulty, skew)| ClockTestEvent::SetClock { faulty, skew }),
+        1 => node.clone().prop_map(ClockTestEvent::Restart),
+        4 => (node, any::<bool>()).prop_map(|(node, has_all_heartbeats)| ClockTestEvent::Write { node, has_all_heartbeats }),
     ]
 }
 
@@ -224,15 +224,15 @@ proptest! {
         let (mut now, mut last_applied) = (MAX_DELAY_MS, UnixMillis(0));
         for event in events {
             match event {
-                Event::Advance(milliseconds) => now += milliseconds,
-                Event::Heartbeat { node, sender, delay_ms } => {
+                ClockTestEvent::Advance(milliseconds) => now += milliseconds,
+                ClockTestEvent::Heartbeat { node, sender, delay_ms } => {
                     let sender = sender % nodes;
                     clocks[node % nodes].observe(member(sender as u16 + 1), clock_reading(now - delay_ms, skew[sender]), at(now));
                 }
-                Event::SetClock { faulty, skew: new_skew } if faulty < faulty_nodes => skew[faulty] = new_skew,
-                Event::SetClock { .. } => {}
-                Event::Restart(node) => clocks[node % nodes] = MajorityClock::default(),
-                Event::Write { node, has_all_heartbeats } => {
+                ClockTestEvent::SetClock { faulty, skew: new_skew } if faulty < faulty_nodes => skew[faulty] = new_skew,
+                ClockTestEvent::SetClock { .. } => {}
+                ClockTestEvent::Restart(node) => clocks[node % nodes] = MajorityClock::default(),
+                ClockTestEvent::Write { node, has_all_heartbeats } => {
                     let clock = &mut clocks[node % nodes];
                     for sender in (0..nodes).filter(|sender| has_all_heartbeats || *sender == node % nodes) {
                         clock.observe(member(sender as u16 + 1), clock_reading(now - MAX_DELAY_MS, skew[sender]), at(now));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::status::{NodeState, PeerStatus};
 use image_cloud_base::time::MonotonicTime;
@@ -17,18 +17,18 @@ use image_cloud_core::membership::Membership;
 const HEARTBEAT_TTL: Duration = Duration::from_millis(500);
 
 /// This node's view of its peers.
-pub struct Peers {
+pub struct KnownPeers {
     me: NodeId,
     /// The configured nodes and their HTTP addresses. Used until a membership exists.
-    configured: BTreeMap<NodeId, Address>,
+    configured: BTreeMap<NodeId, HostAndPort>,
     membership: Membership,
     /// The latest heartbeat from each member, with its arrival time.
     heartbeats: BTreeMap<MemberId, (Heartbeat, MonotonicTime)>,
 }
 
-impl Peers {
-    pub fn new(me: NodeId, configured: BTreeMap<NodeId, Address>) -> Peers {
-        Peers { me, configured, membership: Membership::default(), heartbeats: BTreeMap::new() }
+impl KnownPeers {
+    pub fn new(me: NodeId, configured: BTreeMap<NodeId, HostAndPort>) -> KnownPeers {
+        KnownPeers { me, configured, membership: Membership::default(), heartbeats: BTreeMap::new() }
     }
 
     /// The local node's ID.
@@ -82,7 +82,7 @@ impl Peers {
     /// Returns the status of each peer. `problem` describes any fault in the connection to a peer.
     pub fn statuses(&self, now: MonotonicTime, problem: impl Fn(NodeId) -> Option<String>) -> Vec<PeerStatus> {
         let others = self.addresses().into_iter().filter(|(node, _)| *node != self.me);
-        let status = |(node, address): (NodeId, Address)| {
+        let status = |(node, address): (NodeId, HostAndPort)| {
             let latest = self.last_heartbeat(node);
             PeerStatus {
                 node,
@@ -97,7 +97,7 @@ impl Peers {
     }
 
     /// Returns the HTTP address of each node.
-    fn addresses(&self) -> BTreeMap<NodeId, Address> {
+    fn addresses(&self) -> BTreeMap<NodeId, HostAndPort> {
         if self.membership.is_empty() {
             return self.configured.clone();
         }

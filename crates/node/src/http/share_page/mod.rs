@@ -28,7 +28,7 @@ const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = include_str!("script.js");
 
-/// The `Authorization` scheme for share link tokens.
+/// The `AuthorizationHeader` scheme for share link tokens.
 const AUTH_SCHEME: &str = "Image-Cloud-Link ";
 
 /// Allows only the page's own resources and the images that it decrypts, and forbids framing.
@@ -39,7 +39,7 @@ const MAX_CONNECTIONS: u32 = 1024;
 const CONNECTION_TTL: Duration = Duration::from_secs(600);
 
 /// Serves share links on `listener` until the returned server is stopped. Must be called inside an actor system.
-pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<server::Server> {
+pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<server::RunningHttpServer> {
     let node_data = web::Data::from(node);
     let app = move || {
         let headers = DefaultHeaders::new()
@@ -59,12 +59,12 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
             // Serve the page on all other paths: if a link's `#` was encoded as %23, its secret is in the path.
             .default_service(web::get().to(async || static_response("text/html; charset=utf-8", PAGE)))
     };
-    let limits = server::ServerLimits { threads: 1, connections: MAX_CONNECTIONS, connection_time: CONNECTION_TTL };
-    server::Server::start(listener, None, &limits, app)
+    let limits = server::HttpServerLimits { threads: 1, connections: MAX_CONNECTIONS, connection_time: CONNECTION_TTL };
+    server::RunningHttpServer::start(listener, None, &limits, app)
 }
 
-fn static_response(content_type: &'static str, static_response: &'static str) -> HttpResponse {
-    HttpResponse::Ok().content_type(content_type).body(static_response)
+fn static_response(content_type: &'static str, body: &'static str) -> HttpResponse {
+    HttpResponse::Ok().content_type(content_type).body(body)
 }
 
 /// Derives the share link ID from the request's token. During a simulated failure, waits until the node recovers.
@@ -99,7 +99,7 @@ async fn get_blob(
 async fn record_view(
     node: web::Data<Node>,
     request: HttpRequest,
-    view_request: body_limits::Json<ShareLinkViewRequest>,
+    view_request: body_limits::SmallJsonBody<ShareLinkViewRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let link = authenticate_link(&node, &request).await?;
     Ok(HttpResponse::Ok().json(node.rights.record_link_view(link, view_request.0).await?))

@@ -37,7 +37,7 @@ const RECORD_HEADER_BYTES: usize = 9;
 
 /// Log metadata as of the start of a segment. Storing it in the header allows earlier segments to be deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkpoint {
+pub struct LogSegmentMetadata {
     /// The last vote.
     pub vote: Option<Vote>,
     /// The last entry known to be committed.
@@ -48,11 +48,11 @@ pub struct Checkpoint {
 
 /// Per-segment secret key that authenticates frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FrameKey([u8; KEY_BYTES]);
+pub struct LogFrameAuthKey([u8; KEY_BYTES]);
 
 /// A mutation of the log.
 #[derive(Clone, Debug)]
-pub enum LogOp {
+pub enum RaftLogMutation {
     /// Saves the latest vote, which is either this node's or a leader's.
     Vote(Vote),
     /// Appends an entry.
@@ -65,9 +65,9 @@ pub enum LogOp {
     Purge(LogId),
 }
 
-/// A [`LogOp`] decoded from disk. Entry payloads are not loaded.
+/// A [`RaftLogMutation`] decoded from disk. Entry payloads are not loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
+pub enum DecodedLogRecord {
     /// The entry's ID and the byte range of its record within the frame.
     Entry(LogId, Range<usize>),
     Vote(Vote),
@@ -76,17 +76,17 @@ pub enum Record {
     Purge(LogId),
 }
 
-impl FrameKey {
+impl LogFrameAuthKey {
     /// `key` must be cryptographically random.
-    pub fn new(key: [u8; KEY_BYTES]) -> FrameKey {
-        FrameKey(key)
+    pub fn new(key: [u8; KEY_BYTES]) -> LogFrameAuthKey {
+        LogFrameAuthKey(key)
     }
 
     /// Encodes a segment header.
     ///
     /// # Errors
     /// Returns `InvalidData` if the checkpoint does not fit.
-    pub fn encode_header(&self, segment_number: u64, checkpoint: &Checkpoint) -> io::Result<Vec<u8>> {
+    pub fn encode_header(&self, segment_number: u64, checkpoint: &LogSegmentMetadata) -> io::Result<Vec<u8>> {
         let mut header = [&MAGIC[..], &[0; HASH_BYTES], &self.0, &segment_number.to_be_bytes()].concat();
         let checkpoint = codec::encode(checkpoint).map_err(invalid_data)?;
         header.extend((checkpoint.len() as u32).to_be_bytes());
@@ -101,7 +101,7 @@ impl FrameKey {
     }
 
     /// Decodes a segment header into its key, segment number and checkpoint. Returns `None` if the header is corrupt.
-    pub fn decode_header(segment: &[u8]) -> Option<(FrameKey, u64, Checkpoint)> {
+    pub fn decode_header(segment: &[u8]) -> Option<(LogFrameAuthKey, u64, LogSegmentMetadata)> {
         let header = segment.get(..SEGMENT_HEADER_BYTES)?.strip_prefix(&MAGIC)?;
         let (hash, hashed) = header.split_at(HASH_BYTES);
         if blake3::hash(hashed).as_bytes() != hash {
@@ -110,7 +110,7 @@ impl FrameKey {
         let (key, rest) = hashed.split_first_chunk()?;
         let (segment_number, rest) = rest.split_first_chunk()?;
         let (checkpoint, _) = split_length_prefixed(rest)?;
-        Some((FrameKey(*key), u64::from_be_bytes(*segment_number), codec::decode(checkpoint).ok()?))
+        Some((LogFrameAuthKey(*key), u64::from_be_bytes(*segment_number), codec::decode(checkpoint).ok()?))
     }
 
     /// Writes the frame header into the first [`FRAME_HEADER_BYTES`] of `frame`. `offset` is the frame's position in its
@@ -169,7 +169,7 @@ const KIND_PURGE: u8 = 5;
 ///
 /// # Errors
 /// Returns `InvalidData` if the record exceeds the node protocol's frame size limit. Earlier records are left intact.
-pub fn encode_record(frame: &mut Vec<u8>, op: &LogOp) -> io::Result<Range<usize>> {
+pub fn encode_record(frame: &mut Vec<u8>, op: &RaftLogMutation) -> io::Result<Range<usize>> {
     let start = frame.len();
     frame.extend([0; RECORD_HEADER_BYTES]);
     let kind = encode_content(frame, op).map_err(|error| {
@@ -183,13 +183,13 @@ pub fn encode_record(frame: &mut Vec<u8>, op: &LogOp) -> io::Result<Range<usize>
     Ok(start..frame.len())
 }
 
-fn encode_content(frame: &mut Vec<u8>, op: &LogOp) -> Result<u8, CodecError> {
+fn encode_content(frame: &mut Vec<u8>, op: &RaftLogMutation) -> Result<u8, CodecError> {
     match op {
-        LogOp::Vote(vote) => codec::encode_into(vote, frame).map(|()| KIND_VOTE),
-        LogOp::Committed(committed) => codec::encode_into(committed, frame).map(|()| KIND_COMMITTED),
-        LogOp::TruncateAfter(last) => codec::encode_into(last, frame).map(|()| KIND_TRUNCATE),
-        LogOp::Purge(up_to) => codec::encode_into(up_to, frame).map(|()| KIND_PURGE),
-        LogOp::Entry(Entry { log_id, payload }) => {
+        RaftLogMutation::Vote(vote) => codec::encode_into(vote, frame).map(|()| KIND_VOTE),
+        RaftLogMutation::Committed(committed) => codec::encode_into(committed, frame).map(|()| KIND_COMMITTED),
+        RaftLogMutation::TruncateAfter(last) => codec::encode_into(last, frame).map(|()| KIND_TRUNCATE),
+        RaftLogMutation::Purge(up_to) => codec::encode_into(up_to, frame).map(|()| KIND_PURGE),
+        RaftLogMutation::Entry(Entry { log_id, payload }) => {
             // The ID is length-prefixed so that it can be decoded without the payload.
             let length_offset = frame.len();
             frame.push(0);
@@ -205,19 +205,21 @@ fn encode_content(frame: &mut Vec<u8>, op: &LogOp) -> Result<u8, CodecError> {
 /// # Errors
 /// Returns `InvalidData` if a record is malformed. The body's checksum has already been verified, so this indicates a
 /// bug in the writer.
-pub fn decode_records(body: &[u8]) -> io::Result<Vec<Record>> {
+pub fn decode_records(body: &[u8]) -> io::Result<Vec<DecodedLogRecord>> {
     let mut records = Vec::new();
     let mut start = 0;
     while start < body.len() {
         let (kind, content) = split_record(&body[start..])?;
         let end = start + RECORD_HEADER_BYTES + content.len();
         records.push(match kind {
-            KIND_VOTE => Record::Vote(codec::decode(content).map_err(invalid_data)?),
-            KIND_COMMITTED => Record::Committed(codec::decode(content).map_err(invalid_data)?),
-            KIND_TRUNCATE => Record::TruncateAfter(codec::decode(content).map_err(invalid_data)?),
-            KIND_PURGE => Record::Purge(codec::decode(content).map_err(invalid_data)?),
+            KIND_VOTE => DecodedLogRecord::Vote(codec::decode(content).map_err(invalid_data)?),
+            KIND_COMMITTED => DecodedLogRecord::Committed(codec::decode(content).map_err(invalid_data)?),
+            KIND_TRUNCATE => DecodedLogRecord::TruncateAfter(codec::decode(content).map_err(invalid_data)?),
+            KIND_PURGE => DecodedLogRecord::Purge(codec::decode(content).map_err(invalid_data)?),
             // Ranges are relative to the frame, so add the header size.
-            KIND_ENTRY => Record::Entry(split_entry(content)?.0, start + FRAME_HEADER_BYTES..end + FRAME_HEADER_BYTES),
+            KIND_ENTRY => {
+                DecodedLogRecord::Entry(split_entry(content)?.0, start + FRAME_HEADER_BYTES..end + FRAME_HEADER_BYTES)
+            }
             other => return Err(invalid_data(format!("unknown record kind {other}"))),
         });
         start = end;

@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
-use image_cloud_base::protocol::ledger::WriteCommand;
+use image_cloud_base::protocol::ledger::LedgerWriteCommand;
 use openraft::EntryPayload;
 
-use super::frame::{Checkpoint, Record, invalid_data};
-use crate::raft::types::{Command, Entry, LogId, Payload};
+use super::frame::{DecodedLogRecord, LogSegmentMetadata, invalid_data};
+use crate::raft::types::{Entry, LogId, Payload, RaftCommand};
 
 /// Capacity of the cache of recent entries.
 const MAX_CACHE_BYTES: usize = 1 << 20;
@@ -19,25 +19,25 @@ const OVERHEAD_BYTES: usize = 256;
 
 /// The log's vote, commit and purge positions, and entry locations.
 #[derive(Debug, Default)]
-pub struct LogIndex {
-    pub checkpoint: Checkpoint,
-    entries: VecDeque<IndexedEntry>,
+pub struct InMemoryLogIndex {
+    pub checkpoint: LogSegmentMetadata,
+    entries: VecDeque<IndexedLogEntry>,
     /// Number of leading entries whose payloads are not cached.
     evicted_count: usize,
     cached_bytes: usize,
 }
 
 #[derive(Debug)]
-struct IndexedEntry {
+struct IndexedLogEntry {
     id: LogId,
-    location: RecordLocation,
+    location: LogRecordLocation,
     /// The cached payload and its size in memory. Boxed because most entries are not cached.
     payload: Option<Box<(Payload, usize)>>,
 }
 
 /// Location of an entry's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RecordLocation {
+pub enum LogRecordLocation {
     /// In a frame that has not been written yet: frame number and byte range.
     Frame(u64, Range<usize>),
     /// In a segment file: segment number and byte range.
@@ -46,16 +46,16 @@ pub enum RecordLocation {
 
 /// A cached payload, or the location to read it from.
 #[derive(Debug)]
-pub enum PayloadLookup {
+pub enum LogPayloadLookup {
     InMemory(Payload),
     /// Segment number and byte range.
     OnDisk(u64, Range<usize>),
 }
 
-impl LogIndex {
+impl InMemoryLogIndex {
     /// Creates an empty index from the checkpoint in a segment header.
-    pub fn from_checkpoint(checkpoint: Checkpoint) -> LogIndex {
-        LogIndex { checkpoint, ..LogIndex::default() }
+    pub fn from_checkpoint(checkpoint: LogSegmentMetadata) -> InMemoryLogIndex {
+        InMemoryLogIndex { checkpoint, ..InMemoryLogIndex::default() }
     }
 
     /// Returns the ID of the last entry, or of the last purged entry if the log is empty.
@@ -67,21 +67,21 @@ impl LogIndex {
     ///
     /// # Errors
     /// Returns `InvalidData` if entry indexes are not contiguous.
-    pub fn replay(&mut self, record: Record, segment: u64, offset: usize) -> io::Result<()> {
+    pub fn replay(&mut self, record: DecodedLogRecord, segment: u64, offset: usize) -> io::Result<()> {
         match record {
-            Record::Vote(vote) => self.checkpoint.vote = Some(vote),
-            Record::Committed(committed) => self.checkpoint.committed = Some(committed),
-            Record::TruncateAfter(last) => self.truncate_after(last),
-            Record::Purge(up_to) => self.purge(up_to),
-            Record::Entry(id, range) => {
+            DecodedLogRecord::Vote(vote) => self.checkpoint.vote = Some(vote),
+            DecodedLogRecord::Committed(committed) => self.checkpoint.committed = Some(committed),
+            DecodedLogRecord::TruncateAfter(last) => self.truncate_after(last),
+            DecodedLogRecord::Purge(up_to) => self.purge(up_to),
+            DecodedLogRecord::Entry(id, range) => {
                 if let Some(previous) = self.entries.back().filter(|previous| previous.id.index() + 1 != id.index()) {
                     return Err(invalid_data(format!(
                         "entry {id} follows entry {}, leaving a hole in the log",
                         previous.id
                     )));
                 }
-                let location = RecordLocation::Segment(segment, offset + range.start..offset + range.end);
-                self.entries.push_back(IndexedEntry { id, location, payload: None });
+                let location = LogRecordLocation::Segment(segment, offset + range.start..offset + range.end);
+                self.entries.push_back(IndexedLogEntry { id, location, payload: None });
                 self.evicted_count = self.entries.len();
             }
         }
@@ -108,14 +108,14 @@ impl LogIndex {
         let Entry { log_id: id, payload } = entry;
         let bytes = estimate_memory_usage(&payload);
         self.cached_bytes += bytes;
-        self.entries.push_back(IndexedEntry {
+        self.entries.push_back(IndexedLogEntry {
             id,
-            location: RecordLocation::Frame(frame, range),
+            location: LogRecordLocation::Frame(frame, range),
             payload: Some(Box::new((payload, bytes))),
         });
         while self.cached_bytes > MAX_CACHE_BYTES {
             match self.entries.get_mut(self.evicted_count) {
-                Some(IndexedEntry { location: RecordLocation::Segment(..), payload, .. }) => {
+                Some(IndexedLogEntry { location: LogRecordLocation::Segment(..), payload, .. }) => {
                     self.cached_bytes -= payload.take().map_or(0, |cached| cached.1);
                     self.evicted_count += 1;
                 }
@@ -128,11 +128,11 @@ impl LogIndex {
     pub fn mark_frame_written(&mut self, frame: u64, segment: u64, offset: usize) {
         for entry in self.entries.iter_mut().rev() {
             match &entry.location {
-                RecordLocation::Frame(frame_number, range) if *frame_number == frame => {
-                    entry.location = RecordLocation::Segment(segment, offset + range.start..offset + range.end);
+                LogRecordLocation::Frame(frame_number, range) if *frame_number == frame => {
+                    entry.location = LogRecordLocation::Segment(segment, offset + range.start..offset + range.end);
                 }
-                RecordLocation::Frame(..) => {}
-                RecordLocation::Segment(..) => break,
+                LogRecordLocation::Frame(..) => {}
+                LogRecordLocation::Segment(..) => break,
             }
         }
     }
@@ -158,12 +158,13 @@ impl LogIndex {
 
     /// Returns the entries in `from..to` that fit in the byte limit. The first entry is returned regardless of its
     /// size.
-    pub fn entries(&self, from: u64, to: u64, mut remaining_bytes: usize) -> Vec<(LogId, PayloadLookup)> {
+    pub fn entries(&self, from: u64, to: u64, mut remaining_bytes: usize) -> Vec<(LogId, LogPayloadLookup)> {
         let first = self.entries.front().map_or(0, |entry| entry.id.index());
         let position = |index: u64| (index.saturating_sub(first).min(self.entries.len() as u64)) as usize;
         let range = position(from)..position(to).max(position(from));
-        let fits = |(i, entry): &(usize, &IndexedEntry)| {
-            let (RecordLocation::Frame(_, record_range) | RecordLocation::Segment(_, record_range)) = &entry.location;
+        let fits = |(i, entry): &(usize, &IndexedLogEntry)| {
+            let (LogRecordLocation::Frame(_, record_range) | LogRecordLocation::Segment(_, record_range)) =
+                &entry.location;
             let is_first = *i == 0;
             let fits = record_range.len() <= remaining_bytes;
             remaining_bytes = remaining_bytes.saturating_sub(record_range.len());
@@ -173,23 +174,23 @@ impl LogIndex {
     }
 }
 
-impl IndexedEntry {
+impl IndexedLogEntry {
     fn cached_bytes(&self) -> usize {
         self.payload.as_ref().map_or(0, |cached| cached.1)
     }
 
-    fn lookup(&self) -> PayloadLookup {
+    fn lookup(&self) -> LogPayloadLookup {
         match (&self.payload, &self.location) {
-            (Some(cached), _) => PayloadLookup::InMemory(cached.0.clone()),
-            (None, RecordLocation::Segment(segment, range) | RecordLocation::Frame(segment, range)) => {
-                PayloadLookup::OnDisk(*segment, range.clone())
+            (Some(cached), _) => LogPayloadLookup::InMemory(cached.0.clone()),
+            (None, LogRecordLocation::Segment(segment, range) | LogRecordLocation::Frame(segment, range)) => {
+                LogPayloadLookup::OnDisk(*segment, range.clone())
             }
         }
     }
 }
 
 fn estimate_memory_usage(payload: &Payload) -> usize {
-    let EntryPayload::Normal(Command::Ledger { writes, .. }) = payload else { return 4 * OVERHEAD_BYTES };
-    let write_size = |write: &WriteCommand| write.operations().len().max(1) * OVERHEAD_BYTES + write.size_bytes();
+    let EntryPayload::Normal(RaftCommand::Ledger { writes, .. }) = payload else { return 4 * OVERHEAD_BYTES };
+    let write_size = |write: &LedgerWriteCommand| write.operations().len().max(1) * OVERHEAD_BYTES + write.size_bytes();
     OVERHEAD_BYTES + writes.iter().map(write_size).sum::<usize>()
 }

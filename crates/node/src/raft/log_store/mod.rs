@@ -50,9 +50,9 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use self::frame::{LogOp, invalid_data};
-use self::index::PayloadLookup;
-use self::writer::{LogWriter, SyncWaiter, WriterState};
+use self::frame::{RaftLogMutation, invalid_data};
+use self::index::LogPayloadLookup;
+use self::writer::{FsyncWaiter, LogWriter, LogWriterState};
 use crate::raft::stall_timer::StallTimer;
 use crate::raft::types::{Entry, LogId, Payload, Tokio, TypeConfig, Vote};
 
@@ -65,16 +65,16 @@ const MAX_APPEND_BYTES: usize = codec::MAX_MESSAGE_BYTES - (1 << 19);
 
 /// A node's Raft log. Clones share the same log.
 #[derive(Clone)]
-pub struct LogStore(Arc<OpenLog>);
+pub struct LogStore(Arc<LogStoreInner>);
 
 /// An open log, which is closed when the last handle is dropped.
-struct OpenLog {
+struct LogStoreInner {
     shared: Arc<LogWriter>,
-    vote_marker: VoteMarker,
+    vote_marker: VoteMarkerFile,
     writer: Option<JoinHandle<()>>,
 }
 
-impl Drop for OpenLog {
+impl Drop for LogStoreInner {
     fn drop(&mut self) {
         self.shared.close();
         if let Some(writer) = self.writer.take()
@@ -87,12 +87,12 @@ impl Drop for OpenLog {
 
 /// A marker file outside the log directory that records that the log has stored a vote. Without it, losing the log
 /// files would look like a first start, and the node could vote twice in one term.
-struct VoteMarker {
+struct VoteMarkerFile {
     path: PathBuf,
     marked: Mutex<bool>,
 }
 
-impl VoteMarker {
+impl VoteMarkerFile {
     /// Creates and syncs the marker file, unless it exists.
     fn mark(&self) -> io::Result<()> {
         let mut marked = self.marked.lock();
@@ -131,8 +131,8 @@ impl LogStore {
         let shared = Arc::new(LogWriter::new(directory.to_owned(), segment_bytes, contents, segments));
         let writer_shared = shared.clone();
         let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || writer_shared.run())?;
-        let vote_marker = VoteMarker { path: marker_path.to_owned(), marked: Mutex::new(has_voted) };
-        Ok(LogStore(Arc::new(OpenLog { shared, vote_marker, writer: Some(writer) })))
+        let vote_marker = VoteMarkerFile { path: marker_path.to_owned(), marked: Mutex::new(has_voted) };
+        Ok(LogStore(Arc::new(LogStoreInner { shared, vote_marker, writer: Some(writer) })))
     }
 
     /// Returns the timer that tracks how long the current fsync has been running.
@@ -145,32 +145,32 @@ impl LogStore {
         WeakLogStore(Arc::downgrade(&self.0))
     }
 
-    fn read_state<T>(&self, read: impl FnOnce(&WriterState) -> T) -> T {
+    fn read_state<T>(&self, read: impl FnOnce(&LogWriterState) -> T) -> T {
         read(&self.0.shared.state())
     }
 
     /// Applies one operation and waits until it is durable.
-    async fn append_and_sync(&self, op: LogOp) -> io::Result<()> {
+    async fn append_and_sync(&self, op: RaftLogMutation) -> io::Result<()> {
         let (sender, synced) = oneshot::channel();
         {
             let mut state = self.0.shared.state();
             state.put(op)?;
-            self.0.shared.sync(state, SyncWaiter::Caller(sender));
+            self.0.shared.sync(state, FsyncWaiter::Caller(sender));
         }
         synced.await.unwrap_or_else(|_| Err(io::Error::other("log writer has stopped")))
     }
 }
 
 /// A handle for reading entries and disk usage that does not keep the log open.
-pub(crate) struct WeakLogStore(Weak<OpenLog>);
+pub(crate) struct WeakLogStore(Weak<LogStoreInner>);
 
 impl WeakLogStore {
     /// Returns the size of the log, or `None` if it is closed.
-    pub fn size(&self) -> Option<LogSize> {
+    pub fn size(&self) -> Option<LogDiskUsage> {
         let log = self.0.upgrade()?;
         let state = log.shared.state();
         let on_disk = state.segments.iter().map(|segment| segment.end as u64).sum();
-        Some(LogSize { on_disk, total_written: state.written })
+        Some(LogDiskUsage { on_disk, total_written: state.written })
     }
 
     /// Reads the entries in `range`, which should be short. Returns no entries if the log is closed.
@@ -200,7 +200,7 @@ impl WeakLogStore {
 
 /// Log size in bytes, excluding the zero padding of the last segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LogSize {
+pub(crate) struct LogDiskUsage {
     /// Bytes currently on disk.
     pub on_disk: u64,
     /// Size when the log was opened plus all bytes written since, including deleted ones.
@@ -223,7 +223,7 @@ fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
 }
 
 /// Where the payload of an entry is read from.
-enum PayloadSource {
+enum LogPayloadSource {
     Memory(Payload),
     Disk(Arc<File>, Range<usize>),
 }
@@ -239,9 +239,9 @@ impl LogStore {
                     .ok_or_else(|| invalid_data(format!("segment {segment_number} not found")))
             };
             let to_source = |lookup| match lookup {
-                PayloadLookup::InMemory(payload) => Ok(PayloadSource::Memory(payload)),
-                PayloadLookup::OnDisk(segment_number, range) => {
-                    segment_file(segment_number).map(|file| PayloadSource::Disk(file, range))
+                LogPayloadLookup::InMemory(payload) => Ok(LogPayloadSource::Memory(payload)),
+                LogPayloadLookup::OnDisk(segment_number, range) => {
+                    segment_file(segment_number).map(|file| LogPayloadSource::Disk(file, range))
                 }
             };
             let entries = state.contents.entries(start, end, max_bytes).into_iter();
@@ -249,8 +249,8 @@ impl LogStore {
         })?;
         let load_entry = |(log_id, source)| {
             let payload = match source {
-                PayloadSource::Memory(payload) => payload,
-                PayloadSource::Disk(file, range) => {
+                LogPayloadSource::Memory(payload) => payload,
+                LogPayloadSource::Disk(file, range) => {
                     let mut record = vec![0; range.len()];
                     file.read_exact_at(&mut record, range.start as u64)?;
                     frame::read_entry(&record, &log_id)?
@@ -258,7 +258,7 @@ impl LogStore {
             };
             Ok(Entry { log_id, payload })
         };
-        let is_in_memory = sources.iter().all(|(_, source)| matches!(source, PayloadSource::Memory(_)));
+        let is_in_memory = sources.iter().all(|(_, source)| matches!(source, LogPayloadSource::Memory(_)));
         let load_all = move || sources.into_iter().map(load_entry).collect();
         if is_in_memory {
             return load_all();
@@ -301,7 +301,7 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.append_and_sync(LogOp::Vote(*vote)).await?;
+        self.append_and_sync(RaftLogMutation::Vote(*vote)).await?;
         self.0.vote_marker.mark()
     }
 
@@ -310,7 +310,9 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
         // The commit position only speeds up restarts. Clamp it to the last entry and never move it backward.
         match committed.min(state.contents.last_log_id()) {
             // Piggybacks on the next sync.
-            Some(log_id) if Some(log_id) > state.contents.checkpoint.committed => state.put(LogOp::Committed(log_id)),
+            Some(log_id) if Some(log_id) > state.contents.checkpoint.committed => {
+                state.put(RaftLogMutation::Committed(log_id))
+            }
             _ => Ok(()),
         }
     }
@@ -326,9 +328,9 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
     {
         let mut state = self.0.shared.state();
         for entry in entries {
-            state.put(LogOp::Entry(entry))?;
+            state.put(RaftLogMutation::Entry(entry))?;
         }
-        self.0.shared.sync(state, SyncWaiter::Entries(callback));
+        self.0.shared.sync(state, FsyncWaiter::Entries(callback));
         Ok(())
     }
 
@@ -339,13 +341,13 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
         // Log writes are ordered, but this still needs a sync: the next write may be a snapshot, which is a separate
         // file. If the snapshot survived a crash and the truncation did not, the log would contradict the snapshot and
         // the node could not restart.
-        self.append_and_sync(LogOp::TruncateAfter(last)).await
+        self.append_and_sync(RaftLogMutation::TruncateAfter(last)).await
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
         let mut state = self.0.shared.state();
-        state.put(LogOp::Purge(up_to))?;
-        self.0.shared.sync(state, SyncWaiter::Purge(up_to));
+        state.put(RaftLogMutation::Purge(up_to))?;
+        self.0.shared.sync(state, FsyncWaiter::Purge(up_to));
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::frame::{invalid_data, read_entry};
-use super::index::PayloadLookup;
+use super::index::LogPayloadLookup;
 use super::segments;
 use crate::raft::types::{Entry, LogId};
 
@@ -26,8 +26,8 @@ pub fn read_files(directory: &Path) -> io::Result<LogDump> {
     let segments::RecoveredLog { segments, contents } = segments::read(directory)?;
     let load_entry = |(log_id, lookup)| {
         let payload = match lookup {
-            PayloadLookup::InMemory(payload) => payload,
-            PayloadLookup::OnDisk(segment_number, range) => {
+            LogPayloadLookup::InMemory(payload) => payload,
+            LogPayloadLookup::OnDisk(segment_number, range) => {
                 let segment = segments.iter().find(|segment| segment.number == segment_number);
                 let segment = segment.ok_or_else(|| invalid_data(format!("segment {segment_number} not found")))?;
                 let mut record = vec![0; range.len()];

@@ -10,18 +10,18 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::frame::{self, Checkpoint, FRAME_HEADER_BYTES, FrameKey, SEGMENT_HEADER_BYTES, invalid_data};
-use super::index::LogIndex;
+use super::frame::{self, FRAME_HEADER_BYTES, LogFrameAuthKey, LogSegmentMetadata, SEGMENT_HEADER_BYTES, invalid_data};
+use super::index::InMemoryLogIndex;
 
 /// Number of zero bytes written ahead of the frames. Small enough that syncing them is fast.
 const PREALLOC_BYTES: usize = 128 << 10;
 
 /// A log segment file.
 #[derive(Clone, Debug)]
-pub struct Segment {
+pub struct LogSegmentFile {
     pub number: u64,
     pub file: Arc<File>,
-    pub key: FrameKey,
+    pub key: LogFrameAuthKey,
     /// Offset at which the next frame is written.
     pub end: usize,
     /// Offset up to which disk blocks are known to be allocated.
@@ -34,8 +34,8 @@ pub struct Segment {
 /// The segments and index reconstructed from disk.
 pub struct RecoveredLog {
     /// Sorted by segment number. May be empty.
-    pub segments: Vec<Segment>,
-    pub contents: LogIndex,
+    pub segments: Vec<LogSegmentFile>,
+    pub contents: InMemoryLogIndex,
 }
 
 /// Reads the segments in `directory`, truncates any torn write and syncs the rest. The sync is needed because this
@@ -53,7 +53,7 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
         }
         _ => None,
     };
-    let mut recovered = RecoveredLog { segments: Vec::new(), contents: LogIndex::default() };
+    let mut recovered = RecoveredLog { segments: Vec::new(), contents: InMemoryLogIndex::default() };
     let mut torn_bytes = None;
     for (i, (segment_number, path)) in files.iter().enumerate() {
         // Only the last segment can end in a torn frame, because a segment is created after its predecessor is synced.
@@ -96,16 +96,15 @@ impl RecoveredLog {
     ) -> io::Result<Option<usize>> {
         let corrupt = |reason: String| invalid_data(format!("{}: {reason}", path.display()));
         let bytes = fs::read(path)?;
-        let (key, _, checkpoint) =
-            FrameKey::decode_header(&bytes)
-                .filter(|(_, actual, _)| *actual == segment_number)
-                .ok_or_else(|| corrupt("segment header is corrupt or belongs to another file".to_owned()))?;
+        let (key, _, checkpoint) = LogFrameAuthKey::decode_header(&bytes)
+            .filter(|(_, actual, _)| *actual == segment_number)
+            .ok_or_else(|| corrupt("segment header is corrupt or belongs to another file".to_owned()))?;
         match self.segments.last_mut() {
             Some(previous) if previous.number + 1 != segment_number => {
                 return Err(corrupt(format!("previous segment {} is missing", segment_number - 1)));
             }
             Some(previous) => previous.last_index = self.contents.last_log_id().map(|id| id.index()),
-            None => self.contents = LogIndex::from_checkpoint(checkpoint),
+            None => self.contents = InMemoryLogIndex::from_checkpoint(checkpoint),
         }
         let mut end = SEGMENT_HEADER_BYTES;
         while let Some(body) = key.read_frame(&bytes, end) {
@@ -128,7 +127,7 @@ impl RecoveredLog {
             }
         }
         let file = Arc::new(open(path)?);
-        self.segments.push(Segment { number: segment_number, file, key, end, allocated: end, last_index: None });
+        self.segments.push(LogSegmentFile { number: segment_number, file, key, end, allocated: end, last_index: None });
         Ok(torn_bytes)
     }
 }
@@ -146,7 +145,7 @@ pub fn read(directory: &Path) -> io::Result<RecoveredLog> {
     {
         files.pop();
     }
-    let mut recovered = RecoveredLog { segments: Vec::new(), contents: LogIndex::default() };
+    let mut recovered = RecoveredLog { segments: Vec::new(), contents: InMemoryLogIndex::default() };
     for (i, (segment_number, path)) in files.iter().enumerate() {
         recovered.read_segment(*segment_number, path, i + 1 == files.len(), |path| File::open(path))?;
     }
@@ -157,7 +156,7 @@ pub fn read(directory: &Path) -> io::Result<RecoveredLog> {
 /// Returns whether a crash interrupted the file's creation, leaving an invalid header followed only by zeros.
 fn is_unfinished(segment_number: u64, path: &Path) -> io::Result<bool> {
     let bytes = fs::read(path)?;
-    let has_head = FrameKey::decode_header(&bytes).is_some_and(|(_, actual, _)| actual == segment_number);
+    let has_head = LogFrameAuthKey::decode_header(&bytes).is_some_and(|(_, actual, _)| actual == segment_number);
     Ok(!has_head && bytes.iter().skip(SEGMENT_HEADER_BYTES).all(|byte| *byte == 0))
 }
 
@@ -166,11 +165,11 @@ pub fn create(
     directory: &Path,
     segment_number: u64,
     segment_bytes: usize,
-    checkpoint: &Checkpoint,
-) -> io::Result<Segment> {
+    checkpoint: &LogSegmentMetadata,
+) -> io::Result<LogSegmentFile> {
     let mut key = [0; 32];
     aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("cannot generate random bytes"))?;
-    let frame_key = FrameKey::new(key);
+    let frame_key = LogFrameAuthKey::new(key);
     let head = frame_key.encode_header(segment_number, checkpoint)?;
     let file =
         OpenOptions::new().read(true).write(true).create_new(true).open(segment_path(directory, segment_number))?;
@@ -179,7 +178,7 @@ pub fn create(
     file.write_all_at(&head, 0)?;
     file.sync_all()?;
     File::open(directory)?.sync_all()?;
-    Ok(Segment {
+    Ok(LogSegmentFile {
         number: segment_number,
         file: Arc::new(file),
         key: frame_key,
@@ -189,7 +188,7 @@ pub fn create(
     })
 }
 
-impl Segment {
+impl LogSegmentFile {
     /// Writes a frame at the end of the segment.
     ///
     /// A sync that allocates blocks also writes file metadata and takes nearly twice as long. So when a frame needs new
@@ -209,7 +208,7 @@ impl Segment {
 }
 
 /// Deletes segments and syncs the directory, so that the deletion survives a power loss.
-pub fn delete(directory: &Path, segments: &[Segment]) -> io::Result<()> {
+pub fn delete(directory: &Path, segments: &[LogSegmentFile]) -> io::Result<()> {
     for segment in segments {
         fs::remove_file(segment_path(directory, segment.number))?;
     }

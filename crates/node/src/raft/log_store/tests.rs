@@ -5,13 +5,16 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, WriteCommand};
+use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::user::UnixMillis;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 
-use super::frame::{self, Checkpoint, FRAME_HEADER_BYTES, FrameKey, LogOp, Record, SEGMENT_HEADER_BYTES};
+use super::frame::{
+    self, DecodedLogRecord, FRAME_HEADER_BYTES, LogFrameAuthKey, LogSegmentMetadata, RaftLogMutation,
+    SEGMENT_HEADER_BYTES,
+};
 use super::{LogStore, SEGMENT_BYTES};
-use crate::raft::types::{Command, Entry, LogId, Payload, Vote};
+use crate::raft::types::{Entry, LogId, Payload, RaftCommand, Vote};
 
 /// Small enough that a few entries span several segments.
 const SMALL_SEGMENT_BYTES: usize = 8 << 10;
@@ -30,8 +33,8 @@ fn entry(term: u64, index: u64) -> Entry {
 
 fn put_entry(term: u64, index: u64, value: impl Into<Bytes>) -> Entry {
     let operation = KvOperation::Put { key: Bytes::from(index.to_string()), value: value.into(), expires_in_ms: None };
-    let write = WriteCommand::kv(RequestId(u128::from(index).to_be_bytes()), vec![operation]);
-    let command = Command::Ledger { stamp: LedgerTime(term), date: UnixMillis(term), writes: [write].into() };
+    let write = LedgerWriteCommand::kv(RequestId(u128::from(index).to_be_bytes()), vec![operation]);
+    let command = RaftCommand::Ledger { stamp: LedgerTime(term), date: UnixMillis(term), writes: [write].into() };
     Entry { log_id: log_id(term, index), payload: Payload::Normal(command) }
 }
 
@@ -275,24 +278,27 @@ async fn missing_log_is_rejected_after_vote() {
 
 #[test]
 fn frame_is_bound_to_its_offset_and_key() {
-    let key = FrameKey::new([1; 32]);
+    let key = LogFrameAuthKey::new([1; 32]);
     let mut frame = frame::empty_frame();
-    let range = frame::encode_record(&mut frame, &LogOp::Entry(entry(1, 7))).unwrap();
-    frame::encode_record(&mut frame, &LogOp::Committed(log_id(1, 6))).unwrap();
-    frame::encode_record(&mut frame, &LogOp::TruncateAfter(None)).unwrap();
+    let range = frame::encode_record(&mut frame, &RaftLogMutation::Entry(entry(1, 7))).unwrap();
+    frame::encode_record(&mut frame, &RaftLogMutation::Committed(log_id(1, 6))).unwrap();
+    frame::encode_record(&mut frame, &RaftLogMutation::TruncateAfter(None)).unwrap();
     key.finish_frame(&mut frame, 100);
     let mut segment = vec![0; 100];
     segment.extend(&frame);
     segment.extend([0; 50]);
 
     let body = key.read_frame(&segment, 100).unwrap();
-    let records =
-        [Record::Entry(log_id(1, 7), range.clone()), Record::Committed(log_id(1, 6)), Record::TruncateAfter(None)];
+    let records = [
+        DecodedLogRecord::Entry(log_id(1, 7), range.clone()),
+        DecodedLogRecord::Committed(log_id(1, 6)),
+        DecodedLogRecord::TruncateAfter(None),
+    ];
     assert_eq!(frame::decode_records(body).unwrap(), records);
     assert_eq!(frame::read_entry(&frame[range.clone()], &log_id(1, 7)).unwrap(), Payload::Blank);
     assert!(frame::read_entry(&frame[range], &log_id(1, 8)).is_err(), "record of a different entry should be rejected");
     assert_eq!(key.find_next_frame(&segment, 0), Some(100));
-    assert_eq!(FrameKey::new([2; 32]).read_frame(&segment, 100), None);
+    assert_eq!(LogFrameAuthKey::new([2; 32]).read_frame(&segment, 100), None);
     let shifted = [&[0; 99][..], &frame].concat();
     assert_eq!(key.read_frame(&shifted, 99), None);
     for offset in 0..frame.len() {
@@ -305,19 +311,19 @@ fn frame_is_bound_to_its_offset_and_key() {
 
 #[test]
 fn corrupt_segment_header_is_rejected() {
-    let checkpoint = Checkpoint {
+    let checkpoint = LogSegmentMetadata {
         vote: Some(Vote::new_committed(u64::MAX, MemberId { node: NodeId(31), incarnation: Incarnation(u64::MAX) })),
         committed: Some(log_id(u64::MAX, u64::MAX)),
         purged: Some(log_id(u64::MAX, u64::MAX)),
     };
-    let key = FrameKey::new([9; 32]);
+    let key = LogFrameAuthKey::new([9; 32]);
     let header = key.encode_header(5, &checkpoint).unwrap();
-    assert_eq!(FrameKey::decode_header(&header), Some((key, 5, checkpoint)));
+    assert_eq!(LogFrameAuthKey::decode_header(&header), Some((key, 5, checkpoint)));
     for offset in 0..header.len() {
         let mut corrupt = header.clone();
         corrupt[offset] ^= 1;
-        assert_eq!(FrameKey::decode_header(&corrupt), None, "byte {offset}");
-        assert_eq!(FrameKey::decode_header(&header[..offset]), None);
+        assert_eq!(LogFrameAuthKey::decode_header(&corrupt), None, "byte {offset}");
+        assert_eq!(LogFrameAuthKey::decode_header(&header[..offset]), None);
     }
 }
 
@@ -339,7 +345,7 @@ async fn gap_in_entries_is_rejected() {
         assert!(error.kind() == io::ErrorKind::InvalidData && error.to_string().contains(expected), "{error}");
     };
     // Zero the last frame of a non-final segment.
-    let (key, _, _) = FrameKey::decode_header(&intact).unwrap();
+    let (key, _, _) = LogFrameAuthKey::decode_header(&intact).unwrap();
     let (mut last_frame_offset, mut end) = (0, SEGMENT_HEADER_BYTES);
     while let Some(body) = key.read_frame(&intact, end) {
         (last_frame_offset, end) = (end, end + FRAME_HEADER_BYTES + body.len());

@@ -11,9 +11,9 @@ use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::frame::{self, Checkpoint, FRAME_HEADER_BYTES, LogOp};
-use super::index::LogIndex;
-use super::segments::{self, Segment};
+use super::frame::{self, FRAME_HEADER_BYTES, LogSegmentMetadata, RaftLogMutation};
+use super::index::InMemoryLogIndex;
+use super::segments::{self, LogSegmentFile};
 use crate::raft::stall_timer::StallTimer;
 use crate::raft::types::{LogId, Tokio, TypeConfig};
 
@@ -22,7 +22,7 @@ const MAX_SPARE_BUFFER_BYTES: usize = 256 << 10;
 
 /// State shared between the log's handles and its writer thread.
 pub struct LogWriter {
-    state: Mutex<WriterState>,
+    state: Mutex<LogWriterState>,
     /// Signaled when a sync is requested or the log is closed.
     has_work: Condvar,
     pub sync_timer: Arc<StallTimer>,
@@ -31,14 +31,14 @@ pub struct LogWriter {
 }
 
 /// In-memory state of the log. Operations are visible here immediately, before they are durable.
-pub struct WriterState {
-    pub contents: LogIndex,
+pub struct LogWriterState {
+    pub contents: InMemoryLogIndex,
     /// The frame that collects operations for the next write.
-    pending: PendingFrame,
+    pending: PendingLogFrame,
     /// Recycled buffer for the frame after the pending one.
     spare: Vec<u8>,
     /// Segment files, in order. Frames are appended to the last one.
-    pub segments: Vec<Segment>,
+    pub segments: Vec<LogSegmentFile>,
     /// Size of `segments` when the log was opened plus all bytes written since, including deleted ones.
     pub written: u64,
     /// The fatal disk error, if any. All later operations fail with it.
@@ -46,67 +46,67 @@ pub struct WriterState {
     is_closed: bool,
 }
 
-struct PendingFrame {
+struct PendingLogFrame {
     number: u64,
     bytes: Vec<u8>,
-    waiters: Vec<SyncWaiter>,
+    waiters: Vec<FsyncWaiter>,
 }
 
 /// A pending action that runs when a sync completes.
-pub enum SyncWaiter {
+pub enum FsyncWaiter {
     Caller(oneshot::Sender<io::Result<()>>),
     Entries(IOFlushed<TypeConfig<Tokio>>),
     /// Once the purge is durable, deletes the segments that have no entries after this one.
     Purge(LogId),
 }
 
-impl SyncWaiter {
+impl FsyncWaiter {
     fn notify(self, result: &io::Result<()>) {
         match self {
             // If the receiver is gone, Raft is shutting down.
-            SyncWaiter::Caller(caller) => drop(caller.send(clone_result(result))),
-            SyncWaiter::Entries(callback) => callback.io_completed(clone_result(result)),
-            SyncWaiter::Purge(_) => {}
+            FsyncWaiter::Caller(caller) => drop(caller.send(clone_result(result))),
+            FsyncWaiter::Entries(callback) => callback.io_completed(clone_result(result)),
+            FsyncWaiter::Purge(_) => {}
         }
     }
 
     fn purge_target(&self) -> Option<LogId> {
-        if let SyncWaiter::Purge(up_to) = self { Some(*up_to) } else { None }
+        if let FsyncWaiter::Purge(up_to) = self { Some(*up_to) } else { None }
     }
 }
 
 /// A frame to write, with its target segment.
-struct WriteJob {
-    frame: PendingFrame,
-    segment: Segment,
+struct LogFrameWrite {
+    frame: PendingLogFrame,
+    segment: LogSegmentFile,
     /// The checkpoint for the next segment's header, if this frame fills the current segment.
-    next_checkpoint: Option<Checkpoint>,
+    next_checkpoint: Option<LogSegmentMetadata>,
 }
 
-impl WriterState {
+impl LogWriterState {
     /// Applies an operation and adds it to the pending frame.
     ///
     /// # Errors
     /// Returns the stored disk error if the log has failed, or `InvalidData` if the operation is too large.
-    pub fn put(&mut self, op: LogOp) -> io::Result<()> {
+    pub fn put(&mut self, op: RaftLogMutation) -> io::Result<()> {
         self.check_fault()?;
         let number = self.pending.number;
         let range = frame::encode_record(&mut self.pending.bytes, &op)?;
         match op {
-            LogOp::Vote(vote) => self.contents.checkpoint.vote = Some(vote),
-            LogOp::Entry(entry) => self.contents.append(entry, number, range),
-            LogOp::Committed(committed) => self.contents.checkpoint.committed = Some(committed),
-            LogOp::TruncateAfter(last) => self.contents.truncate_after(last),
-            LogOp::Purge(up_to) => self.contents.purge(up_to),
+            RaftLogMutation::Vote(vote) => self.contents.checkpoint.vote = Some(vote),
+            RaftLogMutation::Entry(entry) => self.contents.append(entry, number, range),
+            RaftLogMutation::Committed(committed) => self.contents.checkpoint.committed = Some(committed),
+            RaftLogMutation::TruncateAfter(last) => self.contents.truncate_after(last),
+            RaftLogMutation::Purge(up_to) => self.contents.purge(up_to),
         }
         Ok(())
     }
 
     /// Takes the pending frame for writing and replaces it with an empty one.
-    fn take_job(&mut self, segment_bytes: usize) -> WriteJob {
+    fn take_job(&mut self, segment_bytes: usize) -> LogFrameWrite {
         let mut bytes = mem::take(&mut self.spare);
         bytes.resize(FRAME_HEADER_BYTES, 0);
-        let pending = PendingFrame { number: self.pending.number + 1, bytes, waiters: Vec::new() };
+        let pending = PendingLogFrame { number: self.pending.number + 1, bytes, waiters: Vec::new() };
         let frame = mem::replace(&mut self.pending, pending);
         let segment = self.segments.last_mut().expect("an open log always has a segment");
         let fills_segment = segment.end + frame.bytes.len() >= segment_bytes;
@@ -114,7 +114,7 @@ impl WriterState {
             segment.last_index = Some(last.index());
         }
         let next_checkpoint = fills_segment.then(|| self.contents.checkpoint.clone());
-        WriteJob { frame, segment: segment.clone(), next_checkpoint }
+        LogFrameWrite { frame, segment: segment.clone(), next_checkpoint }
     }
 
     fn recycle_buffer(&mut self, mut bytes: Vec<u8>) {
@@ -129,11 +129,16 @@ impl WriterState {
 }
 
 impl LogWriter {
-    pub fn new(directory: PathBuf, segment_bytes: usize, contents: LogIndex, segments: Vec<Segment>) -> LogWriter {
+    pub fn new(
+        directory: PathBuf,
+        segment_bytes: usize,
+        contents: InMemoryLogIndex,
+        segments: Vec<LogSegmentFile>,
+    ) -> LogWriter {
         let written = segments.iter().map(|segment| segment.end as u64).sum();
-        let pending = PendingFrame { number: 1, bytes: frame::empty_frame(), waiters: Vec::new() };
+        let pending = PendingLogFrame { number: 1, bytes: frame::empty_frame(), waiters: Vec::new() };
         let state =
-            WriterState { contents, pending, spare: Vec::new(), segments, written, fault: None, is_closed: false };
+            LogWriterState { contents, pending, spare: Vec::new(), segments, written, fault: None, is_closed: false };
         LogWriter {
             state: Mutex::new(state),
             has_work: Condvar::new(),
@@ -143,12 +148,12 @@ impl LogWriter {
         }
     }
 
-    pub fn state(&self) -> MutexGuard<'_, WriterState> {
+    pub fn state(&self) -> MutexGuard<'_, LogWriterState> {
         self.state.lock()
     }
 
     /// Requests a sync. `waiter` is notified once all earlier operations are durable.
-    pub fn sync(&self, mut state: MutexGuard<'_, WriterState>, waiter: SyncWaiter) {
+    pub fn sync(&self, mut state: MutexGuard<'_, LogWriterState>, waiter: FsyncWaiter) {
         state.pending.waiters.push(waiter);
         drop(state);
         self.has_work.notify_one();
@@ -162,7 +167,7 @@ impl LogWriter {
 
     /// Runs the write loop until the log is closed.
     pub fn run(&self) {
-        let _guard = ExitGuard(self);
+        let _guard = LogWriterExitGuard(self);
         while let Some(job) = self.next_job() {
             self.process_job(job);
         }
@@ -170,7 +175,7 @@ impl LogWriter {
 
     /// Blocks until a sync is requested or the log is closed, then takes the pending frame. On close, operations
     /// without a waiter are flushed too. Returns `None` once the log is closed and flushed.
-    fn next_job(&self) -> Option<WriteJob> {
+    fn next_job(&self) -> Option<LogFrameWrite> {
         let mut state = self.state();
         while state.pending.waiters.is_empty() {
             if state.is_closed {
@@ -185,12 +190,12 @@ impl LogWriter {
     }
 
     /// Writes and syncs a frame, notifies its waiters, then creates and deletes segments as needed.
-    fn process_job(&self, mut job: WriteJob) {
+    fn process_job(&self, mut job: LogFrameWrite) {
         self.sync_timer.start(time::now());
         let result = self.write(&mut job);
         self.record_write(&job, &result);
-        let WriteJob { frame: PendingFrame { bytes, waiters, .. }, segment, next_checkpoint } = job;
-        let purged = waiters.iter().filter_map(SyncWaiter::purge_target).max();
+        let LogFrameWrite { frame: PendingLogFrame { bytes, waiters, .. }, segment, next_checkpoint } = job;
+        let purged = waiters.iter().filter_map(FsyncWaiter::purge_target).max();
         waiters.into_iter().for_each(|waiter| waiter.notify(&result));
         if result.is_ok() {
             if let Some(checkpoint) = next_checkpoint {
@@ -205,9 +210,9 @@ impl LogWriter {
         self.state().recycle_buffer(bytes);
     }
 
-    fn write(&self, job: &mut WriteJob) -> io::Result<()> {
+    fn write(&self, job: &mut LogFrameWrite) -> io::Result<()> {
         self.state().check_fault()?;
-        let WriteJob { frame, segment, .. } = job;
+        let LogFrameWrite { frame, segment, .. } = job;
         if frame.bytes.len() > FRAME_HEADER_BYTES {
             segment.key.finish_frame(&mut frame.bytes, segment.end);
             segment.write(&frame.bytes, self.segment_bytes)?;
@@ -216,11 +221,11 @@ impl LogWriter {
     }
 
     /// Updates the state after a write, or records the disk error.
-    fn record_write(&self, job: &WriteJob, result: &io::Result<()>) {
+    fn record_write(&self, job: &LogFrameWrite, result: &io::Result<()>) {
         if result.is_err() {
             return self.record_fault(result);
         }
-        let WriteJob { frame, segment, .. } = job;
+        let LogFrameWrite { frame, segment, .. } = job;
         if frame.bytes.len() == FRAME_HEADER_BYTES {
             return;
         }
@@ -233,7 +238,7 @@ impl LogWriter {
         }
     }
 
-    fn roll_segment(&self, last: &Segment, checkpoint: &Checkpoint) -> io::Result<()> {
+    fn roll_segment(&self, last: &LogSegmentFile, checkpoint: &LogSegmentMetadata) -> io::Result<()> {
         let segment = segments::create(&self.directory, last.number + 1, self.segment_bytes, checkpoint)?;
         let mut state = self.state();
         state.written += segment.end as u64;
@@ -242,10 +247,10 @@ impl LogWriter {
     }
 
     fn delete_purged_segments(&self, up_to: LogId) -> io::Result<()> {
-        let obsolete: Vec<Segment> = {
+        let obsolete: Vec<LogSegmentFile> = {
             let mut state = self.state();
             let closed_count = state.segments.len() - 1;
-            let is_obsolete = |segment: &&Segment| segment.last_index.is_none_or(|index| index <= up_to.index());
+            let is_obsolete = |segment: &&LogSegmentFile| segment.last_index.is_none_or(|index| index <= up_to.index());
             let count = state.segments[..closed_count].iter().take_while(is_obsolete).count();
             state.segments.drain(..count).collect()
         };
@@ -272,9 +277,9 @@ impl LogWriter {
 }
 
 /// Fails all current and future sync waiters when the thread exits, including on panic.
-struct ExitGuard<'a>(&'a LogWriter);
+struct LogWriterExitGuard<'a>(&'a LogWriter);
 
-impl Drop for ExitGuard<'_> {
+impl Drop for LogWriterExitGuard<'_> {
     fn drop(&mut self) {
         let result = Err(io::Error::other("log writer has stopped"));
         self.0.record_fault_if_open(&result);

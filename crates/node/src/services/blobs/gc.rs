@@ -11,8 +11,10 @@ use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::pluralize;
-use image_cloud_core::blob_gc::{Action, Collector, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD, UnreferencedBlob};
-use image_cloud_core::ledger::Withdrawals;
+use image_cloud_core::blob_gc::{
+    BlobGcAction, BlobQuarantineTracker, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD, UnreferencedBlob,
+};
+use image_cloud_core::ledger::WithdrawnBlobTable;
 
 use super::directory::{BlobDirectory, BlobFile, QUARANTINE_DIR, ignore_not_found, list, write_atomically};
 use super::store::BlobStore;
@@ -21,15 +23,15 @@ const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
 
 /// One node's garbage collector.
 #[derive(Clone, Debug)]
-pub struct GarbageCollector {
+pub struct BlobGarbageCollector {
     node: NodeId,
     /// `None` until the timers are loaded.
-    timers: Option<Collector>,
+    timers: Option<BlobQuarantineTracker>,
 }
 
-impl GarbageCollector {
-    pub fn new(node: NodeId) -> GarbageCollector {
-        GarbageCollector { node, timers: None }
+impl BlobGarbageCollector {
+    pub fn new(node: NodeId) -> BlobGarbageCollector {
+        BlobGarbageCollector { node, timers: None }
     }
 
     /// Runs one collection. `elapsed` is the node's running time since the previous one.
@@ -37,13 +39,14 @@ impl GarbageCollector {
         &mut self,
         directory: &BlobDirectory,
         referenced: &BTreeSet<BlobRef>,
-        withdrawals: &Withdrawals,
+        withdrawals: &WithdrawnBlobTable,
         elapsed: Duration,
     ) -> io::Result<()> {
         if !directory.is_owned || directory.store.directory != directory.root {
             let root = BlobStore { directory: directory.root.clone(), ..directory.store.clone() };
-            let mut actions = root.plan(&mut Collector::default(), referenced, withdrawals, Duration::ZERO)?;
-            actions.retain(|(_, action)| *action == Action::DeleteWithdrawn);
+            let mut actions =
+                root.plan(&mut BlobQuarantineTracker::default(), referenced, withdrawals, Duration::ZERO)?;
+            actions.retain(|(_, action)| *action == BlobGcAction::DeleteWithdrawn);
             root.apply_all(actions);
         }
         if !directory.is_owned {
@@ -74,7 +77,12 @@ impl BlobStore {
     /// Fails if the directory cannot be read.
     #[deprecated = "nodes collect garbage automatically"]
     pub fn tidy(&self, referenced: &BTreeSet<BlobRef>) -> io::Result<BTreeSet<BlobRef>> {
-        self.apply_all(self.plan(&mut Collector::default(), referenced, &Withdrawals::default(), Duration::ZERO)?);
+        self.apply_all(self.plan(
+            &mut BlobQuarantineTracker::default(),
+            referenced,
+            &WithdrawnBlobTable::default(),
+            Duration::ZERO,
+        )?);
         self.delete_abandoned_transfers()?;
         Ok(referenced.iter().copied().filter(|file| !self.has(*file)).collect())
     }
@@ -94,11 +102,11 @@ impl BlobStore {
 
     fn plan(
         &self,
-        collector: &mut Collector,
+        collector: &mut BlobQuarantineTracker,
         referenced: &BTreeSet<BlobRef>,
-        withdrawals: &Withdrawals,
+        withdrawals: &WithdrawnBlobTable,
         elapsed: Duration,
-    ) -> io::Result<Vec<(UnreferencedBlob, Action)>> {
+    ) -> io::Result<Vec<(UnreferencedBlob, BlobGcAction)>> {
         let referenced: BTreeSet<FileHash> = referenced.iter().map(|file| file.hash).collect();
         let mut unreferenced = Vec::new();
         for (directory, is_quarantined) in [(self.directory.clone(), false), (self.quarantine_dir(), true)] {
@@ -112,11 +120,11 @@ impl BlobStore {
         Ok(collector.step(UnixMillis(unix_millis()), elapsed, &unreferenced))
     }
 
-    fn apply_all(&self, actions: Vec<(UnreferencedBlob, Action)>) {
+    fn apply_all(&self, actions: Vec<(UnreferencedBlob, BlobGcAction)>) {
         let mut quarantined = 0;
         for (blob, action) in actions {
             match ignore_not_found(self.apply(&blob, action)) {
-                Ok(Some(())) => quarantined += u64::from(action == Action::Quarantine),
+                Ok(Some(())) => quarantined += u64::from(action == BlobGcAction::Quarantine),
                 // Another node that shares the directory got there first.
                 Ok(None) => {}
                 Err(error) => log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.directory.display()),
@@ -131,15 +139,15 @@ impl BlobStore {
         }
     }
 
-    fn apply(&self, blob: &UnreferencedBlob, action: Action) -> io::Result<()> {
+    fn apply(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<()> {
         let (live, quarantined) = (self.path(blob.hash), self.quarantine_dir().join(blob.hash.to_string()));
         let reason = match action {
-            Action::Quarantine => {
+            BlobGcAction::Quarantine => {
                 create_private_directory(&self.quarantine_dir())?;
                 return fs::rename(live, quarantined);
             }
-            Action::DeleteWithdrawn => "withdrawn",
-            Action::DeleteAfterQuarantine => "quarantine expired",
+            BlobGcAction::DeleteWithdrawn => "withdrawn",
+            BlobGcAction::DeleteAfterQuarantine => "quarantine expired",
         };
         let path = if blob.is_quarantined { quarantined } else { live };
         fs::remove_file(&path)?;
@@ -186,7 +194,9 @@ mod tests {
     ) -> BlobDirectory {
         let referenced: BTreeSet<BlobRef> = referenced.iter().copied().collect();
         let directory = BlobDirectory::resolve(root, cluster, || referenced.clone()).unwrap();
-        GarbageCollector::new(NodeId(node)).run(&directory, &referenced, &Withdrawals::default(), elapsed).unwrap();
+        BlobGarbageCollector::new(NodeId(node))
+            .run(&directory, &referenced, &WithdrawnBlobTable::default(), elapsed)
+            .unwrap();
         directory
     }
 

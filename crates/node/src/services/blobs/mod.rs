@@ -40,18 +40,18 @@ use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::{MemberId, UserId};
 use image_cloud_base::protocol::blobs::{BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::event::EventKind;
+use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::frame::max_transfer_time;
 use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::problem::{Problem, ProblemCode};
+use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::format_size;
 
 use self::directory::BlobDirectory;
-use self::gc::GarbageCollector;
-pub(crate) use self::store::StoreError;
+use self::gc::BlobGarbageCollector;
+pub(crate) use self::store::BlobStoreError;
 use super::ledger::LedgerService;
-use crate::state::KeyCache;
+use crate::state::ClusterKeyCache;
 use crate::transport::{PeerPool, RpcError};
 
 /// Interval between resyncs with the ledger, and the shorter delay after startup, from which failed attempts back off.
@@ -84,7 +84,7 @@ pub struct BlobService {
     pub links: PeerPool,
     pub ledger: LedgerService,
     /// The cluster keys, which are also synchronized between nodes.
-    pub keys: Arc<KeyCache>,
+    pub keys: Arc<ClusterKeyCache>,
     /// Maximum size of one blob.
     pub most_bytes: u64,
     /// Storage quota per user.
@@ -97,7 +97,7 @@ pub struct BlobService {
 }
 
 /// A permit for one upload or download, released on drop.
-pub struct Permit {
+pub struct BlobTransferPermit {
     _global: OwnedSemaphorePermit,
     _per_link: Option<OwnedSemaphorePermit>,
 }
@@ -107,7 +107,7 @@ impl BlobService {
         store: BlobStore,
         peers: PeerPool,
         ledger: LedgerService,
-        keys: Arc<KeyCache>,
+        keys: Arc<ClusterKeyCache>,
         max_blob_bytes: u64,
         max_user_bytes: u64,
     ) -> BlobService {
@@ -133,21 +133,21 @@ impl BlobService {
 
     /// Fails if blob storage is disabled. Must be called before sending or proposing any blob message, because older
     /// nodes cannot decode them.
-    fn check_enabled(&self) -> Result<(), Problem> {
+    fn check_enabled(&self) -> Result<(), ProblemDetails> {
         if self.is_enabled() {
             return Ok(());
         }
         let detail = "image storage is disabled on this cluster; hint: run `client upgrade finish` to finalize the upgrade, \
              or set limits.kept_user_mib";
-        Err(Problem::new(ProblemCode::Conflict, detail))
+        Err(ProblemDetails::new(ProblemCode::Conflict, detail))
     }
 
-    async fn acquire(semaphore: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Problem> {
+    async fn acquire(semaphore: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, ProblemDetails> {
         match timeout(PERMIT_TIMEOUT, semaphore.clone().acquire_owned()).await {
             Ok(Ok(permit)) => Ok(permit),
             _ => {
                 let detail = "too many concurrent image transfers on this node; hint: retry later or use another node";
-                Err(Problem::new(ProblemCode::Overloaded, detail).retry_after(1000))
+                Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(1000))
             }
         }
     }
@@ -156,15 +156,18 @@ impl BlobService {
     ///
     /// # Errors
     /// Fails if the blob is too large, the disk is full or blob storage is disabled.
-    pub async fn start_upload(&self, file: BlobRef) -> Result<(Option<BlobWriter>, Permit), Problem> {
+    pub async fn start_upload(
+        &self,
+        file: BlobRef,
+    ) -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> {
         self.check_enabled()?;
         let limit = self.most_bytes;
         if file.bytes > limit {
             let detail =
                 format!("the file size of {} exceeds the limit of {}", format_size(file.bytes), format_size(limit));
-            return Err(Problem::new(ProblemCode::TooLarge, detail));
+            return Err(ProblemDetails::new(ProblemCode::TooLarge, detail));
         }
-        let permit = Permit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
+        let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
         if self.touch(file).await {
             return Ok((None, permit));
         }
@@ -176,7 +179,7 @@ impl BlobService {
     ///
     /// # Errors
     /// Fails if no quorum stores the blob.
-    pub async fn replicate(&self, file: BlobRef) -> Result<(), Problem> {
+    pub async fn replicate(&self, file: BlobRef) -> Result<(), ProblemDetails> {
         let voters = self.other_voters();
         let quorum = majority(voters.len() + 1);
         let rpc_timeout = REPLICATION_TIMEOUT + max_transfer_time(file.bytes as usize);
@@ -192,7 +195,7 @@ impl BlobService {
                 None if full_nodes.is_empty() => {
                     let detail = "cannot store the image on a majority of the nodes; hint: run `client status` to see which \
                          nodes are reachable";
-                    return Err(Problem::new(ProblemCode::NoQuorum, detail));
+                    return Err(ProblemDetails::new(ProblemCode::NoQuorum, detail));
                 }
                 None => {
                     let full_nodes: Vec<String> = full_nodes.iter().map(ToString::to_string).collect();
@@ -200,7 +203,7 @@ impl BlobService {
                         "not enough disk space on node {}; hint: free up disk space there",
                         full_nodes.join(" and ")
                     );
-                    return Err(Problem::new(ProblemCode::StorageFull, detail));
+                    return Err(ProblemDetails::new(ProblemCode::StorageFull, detail));
                 }
             }
         }
@@ -212,7 +215,7 @@ impl BlobService {
     ///
     /// # Errors
     /// Fails if no reachable node has the blob.
-    pub async fn check_exists(&self, file: BlobRef) -> Result<(), Problem> {
+    pub async fn check_exists(&self, file: BlobRef) -> Result<(), ProblemDetails> {
         self.check_enabled()?;
         if self.touch(file).await {
             return Ok(());
@@ -226,15 +229,15 @@ impl BlobService {
             }
         }
         let detail = "no node has the file that this offer refers to; hint: share the image again";
-        Err(Problem::new(ProblemCode::NotFound, detail))
+        Err(ProblemDetails::new(ProblemCode::NotFound, detail))
     }
 
     /// Opens the blob of an offer that `user` sent or received.
     ///
     /// # Errors
     /// Fails if the offer does not exist or no node has its blob.
-    pub async fn open(&self, user: UserId, offer: u64) -> Result<(File, BlobRef, Permit), Problem> {
-        let not_found = |detail: String| Problem::new(ProblemCode::NotFound, detail);
+    pub async fn open(&self, user: UserId, offer: u64) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
+        let not_found = |detail: String| ProblemDetails::new(ProblemCode::NotFound, detail);
         // An offer's blob never changes, but a share link's list does, and a stale list may include images that have
         // since been removed.
         if self.ledger.raft.read(|ledger| ledger.inbox().offer_blobs().offer(offer).is_none()).1 {
@@ -242,7 +245,7 @@ impl BlobService {
         }
         let file = self.ledger.raft.read(|ledger| ledger.find_blob(user, offer)).1;
         let file = file.ok_or_else(|| not_found(format!("no image is stored for offer {offer}")))?;
-        let permit = Permit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
+        let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
         self.open_file(permit, file).await
     }
 
@@ -250,11 +253,17 @@ impl BlobService {
     ///
     /// # Errors
     /// Fails if no node has the blob.
-    pub async fn open_for_link(&self, link: UserId, file: BlobRef) -> Result<(File, BlobRef, Permit), Problem> {
+    pub async fn open_for_link(
+        &self,
+        link: UserId,
+        file: BlobRef,
+    ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
         // Acquire the per-link permit first, so that waiting requests hold no permits that other links need.
         let link_permit = Self::acquire(&self.link_semaphore(link)).await?;
-        let permit =
-            Permit { _global: Self::acquire(&self.link_download_permits).await?, _per_link: Some(link_permit) };
+        let permit = BlobTransferPermit {
+            _global: Self::acquire(&self.link_download_permits).await?,
+            _per_link: Some(link_permit),
+        };
         self.open_file(permit, file).await
     }
 
@@ -270,24 +279,28 @@ impl BlobService {
     }
 
     /// Opens a referenced blob, fetching it from a peer if it is missing locally.
-    async fn open_file(&self, permit: Permit, file: BlobRef) -> Result<(File, BlobRef, Permit), Problem> {
+    async fn open_file(
+        &self,
+        permit: BlobTransferPermit,
+        file: BlobRef,
+    ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
         let open = async || self.with_blob(file, move |store| store.open(file)).await;
         let mut opened = open().await;
         if opened.is_none() {
             self.fetch_from_any(file).await?;
             opened = open().await;
         }
-        let not_found = || Problem::new(ProblemCode::NotFound, "this image is no longer available on any node");
+        let not_found = || ProblemDetails::new(ProblemCode::NotFound, "this image is no longer available on any node");
         Ok((opened.ok_or_else(not_found)?, file, permit))
     }
 
     /// Fetches a blob from the first peer that has it. Returns `Ok` even if none does.
-    async fn fetch_from_any(&self, file: BlobRef) -> Result<(), Problem> {
+    async fn fetch_from_any(&self, file: BlobRef) -> Result<(), ProblemDetails> {
         for peer in self.other_voters() {
             match self.fetch(peer, file).await {
                 Ok(()) => return Ok(()),
-                Err(FetchError::Store(error)) => return Err(store_problem(error)),
-                Err(FetchError::Missing) => {}
+                Err(PeerBlobFetchError::Store(error)) => return Err(store_problem(error)),
+                Err(PeerBlobFetchError::Missing) => {}
             }
         }
         Ok(())
@@ -300,7 +313,7 @@ impl BlobService {
             BlobRequest::Take(file) if self.touch(file).await => BlobResponse::Taken,
             BlobRequest::Take(file) => match self.fetch(caller, file).await {
                 Ok(()) => BlobResponse::Taken,
-                Err(FetchError::Store(StoreError::Full { .. })) => BlobResponse::Full,
+                Err(PeerBlobFetchError::Store(BlobStoreError::Full { .. })) => BlobResponse::Full,
                 Err(_) => BlobResponse::Missing,
             },
             // A non-member must never receive a rotated key, even if its certificate is valid.
@@ -335,7 +348,7 @@ impl BlobService {
 
     /// This cluster's directory. It is resolved on every use, because a disk can be mounted or emptied while the node
     /// runs.
-    async fn directory(&self) -> Result<BlobDirectory, StoreError> {
+    async fn directory(&self) -> Result<BlobDirectory, BlobStoreError> {
         let cluster = self.ledger.raft.cluster_id();
         let cluster =
             cluster.ok_or_else(|| self.store.disk_error(io::Error::other("the node has not joined a cluster")))?;
@@ -367,13 +380,13 @@ impl BlobService {
     async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> Result<T, StoreError> {
+    ) -> Result<T, BlobStoreError> {
         let result = spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)));
         result.map_err(|error| self.store.disk_error(error))
     }
 
     /// Downloads a blob from a peer.
-    async fn fetch(&self, source: MemberId, file: BlobRef) -> Result<(), FetchError> {
+    async fn fetch(&self, source: MemberId, file: BlobRef) -> Result<(), PeerBlobFetchError> {
         let mut writer = self.directory().await?.store.start_write(file).await?;
         let request_chunk = async |offset| {
             self.links.blob_request(source, BlobRequest::Piece { file, from: offset }, CHUNK_TIMEOUT).await
@@ -384,7 +397,7 @@ impl BlobService {
         while let Some(chunk) = chunks.next().await {
             match chunk? {
                 BlobResponse::Piece(chunk) => writer.write_chunk(&chunk).await?,
-                _ => return Err(FetchError::Missing),
+                _ => return Err(PeerBlobFetchError::Missing),
             }
         }
         Ok(writer.finish().await?)
@@ -403,7 +416,7 @@ impl BlobService {
     pub async fn run_resync_loop(&self) {
         let node = self.ledger.shared.node();
         let (mut delay, mut previous, mut has_warned) = (INITIAL_RESYNC_DELAY, now(), false);
-        let collector = Arc::new(Mutex::new(GarbageCollector::new(node)));
+        let collector = Arc::new(Mutex::new(BlobGarbageCollector::new(node)));
         loop {
             sleep(delay).await;
             let start = now();
@@ -443,7 +456,7 @@ impl BlobService {
                             "node {node} had an outdated cluster key and fetched key {key_id} from node {}",
                             peer.node
                         );
-                        self.ledger.shared.record(log::Level::Warn, EventKind::Alarm { text });
+                        self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
                     }
                     Ok(Err(error)) => {
                         log::error!("node {node}: cannot adopt the newer cluster keys of node {}: {error}", peer.node)
@@ -459,9 +472,9 @@ impl BlobService {
     /// stored a blob.
     async fn resync(
         &self,
-        collector: Arc<Mutex<GarbageCollector>>,
+        collector: Arc<Mutex<BlobGarbageCollector>>,
         elapsed: Duration,
-    ) -> Result<Option<BlobDirectory>, Problem> {
+    ) -> Result<Option<BlobDirectory>, ProblemDetails> {
         // A partitioned node may have stale references, so it must not delete any blobs.
         self.ledger.read_barrier().await?;
         let (root, (_, ledger)) = (self.store.directory.clone(), self.ledger.raft.ledger());
@@ -486,30 +499,32 @@ impl BlobService {
 }
 
 /// Failure to fetch a blob from a peer.
-enum FetchError {
-    Store(StoreError),
+enum PeerBlobFetchError {
+    Store(BlobStoreError),
     Missing,
 }
 
-impl From<StoreError> for FetchError {
-    fn from(error: StoreError) -> Self {
-        FetchError::Store(error)
+impl From<BlobStoreError> for PeerBlobFetchError {
+    fn from(error: BlobStoreError) -> Self {
+        PeerBlobFetchError::Store(error)
     }
 }
 
-impl From<RpcError> for FetchError {
+impl From<RpcError> for PeerBlobFetchError {
     fn from(_: RpcError) -> Self {
-        FetchError::Missing
+        PeerBlobFetchError::Missing
     }
 }
 
 /// Converts a store error to an API problem.
-pub fn store_problem(error: StoreError) -> Problem {
+pub fn store_problem(error: BlobStoreError) -> ProblemDetails {
     let code = match &error {
-        StoreError::Full { .. } => ProblemCode::StorageFull,
-        StoreError::OtherFile => ProblemCode::BadRequest,
-        StoreError::Disk { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => ProblemCode::StorageFull,
-        StoreError::Disk { .. } => ProblemCode::Internal,
+        BlobStoreError::Full { .. } => ProblemCode::StorageFull,
+        BlobStoreError::OtherFile => ProblemCode::BadRequest,
+        BlobStoreError::Disk { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
+            ProblemCode::StorageFull
+        }
+        BlobStoreError::Disk { .. } => ProblemCode::Internal,
     };
-    Problem::new(code, error.to_string())
+    ProblemDetails::new(code, error.to_string())
 }

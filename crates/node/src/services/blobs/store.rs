@@ -13,7 +13,7 @@ use tokio::io::AsyncWriteExt;
 
 /// Failure to store a blob.
 #[derive(Debug, Error)]
-pub enum StoreError {
+pub enum BlobStoreError {
     #[error("this node has only {} of free disk space, of which {} is reserved for the log; hint: free up disk space, \
          e.g. by emptying kept/quarantine", format_size(*.free), format_size(*.reserved))]
     Full { free: u64, reserved: u64 },
@@ -77,7 +77,7 @@ impl BlobStore {
     }
 
     /// Starts writing a new blob to a temporary file.
-    pub async fn start_write(&self, file: BlobRef) -> Result<BlobWriter, StoreError> {
+    pub async fn start_write(&self, file: BlobRef) -> Result<BlobWriter, BlobStoreError> {
         let store = self.clone();
         let result = tokio::task::spawn_blocking(move || store.create_temp_file(file)).await;
         let (path, temp_file) = result.unwrap_or_else(|error| Err(self.disk_error(io::Error::other(error))))?;
@@ -91,13 +91,13 @@ impl BlobStore {
         })
     }
 
-    fn create_temp_file(&self, file: BlobRef) -> Result<(PathBuf, File), StoreError> {
+    fn create_temp_file(&self, file: BlobRef) -> Result<(PathBuf, File), BlobStoreError> {
         let disk_error = |source| self.disk_error(source);
         create_private_directory(&self.directory).map_err(disk_error)?;
         let disk = statvfs(&self.directory).map_err(|errno| disk_error(errno.into()))?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if free < self.reserved.saturating_add(file.bytes) {
-            return Err(StoreError::Full { free, reserved: self.reserved });
+            return Err(BlobStoreError::Full { free, reserved: self.reserved });
         }
         let path = self.directory.join(format!("{}.{:016x}.part", file.hash, rand::random::<u64>()));
         let temp_file = File::create_new(&path).map_err(disk_error)?;
@@ -106,8 +106,8 @@ impl BlobStore {
         Ok((path, temp_file))
     }
 
-    pub(super) fn disk_error(&self, source: io::Error) -> StoreError {
-        StoreError::Disk { path: self.directory.clone(), source }
+    pub(super) fn disk_error(&self, source: io::Error) -> BlobStoreError {
+        BlobStoreError::Disk { path: self.directory.clone(), source }
     }
 }
 
@@ -133,19 +133,19 @@ impl Drop for TempFileGuard {
 
 impl BlobWriter {
     /// Appends a chunk.
-    pub async fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), StoreError> {
+    pub async fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), BlobStoreError> {
         self.written += chunk.len() as u64;
         if self.written > self.expected.bytes {
-            return Err(StoreError::OtherFile);
+            return Err(BlobStoreError::OtherFile);
         }
         self.hasher.update(chunk);
         self.file.write_all(chunk).await.map_err(|source| self.store.disk_error(source))
     }
 
     /// Verifies the blob and renames it into place. The blob is durable when this returns.
-    pub async fn finish(mut self) -> Result<(), StoreError> {
+    pub async fn finish(mut self) -> Result<(), BlobStoreError> {
         if self.written != self.expected.bytes || self.hasher.finalize() != self.expected.hash.0 {
-            return Err(StoreError::OtherFile);
+            return Err(BlobStoreError::OtherFile);
         }
         let target = self.store.path(self.expected.hash);
         let BlobWriter { temp_path: part, file, store, .. } = &mut self;
@@ -179,7 +179,7 @@ mod tests {
         BlobRef { hash: FileHash(*blake3::hash(content).as_bytes()), bytes: content.len() as u64 }
     }
 
-    async fn put(store: &BlobStore, file: BlobRef, content: &[u8]) -> Result<(), StoreError> {
+    async fn put(store: &BlobStore, file: BlobRef, content: &[u8]) -> Result<(), BlobStoreError> {
         let mut writer = store.start_write(file).await?;
         writer.write_chunk(content).await?;
         writer.finish().await
@@ -194,14 +194,14 @@ mod tests {
         let (_directory, store) = temp_store();
         let expected = blob_ref(b"picture");
         for wrong in [&b"picturE"[..], b"pictur", b"pictures"] {
-            assert!(matches!(put(&store, expected, wrong).await, Err(StoreError::OtherFile)));
+            assert!(matches!(put(&store, expected, wrong).await, Err(BlobStoreError::OtherFile)));
         }
         assert!(!store.has(expected) && file_count(&store) == 0, "no partial file may remain");
         put(&store, expected, b"picture").await.unwrap();
         assert_eq!(store.read_chunk(expected, 0).as_deref(), Some(&b"picture"[..]));
         assert_eq!(store.read_chunk(expected, 7).as_deref(), Some(&b""[..]), "the chunk at EOF must be empty");
         let full_store = BlobStore { reserved: u64::MAX, ..store };
-        assert!(matches!(put(&full_store, blob_ref(b"other"), b"other").await, Err(StoreError::Full { .. })));
+        assert!(matches!(put(&full_store, blob_ref(b"other"), b"other").await, Err(BlobStoreError::Full { .. })));
     }
 
     #[tokio::test]

@@ -10,24 +10,26 @@ use image_cloud_base::config::secrets::CertificateAuthority;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::frame::{self, Hello, HelloResponse, MAX_HANDSHAKE_BYTES, NodeFrame, RaftLane};
-use image_cloud_base::protocol::membership::{MemberAddresses, NodeInfo};
-use image_cloud_core::failure_detector::ProbeOutcome;
+use image_cloud_base::protocol::frame::{
+    self, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerWireFrame, RaftConnectionKind,
+};
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_core::failure_detector::PortProbeOutcome;
 use tokio::net::TcpListener;
 
 use super::*;
 use crate::transport::framing::{FrameReader, encode_frame, write_with_timeout};
-use crate::transport::log_position::EmptyLog;
+use crate::transport::log_position::EmptyLogStub;
 use crate::transport::tls::test_util::{new_ca, node_tls};
-use crate::transport::tls::{AuthenticatedStream, NodeTls};
-use crate::transport::{NetworkGate, PeerPool, RpcError, TransportConfig};
+use crate::transport::tls::{AuthenticatedStream, NodeTlsConfig};
+use crate::transport::{FailureGate, PeerPool, RpcError, TransportConfig};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 const PEER: NodeId = NodeId(2);
 
 /// Returns the TLS configuration for a node. All nodes in this file share one CA.
-fn tls(node: u16) -> NodeTls {
+fn tls(node: u16) -> NodeTlsConfig {
     static CA: OnceLock<CertificateAuthority> = OnceLock::new();
     node_tls(CA.get_or_init(new_ca), node)
 }
@@ -43,9 +45,13 @@ struct EchoServer {
     _tasks: tokio::task::JoinSet<()>,
 }
 
-fn introduction() -> NodeInfo {
+fn introduction() -> HandshakeNodeStatus {
     let address = SocketAddr::from(([127, 0, 0, 1], 1));
-    NodeInfo { member: member(2), place: MemberAddresses::new(address, address), last_log: LogPosition::default() }
+    HandshakeNodeStatus {
+        member: member(2),
+        place: MemberAddresses::new(address, address),
+        last_log: LogPosition::default(),
+    }
 }
 
 async fn spawn_echo_server() -> EchoServer {
@@ -63,14 +69,14 @@ async fn spawn_echo_server() -> EchoServer {
                 let (reader, mut writer) = tokio::io::split(stream);
                 let mut reader = FrameReader::new(reader);
                 assert_eq!(reader.preamble().await.unwrap(), Some(ClusterVersion::OLDEST));
-                let _: Option<Hello> = reader.message(MAX_HANDSHAKE_BYTES).await.unwrap();
+                let _: Option<PeerHandshakeRequest> = reader.message(MAX_HANDSHAKE_BYTES).await.unwrap();
                 counter.fetch_add(1, Ordering::Relaxed);
                 let mut response = frame::preamble(ClusterVersion::OLDEST).to_vec();
-                response.extend(encode_frame(&HelloResponse::Accepted(introduction())).unwrap());
+                response.extend(encode_frame(&PeerHandshakeResponse::Accepted(introduction())).unwrap());
                 write_with_timeout(&mut writer, &response, TEST_TIMEOUT).await.unwrap();
-                while let Ok(Some(frame)) = reader.message::<NodeFrame>(MAX_MESSAGE_BYTES).await {
-                    let NodeFrame::Raft { id, request: response } = frame else { continue };
-                    let response = encode_frame(&NodeFrame::RaftResponse { id, response }).unwrap();
+                while let Ok(Some(frame)) = reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES).await {
+                    let PeerWireFrame::Raft { id, request: response } = frame else { continue };
+                    let response = encode_frame(&PeerWireFrame::RaftResponse { id, response }).unwrap();
                     if write_with_timeout(&mut writer, &response, TEST_TIMEOUT).await.is_err() {
                         return;
                     }
@@ -82,21 +88,26 @@ async fn spawn_echo_server() -> EchoServer {
 }
 
 /// Opens node 1's connections to node 2 at `address`, with `faults` active from the start.
-fn open_pool(address: SocketAddr, faults: &[LinkFault]) -> (PeerPool, NetworkFaults) {
+fn open_pool(address: SocketAddr, faults: &[NetworkLinkFault]) -> (PeerPool, NetworkFaults) {
     let handle = NetworkFaults::new([PEER], 7);
     handle.replace(faults).unwrap();
     let peers = BTreeMap::from([(PEER, address.into())]);
-    let config =
-        TransportConfig { me: member(1), peers, connect_timeout: TEST_TIMEOUT, tls: tls(1), logs: Arc::new(EmptyLog) };
-    (PeerPool::open(&config, NetworkGate::default(), handle.clone()), handle)
+    let config = TransportConfig {
+        me: member(1),
+        peers,
+        connect_timeout: TEST_TIMEOUT,
+        tls: tls(1),
+        logs: Arc::new(EmptyLogStub),
+    };
+    (PeerPool::open(&config, FailureGate::default(), handle.clone()), handle)
 }
 
-fn cuts() -> [LinkFault; 3] {
-    let no_fault = LinkFault::none(PEER);
+fn cuts() -> [NetworkLinkFault; 3] {
+    let no_fault = NetworkLinkFault::none(PEER);
     [
-        LinkFault { cut_out: true, ..no_fault },
-        LinkFault { cut_in: true, ..no_fault },
-        LinkFault { cut_in: true, cut_out: true, ..no_fault },
+        NetworkLinkFault { cut_out: true, ..no_fault },
+        NetworkLinkFault { cut_in: true, ..no_fault },
+        NetworkLinkFault { cut_in: true, cut_out: true, ..no_fault },
     ]
 }
 
@@ -106,7 +117,7 @@ fn cuts() -> [LinkFault; 3] {
 async fn request_over_cut_link_times_out_or_fails_on_heal() {
     let server = spawn_echo_server().await;
     let (pool, faults) = open_pool(server.address, &[]);
-    let call = async |timeout| pool.raft(member(2), RaftLane::Append, vec![1], timeout).await;
+    let call = async |timeout| pool.raft(member(2), RaftConnectionKind::Append, vec![1], timeout).await;
     assert_eq!(call(TEST_TIMEOUT).await.unwrap(), [1]);
     // Wait for all eagerly opened connections, including this one.
     let all_connected = async {
@@ -138,7 +149,7 @@ async fn calls_over_cut_link_time_out() {
     for cut in cuts() {
         for address in [closed_port, server.address] {
             let (pool, _) = open_pool(address, &[cut]);
-            let response = pool.raft(member(2), RaftLane::Vote, vec![1], SHORT_TIMEOUT).await;
+            let response = pool.raft(member(2), RaftConnectionKind::Vote, vec![1], SHORT_TIMEOUT).await;
             assert!(matches!(response, Err(RpcError::Timeout(_))), "{cut}: {response:?}");
         }
     }
@@ -150,17 +161,18 @@ async fn calls_over_cut_link_time_out() {
 async fn probe_over_cut_link_times_out() {
     let closed_port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let server = spawn_echo_server().await;
-    for (address, expected) in [(closed_port, ProbeOutcome::Refused), (server.address, ProbeOutcome::Connected)] {
+    for (address, expected) in [(closed_port, PortProbeOutcome::Refused), (server.address, PortProbeOutcome::Connected)]
+    {
         let (pool, faults) = open_pool(address, &[]);
         assert_eq!(pool.probe(PEER, TEST_TIMEOUT).await, expected);
         for cut in cuts() {
             faults.replace(&[cut]).unwrap();
-            assert_eq!(pool.probe(PEER, Duration::from_millis(10)).await, ProbeOutcome::NoAnswer, "{cut}");
+            assert_eq!(pool.probe(PEER, Duration::from_millis(10)).await, PortProbeOutcome::NoAnswer, "{cut}");
         }
-        faults.replace(&[LinkFault { delay_ms: 50, ..LinkFault::none(PEER) }]).unwrap();
+        faults.replace(&[NetworkLinkFault { delay_ms: 50, ..NetworkLinkFault::none(PEER) }]).unwrap();
         assert_eq!(
             pool.probe(PEER, Duration::from_millis(10)).await,
-            ProbeOutcome::NoAnswer,
+            PortProbeOutcome::NoAnswer,
             "delay exceeds the probe timeout"
         );
         assert_eq!(pool.probe(PEER, TEST_TIMEOUT).await, expected);
@@ -172,10 +184,10 @@ async fn probe_over_cut_link_times_out() {
 async fn delayed_requests_do_not_block_each_other() {
     let server = spawn_echo_server().await;
     let (pool, faults) = open_pool(server.address, &[]);
-    pool.raft(member(2), RaftLane::Append, vec![0], TEST_TIMEOUT).await.unwrap();
-    faults.replace(&[LinkFault { delay_ms: 200, jitter_ms: 50, ..LinkFault::none(PEER) }]).unwrap();
+    pool.raft(member(2), RaftConnectionKind::Append, vec![0], TEST_TIMEOUT).await.unwrap();
+    faults.replace(&[NetworkLinkFault { delay_ms: 200, jitter_ms: 50, ..NetworkLinkFault::none(PEER) }]).unwrap();
     let start = time::now();
-    let calls = (0..30).map(|i| pool.raft(member(2), RaftLane::Append, vec![i], TEST_TIMEOUT));
+    let calls = (0..30).map(|i| pool.raft(member(2), RaftConnectionKind::Append, vec![i], TEST_TIMEOUT));
     let responses = futures::future::join_all(calls).await;
     let elapsed = time::now().since(start);
     for (i, response) in responses.into_iter().enumerate() {
@@ -189,13 +201,13 @@ async fn delayed_requests_do_not_block_each_other() {
 #[tokio::test]
 async fn requests_over_lossy_link_are_retransmitted() {
     let server = spawn_echo_server().await;
-    let (pool, _) = open_pool(server.address, &[LinkFault { loss: 0.3, ..LinkFault::none(PEER) }]);
-    let calls = (0..50).map(|i| pool.raft(member(2), RaftLane::Append, vec![i], TEST_TIMEOUT));
+    let (pool, _) = open_pool(server.address, &[NetworkLinkFault { loss: 0.3, ..NetworkLinkFault::none(PEER) }]);
+    let calls = (0..50).map(|i| pool.raft(member(2), RaftConnectionKind::Append, vec![i], TEST_TIMEOUT));
     for (i, response) in futures::future::join_all(calls).await.into_iter().enumerate() {
         assert_eq!(response.unwrap(), [i as u8]);
     }
     let faults = NetworkFaults::new([PEER], 7);
-    faults.replace(&[LinkFault { loss: 0.3, ..LinkFault::none(PEER) }]).unwrap();
+    faults.replace(&[NetworkLinkFault { loss: 0.3, ..NetworkLinkFault::none(PEER) }]).unwrap();
     let mut injector = FaultInjector::new(faults, PEER);
     let passed = (0..1_000).filter(|_| injector.submit_once(vec![1]).is_some()).count();
     assert!((600..800).contains(&passed) && injector.delayed.is_empty(), "{passed}");
@@ -205,11 +217,11 @@ async fn requests_over_lossy_link_are_retransmitted() {
 #[tokio::test]
 async fn request_times_out_under_total_loss() {
     let server = spawn_echo_server().await;
-    let (pool, faults) = open_pool(server.address, &[LinkFault { loss: 1.0, ..LinkFault::none(PEER) }]);
-    let response = pool.raft(member(2), RaftLane::Append, vec![1], SHORT_TIMEOUT).await;
+    let (pool, faults) = open_pool(server.address, &[NetworkLinkFault { loss: 1.0, ..NetworkLinkFault::none(PEER) }]);
+    let response = pool.raft(member(2), RaftConnectionKind::Append, vec![1], SHORT_TIMEOUT).await;
     assert!(matches!(response, Err(RpcError::Timeout(_))), "{response:?}");
     faults.replace(&[]).unwrap();
-    assert_eq!(pool.raft(member(2), RaftLane::Append, vec![1], TEST_TIMEOUT).await.unwrap(), [1]);
+    assert_eq!(pool.raft(member(2), RaftConnectionKind::Append, vec![1], TEST_TIMEOUT).await.unwrap(), [1]);
 }
 
 /// Frames stay in order despite jitter, even when the delay is removed. Frames in flight when the link is cut are lost.
@@ -218,7 +230,7 @@ async fn delayed_frames_stay_ordered_and_are_dropped_on_cut() {
     let faults = NetworkFaults::new([PEER], 7);
     let mut injector = FaultInjector::new(faults.clone(), PEER);
     assert_eq!(injector.submit(vec![0]), Some(vec![0]));
-    faults.replace(&[LinkFault { delay_ms: 10, jitter_ms: 10, ..LinkFault::none(PEER) }]).unwrap();
+    faults.replace(&[NetworkLinkFault { delay_ms: 10, jitter_ms: 10, ..NetworkLinkFault::none(PEER) }]).unwrap();
     for i in 1..50 {
         assert_eq!(injector.submit(vec![i]), None);
     }
@@ -229,9 +241,9 @@ async fn delayed_frames_stay_ordered_and_are_dropped_on_cut() {
     }
     assert_eq!(injector.submit(vec![51]), Some(vec![51]));
 
-    faults.replace(&[LinkFault { delay_ms: 5, ..LinkFault::none(PEER) }]).unwrap();
+    faults.replace(&[NetworkLinkFault { delay_ms: 5, ..NetworkLinkFault::none(PEER) }]).unwrap();
     assert_eq!(injector.submit(vec![52]), None);
-    faults.replace(&[LinkFault { cut_out: true, ..LinkFault::none(PEER) }]).unwrap();
+    faults.replace(&[NetworkLinkFault { cut_out: true, ..NetworkLinkFault::none(PEER) }]).unwrap();
     assert!(tokio::time::timeout(Duration::from_millis(50), injector.next_delayed()).await.is_err());
 }
 
@@ -239,7 +251,7 @@ async fn delayed_frames_stay_ordered_and_are_dropped_on_cut() {
 #[tokio::test]
 async fn delayed_frames_are_bounded() {
     let faults = NetworkFaults::new([PEER], 7);
-    faults.replace(&[LinkFault { delay_ms: 10_000, ..LinkFault::none(PEER) }]).unwrap();
+    faults.replace(&[NetworkLinkFault { delay_ms: 10_000, ..NetworkLinkFault::none(PEER) }]).unwrap();
     let mut injector = FaultInjector::new(faults, PEER);
     for _ in 0..2 * MAX_DELAYED_FRAMES {
         assert_eq!(injector.submit(vec![1]), None);

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::config::secrets::{CertificateAuthority, Validity};
-use image_cloud_base::id::{Incarnation, Load, LogPosition, Term};
+use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity};
+use image_cloud_base::id::{Incarnation, LogPosition, NodeLoad, Term};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::frame::RaftLane;
-use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::frame::RaftConnectionKind;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::status::NodeState;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
@@ -20,24 +20,24 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::transport::dial::{Connection, DialError, DialTarget, dial};
-use crate::transport::log_position::EmptyLog;
+use crate::transport::dial::{DialError, DialTarget, OutboundPeerConnection, dial};
+use crate::transport::log_position::EmptyLogStub;
 use crate::transport::tls::test_util::{new_ca, node_tls, node_tls_with_validity, now_secs};
-use crate::transport::tls::{HandshakeError, TlsFault};
+use crate::transport::tls::{PeerTlsFailure, TlsHandshakeError};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A handler that forwards inbound events to the test.
-struct EventRecorder(mpsc::UnboundedSender<String>);
+struct PeerEventRecorder(mpsc::UnboundedSender<String>);
 
-impl EventRecorder {
+impl PeerEventRecorder {
     fn record(&self, event: String) {
         // The test may already have finished.
         let _ = self.0.send(event);
     }
 }
 
-impl PeerMessageHandler for EventRecorder {
+impl PeerMessageHandler for PeerEventRecorder {
     fn heartbeat(&self, heartbeat: Heartbeat) {
         self.record(format!("heartbeat {}", heartbeat.sequence));
     }
@@ -67,7 +67,7 @@ impl PeerMessageHandler for EventRecorder {
     }
 }
 
-struct TestServer {
+struct TestPeerListener {
     address: SocketAddr,
     faults: NetworkFaults,
     membership: watch::Sender<Membership>,
@@ -86,27 +86,27 @@ fn addresses(node: u16) -> MemberAddresses {
     MemberAddresses::new(address(8000 + node), address(9000 + node))
 }
 
-fn introduction() -> NodeInfo {
-    NodeInfo { member: member(1), place: addresses(1), last_log: LogPosition::default() }
+fn introduction() -> HandshakeNodeStatus {
+    HandshakeNodeStatus { member: member(1), place: addresses(1), last_log: LogPosition::default() }
 }
 
-async fn start_server(max_connections: usize) -> TestServer {
+async fn start_server(max_connections: usize) -> TestPeerListener {
     start_server_with_timeout(TEST_TIMEOUT, max_connections).await
 }
 
 /// Starts a listener for node 1 with the given handshake timeout.
-async fn start_server_with_timeout(handshake_timeout: Duration, max_connections: usize) -> TestServer {
+async fn start_server_with_timeout(handshake_timeout: Duration, max_connections: usize) -> TestPeerListener {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     let ca = new_ca();
     let (membership, memberships) = watch::channel(Membership::default());
-    let config = ListenerConfig {
+    let config = PeerListenerConfig {
         me: member(1),
         place: addresses(1),
         nodes: vec![NodeId(1), NodeId(2), NodeId(3)],
         membership: memberships,
         own_status: watch::Sender::default().subscribe(),
-        logs: Arc::new(EmptyLog),
+        logs: Arc::new(EmptyLogStub),
         connections: max_connections,
         greeting_timeout: handshake_timeout,
         tls: node_tls(&ca, 1),
@@ -114,11 +114,11 @@ async fn start_server_with_timeout(handshake_timeout: Duration, max_connections:
     let (sender, events) = mpsc::unbounded_channel();
     let mut task = tokio::task::JoinSet::new();
     let faults = NetworkFaults::new([NodeId(2), NodeId(3)], 1);
-    task.spawn(serve(socket, config, NetworkGate::default(), faults.clone(), Arc::new(EventRecorder(sender))));
-    TestServer { address, faults, membership, ca, events, _task: task }
+    task.spawn(serve(socket, config, FailureGate::default(), faults.clone(), Arc::new(PeerEventRecorder(sender))));
+    TestPeerListener { address, faults, membership, ca, events, _task: task }
 }
 
-impl TestServer {
+impl TestPeerListener {
     async fn next_event(&mut self) -> String {
         tokio::time::timeout(TEST_TIMEOUT, self.events.recv()).await.expect("an event should arrive").unwrap()
     }
@@ -128,9 +128,9 @@ impl TestServer {
     }
 }
 
-impl TestServer {
+impl TestPeerListener {
     /// Opens a TLS connection as node 2 and sends `bytes`.
-    async fn connect_tls(&self, bytes: &[u8]) -> PeerStream {
+    async fn connect_tls(&self, bytes: &[u8]) -> PeerTlsStream {
         let stream = TcpStream::connect(self.address).await.unwrap();
         let mut stream = node_tls(&self.ca, 2).connect(NodeId(1), stream).await.unwrap();
         stream.write_all(bytes).await.unwrap();
@@ -138,10 +138,10 @@ impl TestServer {
         stream
     }
 
-    async fn connect_with_handshake(&self, purpose: ConnectionKind) -> PeerStream {
+    async fn connect_with_handshake(&self, purpose: PeerTrafficClass) -> PeerTlsStream {
         let mut stream = self.connect_tls(&encode_hello(1, purpose)).await;
         let mut expected = frame::preamble(ClusterVersion::OLDEST).to_vec();
-        expected.extend(encode_frame(&HelloResponse::Accepted(introduction())).unwrap());
+        expected.extend(encode_frame(&PeerHandshakeResponse::Accepted(introduction())).unwrap());
         let mut actual = vec![0; expected.len()];
         stream.read_exact(&mut actual).await.unwrap();
         assert_eq!(actual, expected);
@@ -149,8 +149,8 @@ impl TestServer {
     }
 
     /// Dials node `to` with the given credentials, claiming to be node `from`.
-    async fn dial(&self, tls: &NodeTls, from: u16, to: u16) -> Result<Connection, DialError> {
-        self.dial_as(tls, member(from), to, None, ConnectionKind::Control).await
+    async fn dial(&self, tls: &NodeTlsConfig, from: u16, to: u16) -> Result<OutboundPeerConnection, DialError> {
+        self.dial_as(tls, member(from), to, None, PeerTrafficClass::Control).await
     }
 
     fn target(&self) -> DialTarget {
@@ -159,15 +159,15 @@ impl TestServer {
 
     async fn dial_as(
         &self,
-        tls: &NodeTls,
+        tls: &NodeTlsConfig,
         from: MemberId,
         to: u16,
         incarnation: Option<Incarnation>,
-        purpose: ConnectionKind,
-    ) -> Result<Connection, DialError> {
+        purpose: PeerTrafficClass,
+    ) -> Result<OutboundPeerConnection, DialError> {
         let target =
             DialTarget { node: NodeId(to), incarnation, address: self.address.into(), level: ClusterVersion::OLDEST };
-        dial(tls, from, target, purpose, TEST_TIMEOUT, EmptyLog.end()).await
+        dial(tls, from, target, purpose, TEST_TIMEOUT, EmptyLogStub.end()).await
     }
 }
 
@@ -199,14 +199,14 @@ async fn connect_raw(address: SocketAddr, bytes: &[u8]) -> TcpStream {
     stream
 }
 
-async fn send(stream: &mut PeerStream, message: &NodeFrame) {
+async fn send(stream: &mut PeerTlsStream, message: &PeerWireFrame) {
     stream.write_all(&encode_frame(message).unwrap()).await.unwrap();
     stream.flush().await.unwrap();
 }
 
-fn encode_hello(to: u16, purpose: ConnectionKind) -> Vec<u8> {
+fn encode_hello(to: u16, purpose: PeerTrafficClass) -> Vec<u8> {
     let mut bytes = frame::preamble(ClusterVersion::OLDEST).to_vec();
-    let hello = Hello {
+    let hello = PeerHandshakeRequest {
         member: member(2),
         to: NodeId(to),
         incarnation: None,
@@ -218,13 +218,13 @@ fn encode_hello(to: u16, purpose: ConnectionKind) -> Vec<u8> {
     bytes
 }
 
-fn heartbeat(node: u16, sequence: u64) -> NodeFrame {
-    NodeFrame::Heartbeat(Heartbeat {
+fn heartbeat(node: u16, sequence: u64) -> PeerWireFrame {
+    PeerWireFrame::Heartbeat(Heartbeat {
         member: member(node),
         sequence,
         state: NodeState::Active,
-        load: Load::default(),
-        pressure: Load::default(),
+        load: NodeLoad::default(),
+        pressure: NodeLoad::default(),
         workers: 1,
         jobs_accepted: 0,
         unix_ms: 0,
@@ -280,7 +280,7 @@ async fn oversized_length_prefix_is_rejected() {
     handshake.extend(1000u32.to_be_bytes());
     assert_eq!(read_until_closed(server.connect_tls(&handshake).await).await, b"");
     // After the handshake the limit is 1 MiB. The announced payload is never sent.
-    let mut stream = server.connect_with_handshake(ConnectionKind::Control).await;
+    let mut stream = server.connect_with_handshake(PeerTrafficClass::Control).await;
     stream.write_all(&u32::MAX.to_be_bytes()).await.unwrap();
     stream.flush().await.unwrap();
     assert_eq!(read_until_closed(stream).await, b"");
@@ -289,17 +289,17 @@ async fn oversized_length_prefix_is_rejected() {
 #[tokio::test]
 async fn malformed_or_unexpected_frames_close_connection() {
     let server = start_server(8).await;
-    let mut malformed = server.connect_with_handshake(ConnectionKind::Control).await;
+    let mut malformed = server.connect_with_handshake(PeerTrafficClass::Control).await;
     malformed.write_all(&[0, 0, 0, 2, 250, 250]).await.unwrap();
     malformed.flush().await.unwrap();
     assert_eq!(read_until_closed(malformed).await, b"");
 
     for (purpose, message) in [
-        (ConnectionKind::Control, heartbeat(2, 1)),
-        (ConnectionKind::Raft(RaftLane::Vote), heartbeat(2, 1)),
-        (ConnectionKind::Heartbeat, NodeFrame::Raft { id: 1, request: OpaqueBytes(vec![1]) }),
+        (PeerTrafficClass::Control, heartbeat(2, 1)),
+        (PeerTrafficClass::Raft(RaftConnectionKind::Vote), heartbeat(2, 1)),
+        (PeerTrafficClass::Heartbeat, PeerWireFrame::Raft { id: 1, request: OpaqueBytes(vec![1]) }),
         // A heartbeat that impersonates another node.
-        (ConnectionKind::Heartbeat, heartbeat(3, 1)),
+        (PeerTrafficClass::Heartbeat, heartbeat(3, 1)),
     ] {
         let mut stream = server.connect_with_handshake(purpose).await;
         send(&mut stream, &message).await;
@@ -322,7 +322,7 @@ async fn rejected_peer_receives_reason() {
 }
 
 /// A removed node is notified of its removal and its open connection is closed. Connections addressed to another
-/// incarnation are rejected. Raft and `ConnectionKind::Admission` connections are accepted from any node of the cluster that
+/// incarnation are rejected. Raft and `PeerTrafficClass::Admission` connections are accepted from any node of the cluster that
 /// has not been removed.
 #[tokio::test]
 async fn only_members_are_admitted_once_membership_exists() {
@@ -335,21 +335,21 @@ async fn only_members_are_admitted_once_membership_exists() {
             other => Ok(other.unwrap()),
         }
     };
-    let existing = call(member(3), None, ConnectionKind::Control).await.unwrap();
+    let existing = call(member(3), None, PeerTrafficClass::Control).await.unwrap();
     let addresses = [(member(1), addresses(1)), (member(2), addresses(2))].into();
     let removed = [member(3)].into();
     server.membership.send_replace(Membership { places: addresses, removed, log_length: 5, ..Membership::default() });
-    let Connection { mut reader, .. } = existing;
+    let OutboundPeerConnection { mut reader, .. } = existing;
     assert!(
-        !matches!(reader.message::<NodeFrame>(MAX_MESSAGE_BYTES).await, Ok(Some(_))),
+        !matches!(reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES).await, Ok(Some(_))),
         "connection should be closed"
     );
 
     for purpose in [
-        ConnectionKind::Control,
-        ConnectionKind::Heartbeat,
-        ConnectionKind::Raft(RaftLane::Vote),
-        ConnectionKind::Admission,
+        PeerTrafficClass::Control,
+        PeerTrafficClass::Heartbeat,
+        PeerTrafficClass::Raft(RaftConnectionKind::Vote),
+        PeerTrafficClass::Admission,
     ] {
         let rejection = call(member(3), None, purpose).await.err();
         assert_eq!(rejection, Some(HandshakeRejection::Removed { caller: member(3) }), "{purpose}");
@@ -362,23 +362,23 @@ async fn only_members_are_admitted_once_membership_exists() {
         );
     }
     for non_member in [member_with(2, 9), member_with(4, 7), member_with(1, 9)] {
-        for purpose in [ConnectionKind::Control, ConnectionKind::Heartbeat] {
+        for purpose in [PeerTrafficClass::Control, PeerTrafficClass::Heartbeat] {
             let rejection = call(non_member, None, purpose).await.err();
             assert_eq!(rejection, Some(HandshakeRejection::NotAMember { caller: non_member }), "{purpose}");
         }
-        for purpose in [ConnectionKind::Raft(RaftLane::Append), ConnectionKind::Admission] {
+        for purpose in [PeerTrafficClass::Raft(RaftConnectionKind::Append), PeerTrafficClass::Admission] {
             assert!(call(non_member, None, purpose).await.is_ok(), "{non_member} {purpose}");
         }
     }
-    assert_eq!(call(member(2), None, ConnectionKind::Admission).await.unwrap().introduction, introduction());
+    assert_eq!(call(member(2), None, PeerTrafficClass::Admission).await.unwrap().introduction, introduction());
 }
 
 /// Dials and returns the TLS fault, regardless of which side rejected the other's certificate.
-async fn dial_fault(server: &TestServer, tls: &NodeTls, to: u16) -> TlsFault {
+async fn dial_fault(server: &TestPeerListener, tls: &NodeTlsConfig, to: u16) -> PeerTlsFailure {
     match server.dial(tls, 2, to).await {
         Err(error @ DialError::Wire { .. }) => {
             assert!(error.is_misconfiguration(), "{error}");
-            let DialError::Wire { error: WireError::Tls(fault), .. } = error else { panic!("{error}") };
+            let DialError::Wire { error: PeerProtocolError::Tls(fault), .. } = error else { panic!("{error}") };
             fault
         }
         other => panic!("{other:?}"),
@@ -389,12 +389,12 @@ async fn dial_fault(server: &TestServer, tls: &NodeTls, to: u16) -> TlsFault {
 #[tokio::test]
 async fn dialer_detects_wrong_node_and_wrong_cluster() {
     let server = start_server(8).await;
-    assert_eq!(dial_fault(&server, &node_tls(&server.ca, 2), 3).await, TlsFault::OtherNode(NodeId(1)));
+    assert_eq!(dial_fault(&server, &node_tls(&server.ca, 2), 3).await, PeerTlsFailure::OtherNode(NodeId(1)));
     let other_ca = new_ca();
     let (peer_cluster, local_cluster) = (server.ca.cluster().to_owned(), other_ca.cluster().to_owned());
     assert_eq!(
         dial_fault(&server, &node_tls(&other_ca, 2), 1).await,
-        TlsFault::OtherCluster { theirs: peer_cluster, ours: local_cluster }
+        PeerTlsFailure::OtherCluster { theirs: peer_cluster, ours: local_cluster }
     );
 }
 
@@ -402,10 +402,11 @@ async fn dialer_detects_wrong_node_and_wrong_cluster() {
 async fn expired_and_not_yet_valid_certificates_are_rejected() {
     let server = start_server(8).await;
     let now = now_secs();
-    let expired = node_tls_with_validity(&server.ca, 2, Validity { from_s: now - 200, until_s: now - 100 });
-    assert_eq!(dial_fault(&server, &expired, 1).await, TlsFault::RefusesUs("CertificateExpired".to_owned()));
-    let not_yet_valid = node_tls_with_validity(&server.ca, 2, Validity { from_s: now + 1000, until_s: now + 2000 });
-    assert!(matches!(dial_fault(&server, &not_yet_valid, 1).await, TlsFault::RefusesUs(_)));
+    let expired = node_tls_with_validity(&server.ca, 2, CertificateValidity { from_s: now - 200, until_s: now - 100 });
+    assert_eq!(dial_fault(&server, &expired, 1).await, PeerTlsFailure::RefusesUs("CertificateExpired".to_owned()));
+    let not_yet_valid =
+        node_tls_with_validity(&server.ca, 2, CertificateValidity { from_s: now + 1000, until_s: now + 2000 });
+    assert!(matches!(dial_fault(&server, &not_yet_valid, 1).await, PeerTlsFailure::RefusesUs(_)));
 }
 
 /// Uses a client that skips verification, because a real dialer would abort before triggering some of these errors.
@@ -413,7 +414,7 @@ async fn expired_and_not_yet_valid_certificates_are_rejected() {
 async fn listener_reports_specific_certificate_errors() {
     let (ca, other_ca) = (new_ca(), new_ca());
     let now = now_secs();
-    let expired = Validity { from_s: now - 200, until_s: now - 100 };
+    let expired = CertificateValidity { from_s: now - 200, until_s: now - 100 };
     let self_signed = rcgen::generate_simple_self_signed(["node.example".to_owned()]).unwrap();
     let self_signed = (self_signed.cert.pem(), self_signed.signing_key.serialize_pem());
     let issue = |ca: &CertificateAuthority, validity| {
@@ -422,20 +423,20 @@ async fn listener_reports_specific_certificate_errors() {
     };
     let (peer_cluster, local_cluster) = (other_ca.cluster().to_owned(), ca.cluster().to_owned());
     for (client_cert, expected) in [
-        (Some(self_signed), TlsFault::Stranger),
+        (Some(self_signed), PeerTlsFailure::Stranger),
         (
-            Some(issue(&other_ca, Validity::for_node(now))),
-            TlsFault::OtherCluster { theirs: peer_cluster, ours: local_cluster },
+            Some(issue(&other_ca, CertificateValidity::for_node(now))),
+            PeerTlsFailure::OtherCluster { theirs: peer_cluster, ours: local_cluster },
         ),
-        (Some(issue(&ca, expired)), TlsFault::Expired),
-        (None, TlsFault::NoCertificate),
+        (Some(issue(&ca, expired)), PeerTlsFailure::Expired),
+        (None, PeerTlsFailure::NoCertificate),
     ] {
         assert_eq!(accept_fault(&node_tls(&ca, 1), client_cert).await, expected);
     }
 }
 
 /// Connects a client that skips server verification and returns the fault that the listener reports.
-async fn accept_fault(tls: &NodeTls, client_cert: Option<(String, String)>) -> TlsFault {
+async fn accept_fault(tls: &NodeTlsConfig, client_cert: Option<(String, String)>) -> PeerTlsFailure {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     let client = tokio::spawn(async move {
@@ -449,7 +450,7 @@ async fn accept_fault(tls: &NodeTls, client_cert: Option<(String, String)>) -> T
     });
     let (stream, _) = socket.accept().await.unwrap();
     let rejected = tls.accept(stream).await.err().expect("handshake should be rejected");
-    let HandshakeError::Fault(fault) = rejected.why else { panic!("{}", rejected.why) };
+    let TlsHandshakeError::Fault(fault) = rejected.why else { panic!("{}", rejected.why) };
     client.abort();
     fault
 }
@@ -457,9 +458,9 @@ async fn accept_fault(tls: &NodeTls, client_cert: Option<(String, String)>) -> T
 /// Builds a client configuration that accepts any server certificate.
 fn insecure_client_config(client_cert: Option<(String, String)>) -> rustls::ClientConfig {
     #[derive(Debug)]
-    struct NoVerifier;
+    struct AcceptAnyCertVerifier;
 
-    impl ServerCertVerifier for NoVerifier {
+    impl ServerCertVerifier for AcceptAnyCertVerifier {
         fn verify_server_cert(
             &self,
             _: &CertificateDer<'_>,
@@ -496,7 +497,7 @@ fn insecure_client_config(client_cert: Option<(String, String)>) -> rustls::Clie
 
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerifier));
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertVerifier));
     match client_cert {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
@@ -509,7 +510,7 @@ fn insecure_client_config(client_cert: Option<(String, String)>) -> rustls::Clie
 
 /// How the proxy tampers with the client's data.
 #[derive(Clone, Copy, Debug)]
-enum Tampering {
+enum ProxyTamperMode {
     Passthrough,
     FlipBit,
     Replay,
@@ -517,7 +518,10 @@ enum Tampering {
 
 /// Connects as node 2 through a man-in-the-middle proxy. The proxy passes the handshake through unchanged and tampers
 /// with one chunk after the returned sender fires.
-async fn connect_via_proxy(server: &TestServer, tampering: Tampering) -> (Connection, oneshot::Sender<()>) {
+async fn connect_via_proxy(
+    server: &TestPeerListener,
+    tampering: ProxyTamperMode,
+) -> (OutboundPeerConnection, oneshot::Sender<()>) {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, upstream) = (socket.local_addr().unwrap(), server.address);
     let (trigger, mut trigger_rx) = oneshot::channel();
@@ -532,10 +536,10 @@ async fn connect_via_proxy(server: &TestServer, tampering: Tampering) -> (Connec
         while let Ok(n @ 1..) = from_client.read(&mut chunk).await {
             let should_tamper = !has_tampered && trigger_rx.try_recv().is_ok();
             has_tampered |= should_tamper;
-            if should_tamper && matches!(tampering, Tampering::FlipBit) {
+            if should_tamper && matches!(tampering, ProxyTamperMode::FlipBit) {
                 chunk[n - 1] ^= 1;
             }
-            let copies = if should_tamper && matches!(tampering, Tampering::Replay) { 2 } else { 1 };
+            let copies = if should_tamper && matches!(tampering, ProxyTamperMode::Replay) { 2 } else { 1 };
             for _ in 0..copies {
                 if to_node.write_all(&chunk[..n]).await.is_err() {
                     return;
@@ -548,9 +552,9 @@ async fn connect_via_proxy(server: &TestServer, tampering: Tampering) -> (Connec
         &tls,
         member(2),
         DialTarget { node: NodeId(1), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST },
-        ConnectionKind::Heartbeat,
+        PeerTrafficClass::Heartbeat,
         TEST_TIMEOUT,
-        EmptyLog.end(),
+        EmptyLogStub.end(),
     )
     .await
     .unwrap();
@@ -561,9 +565,11 @@ async fn connect_via_proxy(server: &TestServer, tampering: Tampering) -> (Connec
 /// at most once.
 #[tokio::test]
 async fn tampered_or_replayed_data_closes_connection() {
-    for (tampering, expected) in
-        [(Tampering::Passthrough, "heartbeat 2"), (Tampering::FlipBit, "closed 2"), (Tampering::Replay, "closed 2")]
-    {
+    for (tampering, expected) in [
+        (ProxyTamperMode::Passthrough, "heartbeat 2"),
+        (ProxyTamperMode::FlipBit, "closed 2"),
+        (ProxyTamperMode::Replay, "closed 2"),
+    ] {
         let mut server = start_server(8).await;
         let (mut connection, trigger) = connect_via_proxy(&server, tampering).await;
         let mut send_heartbeat = async |sequence| {
@@ -575,7 +581,7 @@ async fn tampered_or_replayed_data_closes_connection() {
         trigger.send(()).unwrap();
         send_heartbeat(2).await;
         let mut event = server.next_event().await;
-        if matches!(tampering, Tampering::Replay) && event == "heartbeat 2" {
+        if matches!(tampering, ProxyTamperMode::Replay) && event == "heartbeat 2" {
             // The original may have been delivered before the replay arrived.
             event = server.next_event().await;
         }
@@ -603,10 +609,10 @@ async fn resumed_session_keeps_peer_identity() {
 #[tokio::test]
 async fn replaced_heartbeat_connection_close_is_not_reported() {
     let mut server = start_server(8).await;
-    let mut older = server.connect_with_handshake(ConnectionKind::Heartbeat).await;
+    let mut older = server.connect_with_handshake(PeerTrafficClass::Heartbeat).await;
     send(&mut older, &heartbeat(2, 1)).await;
     assert_eq!(server.next_event().await, "heartbeat 1");
-    let mut newer = server.connect_with_handshake(ConnectionKind::Heartbeat).await;
+    let mut newer = server.connect_with_handshake(PeerTrafficClass::Heartbeat).await;
     send(&mut newer, &heartbeat(2, 2)).await;
     assert_eq!(server.next_event().await, "heartbeat 2");
 
@@ -620,9 +626,9 @@ async fn replaced_heartbeat_connection_close_is_not_reported() {
 #[tokio::test]
 async fn connection_limit_blocks_until_permit_is_released() {
     let server = start_server(2).await;
-    let first = server.connect_with_handshake(ConnectionKind::Control).await;
-    let _second = server.connect_with_handshake(ConnectionKind::Heartbeat).await;
-    let third = server.connect_with_handshake(ConnectionKind::Raft(RaftLane::Vote));
+    let first = server.connect_with_handshake(PeerTrafficClass::Control).await;
+    let _second = server.connect_with_handshake(PeerTrafficClass::Heartbeat).await;
+    let third = server.connect_with_handshake(PeerTrafficClass::Raft(RaftConnectionKind::Vote));
     tokio::pin!(third);
     let result = tokio::time::timeout(Duration::from_millis(100), &mut third).await;
     assert!(result.is_err(), "third connection should wait for a permit");
@@ -636,14 +642,14 @@ async fn new_connection_evicts_old_one_from_same_peer() {
     let server = start_server(3).await;
     let mut idle = Vec::new();
     for _ in 0..20 {
-        idle.push(server.connect_with_handshake(ConnectionKind::Control).await);
+        idle.push(server.connect_with_handshake(PeerTrafficClass::Control).await);
     }
     let latest = idle.pop().unwrap();
     for older in idle {
         assert_eq!(read_until_closed(older).await, b"");
     }
-    let mut other = server.connect_with_handshake(ConnectionKind::Raft(RaftLane::Append)).await;
-    send(&mut other, &NodeFrame::Raft { id: 1, request: OpaqueBytes(vec![1]) }).await;
+    let mut other = server.connect_with_handshake(PeerTrafficClass::Raft(RaftConnectionKind::Append)).await;
+    send(&mut other, &PeerWireFrame::Raft { id: 1, request: OpaqueBytes(vec![1]) }).await;
     let mut byte = [0];
     tokio::time::timeout(TEST_TIMEOUT, other.read_exact(&mut byte))
         .await
@@ -655,10 +661,10 @@ async fn new_connection_evicts_old_one_from_same_peer() {
 #[tokio::test]
 async fn pipelined_requests_all_get_responses() {
     let server = start_server(8).await;
-    let stream = server.connect_with_handshake(ConnectionKind::Raft(RaftLane::Append)).await;
+    let stream = server.connect_with_handshake(PeerTrafficClass::Raft(RaftConnectionKind::Append)).await;
     let (reader, mut writer) = tokio::io::split(stream);
     for id in 0..100 {
-        let request = NodeFrame::Raft { id, request: OpaqueBytes(vec![id as u8; 1000]) };
+        let request = PeerWireFrame::Raft { id, request: OpaqueBytes(vec![id as u8; 1000]) };
         writer.write_all(&encode_frame(&request).unwrap()).await.unwrap();
     }
     writer.flush().await.unwrap();
@@ -666,7 +672,7 @@ async fn pipelined_requests_all_get_responses() {
     let mut seen = Vec::new();
     while seen.len() < 100 {
         match reader.message(MAX_MESSAGE_BYTES).await.unwrap() {
-            Some(NodeFrame::RaftResponse { id, response }) => {
+            Some(PeerWireFrame::RaftResponse { id, response }) => {
                 assert_eq!(response.0, vec![id as u8; 1000]);
                 seen.push(id);
             }
@@ -677,15 +683,15 @@ async fn pipelined_requests_all_get_responses() {
     assert_eq!(seen, (0..100).collect::<Vec<u64>>());
 }
 
-fn cut(cut_in: bool, cut_out: bool) -> [LinkFault; 1] {
-    [LinkFault { cut_in, cut_out, ..LinkFault::none(NodeId(2)) }]
+fn cut(cut_in: bool, cut_out: bool) -> [NetworkLinkFault; 1] {
+    [NetworkLinkFault { cut_in, cut_out, ..NetworkLinkFault::none(NodeId(2)) }]
 }
 
 /// With the inbound link cut, frames are read and dropped. The connection stays open and works again after healing.
 #[tokio::test]
 async fn cut_link_drops_frames_but_keeps_connection() {
     let mut server = start_server(8).await;
-    let mut heartbeats = server.connect_with_handshake(ConnectionKind::Heartbeat).await;
+    let mut heartbeats = server.connect_with_handshake(PeerTrafficClass::Heartbeat).await;
     send(&mut heartbeats, &heartbeat(2, 1)).await;
     assert_eq!(server.next_event().await, "heartbeat 1");
 
@@ -701,18 +707,19 @@ async fn cut_link_drops_frames_but_keeps_connection() {
 #[tokio::test]
 async fn cut_link_blocks_responses() {
     let server = start_server(8).await;
-    let request = |id| encode_frame(&NodeFrame::Raft { id, request: OpaqueBytes(vec![1]) }).unwrap();
+    let request = |id| encode_frame(&PeerWireFrame::Raft { id, request: OpaqueBytes(vec![1]) }).unwrap();
     for cut in [cut(false, true), cut(true, false)] {
         let (reader, mut writer) =
-            tokio::io::split(server.connect_with_handshake(ConnectionKind::Raft(RaftLane::Vote)).await);
+            tokio::io::split(server.connect_with_handshake(PeerTrafficClass::Raft(RaftConnectionKind::Vote)).await);
         let mut reader = FrameReader::new(reader);
         server.faults.replace(&cut).unwrap();
         writer.write_all(&request(1)).await.unwrap();
         writer.flush().await.unwrap();
-        let result = poll_briefly(async || reader.message::<NodeFrame>(MAX_MESSAGE_BYTES).await).await;
+        let result = poll_briefly(async || reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES).await).await;
         assert!(result.is_none(), "{result:?}");
         server.faults.replace(&[]).unwrap();
-        let result = tokio::time::timeout(TEST_TIMEOUT, reader.message::<NodeFrame>(MAX_MESSAGE_BYTES)).await.unwrap();
+        let result =
+            tokio::time::timeout(TEST_TIMEOUT, reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES)).await.unwrap();
         assert!(!matches!(result, Ok(Some(_))), "connection should close so that the peer stops waiting: {result:?}");
     }
 }
@@ -721,7 +728,7 @@ async fn cut_link_blocks_responses() {
 #[tokio::test]
 async fn cut_link_hides_connects_and_disconnects() {
     let mut server = start_server(8).await;
-    let heartbeats = server.connect_with_handshake(ConnectionKind::Heartbeat).await;
+    let heartbeats = server.connect_with_handshake(PeerTrafficClass::Heartbeat).await;
     for cut in [cut(true, false), cut(false, true)] {
         server.faults.replace(&cut).unwrap();
         let timeout = Duration::from_millis(300);
@@ -729,9 +736,9 @@ async fn cut_link_hides_connects_and_disconnects() {
             &node_tls(&server.ca, 2),
             member(2),
             server.target(),
-            ConnectionKind::Control,
+            PeerTrafficClass::Control,
             timeout,
-            EmptyLog.end(),
+            EmptyLogStub.end(),
         )
         .await;
         assert!(matches!(result, Err(DialError::Silent { .. })), "{result:?}");
@@ -741,7 +748,7 @@ async fn cut_link_hides_connects_and_disconnects() {
     drop(heartbeats);
     server.expect_no_event().await;
     server.faults.replace(&[]).unwrap();
-    drop(server.connect_with_handshake(ConnectionKind::Heartbeat).await);
+    drop(server.connect_with_handshake(PeerTrafficClass::Heartbeat).await);
     assert_eq!(server.next_event().await, "closed 2");
 }
 
@@ -750,7 +757,7 @@ async fn cut_link_hides_connects_and_disconnects() {
 async fn session_resumption_fails_after_certificate_expires() {
     let server = start_server(8).await;
     let until_s = now_secs() + 3;
-    let tls = node_tls_with_validity(&server.ca, 2, Validity { from_s: now_secs() - 60, until_s });
+    let tls = node_tls_with_validity(&server.ca, 2, CertificateValidity { from_s: now_secs() - 60, until_s });
     let mut was_accepted = false;
     let error = tokio::time::timeout(TEST_TIMEOUT, async {
         loop {

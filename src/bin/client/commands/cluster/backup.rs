@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use image_cloud_base::protocol::backup::BackupMetadata;
 use image_cloud_base::units::format::format_size;
-use image_cloud_client::sharing::output_file::Sink;
+use image_cloud_client::sharing::output_file::OutputDestination;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::image_job::ForceArgument;
-use crate::support::output::{Format, json_line, print_line};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::image_job::ForceOverwriteArgument;
+use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -21,15 +21,15 @@ use crate::support::target::TargetArguments;
      `cloud-node restore`. It does not include the cluster secrets, so also keep a copy of data/cluster or of the \
      files created by `cloud-node init`. Requires the admin token."
 )]
-pub struct Arguments {
+pub struct BackupArguments {
     /// Output file, or - for stdout
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     #[command(flatten)]
-    pub force: ForceArgument,
+    pub force: ForceOverwriteArgument,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 /// The summary of a finished backup.
@@ -41,11 +41,11 @@ struct BackupSummary {
     description: BackupMetadata,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let sink = Sink::check_binary(&arguments.file, arguments.force.into())?;
-    if sink == Sink::Stdout && arguments.output == Format::Json {
+pub async fn run(arguments: &BackupArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let sink = OutputDestination::check_binary(&arguments.file, arguments.force.into())?;
+    if sink == OutputDestination::Stdout && arguments.output == OutputFormat::Json {
         let message = "cannot use -o json when the backup is written to stdout; hint: specify a file, or omit -o json";
-        return Err(CommandError::new(Exit::Usage, message));
+        return Err(CommandError::new(CliExitCode::Usage, message));
     }
     let mut download = target.open(None)?.backup().await?;
     let mut output = sink.open_private()?;
@@ -60,7 +60,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let description = download.finish()?;
     let file = output.publish(&[], &sink)?.name();
     let summary = BackupSummary { file, bytes: progress.position(), description };
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&summary)?);
     }
     eprintln!("wrote {} ({}): {}", summary.file, format_size(summary.bytes), summary.description.amount.summary());

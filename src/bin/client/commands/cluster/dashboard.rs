@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_client::runner::SelectedCluster;
-use image_cloud_client::runner::control_socket::{self, ControlRequest};
-use image_cloud_client::web::dashboard::actions::{Buttons, KillFn};
-use image_cloud_client::web::dashboard::replay::{RecordedRun, RecordingError};
-use image_cloud_client::web::dashboard::{self, LivePageError};
+use image_cloud_client::runner::control_socket::{self, RunnerControlRequest};
+use image_cloud_client::web::dashboard::actions::{DashboardButtonSet, KillNodeFn};
+use image_cloud_client::web::dashboard::replay::{RecordedRun, RecordedRunError};
+use image_cloud_client::web::dashboard::{self, DashboardError};
 
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::output::print_line;
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -21,7 +21,7 @@ use crate::support::target::TargetArguments;
      The dashboard runs until Ctrl-C and is accessible only from this machine, through the printed URL. Nodes are \
      polled only while the page is open. Exits with code 6 if the recorded run is corrupt."
 )]
-pub struct Arguments {
+pub struct DashboardArguments {
     /// Directory of a recorded run to replay instead of showing a running cluster
     #[arg(value_name = "RUN")]
     pub run: Option<PathBuf>,
@@ -33,18 +33,22 @@ pub struct Arguments {
     pub port: u16,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &DashboardArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let page = match &arguments.run {
         Some(run) => dashboard::open_recorded(arguments.port, load_run(run)?),
         None => {
-            let buttons = if arguments.control { Buttons::All(kill_callback(target).await) } else { Buttons::None };
+            let buttons = if arguments.control {
+                DashboardButtonSet::All(kill_callback(target).await)
+            } else {
+                DashboardButtonSet::None
+            };
             dashboard::open(arguments.port, target.settings()?, None, buttons)
         }
     };
     let page = page.map_err(|error| match error {
-        LivePageError::Client(error) => error.into(),
-        LivePageError::Page(_) => {
-            CommandError::new(Exit::Failure, format!("{error}; hint: choose another port with --port"))
+        DashboardError::Client(error) => error.into(),
+        DashboardError::Page(_) => {
+            CommandError::new(CliExitCode::Failure, format!("{error}; hint: choose another port with --port"))
         }
     })?;
     print_line(&page.address)?;
@@ -55,9 +59,9 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
 fn load_run(run: &Path) -> Result<RecordedRun, CommandError> {
     RecordedRun::read(run).map_err(|error| {
         let exit = match error {
-            RecordingError::NotFound(_) => Exit::NotFound,
-            RecordingError::File { .. } => Exit::Failure,
-            RecordingError::Damaged { .. } | RecordingError::OtherFormat { .. } => Exit::Corrupt,
+            RecordedRunError::NotFound(_) => CliExitCode::NotFound,
+            RecordedRunError::File { .. } => CliExitCode::Failure,
+            RecordedRunError::Damaged { .. } | RecordedRunError::OtherFormat { .. } => CliExitCode::Corrupt,
         };
         CommandError::new(exit, error.to_string())
     })
@@ -65,19 +69,20 @@ fn load_run(run: &Path) -> Result<RecordedRun, CommandError> {
 
 /// Returns a callback that kills nodes through the local runner, if there is one. Returns `None` with `--nodes`, since
 /// the runner may not manage those nodes.
-async fn kill_callback(target: &TargetArguments) -> Option<KillFn> {
+async fn kill_callback(target: &ClusterConnectionArguments) -> Option<KillNodeFn> {
     if !target.nodes.is_empty() {
         return None;
     }
     let directory = SelectedCluster::load(target.config.as_deref(), None).ok()?.directory();
-    control_socket::send_request(&directory, &ControlRequest::Status, |_| {}).await.ok()??;
+    control_socket::send_request(&directory, &RunnerControlRequest::Status, |_| {}).await.ok()??;
     Some(Arc::new(move |node| Box::pin(kill(directory.clone(), node))))
 }
 
 async fn kill(directory: PathBuf, node: NodeId) -> Result<String, String> {
     let mut lines = Vec::new();
     let result =
-        control_socket::send_request(&directory, &ControlRequest::Kill(node), |line| lines.push(line.to_owned())).await;
+        control_socket::send_request(&directory, &RunnerControlRequest::Kill(node), |line| lines.push(line.to_owned()))
+            .await;
     match result {
         Ok(Some(true)) => Ok(lines.join("; ")),
         Ok(Some(false)) => Err(lines.join("; ")),

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::event::{Event, EventKind};
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::time::{format_local, format_local_millis};
-use image_cloud_client::observe::{Observer, PollResult};
+use image_cloud_client::observe::{ClusterObserver, ClusterPollResult};
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Format, json_line, print_line};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::target::ClusterConnectionArguments;
 
 /// Polling interval of `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -28,7 +28,7 @@ pub struct EventsArguments {
     pub node: Option<NodeId>,
     /// Output format (JSON prints one event per line)
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -37,20 +37,20 @@ pub struct EventsArguments {
      7       Explain the election of term 7\n  client explain-election -o json\n\nThe cluster retains its last 64 \
      elections. Exits with code 3 if the term is not among them."
 )]
-pub struct ExplainArguments {
+pub struct ExplainElectionArguments {
     /// Election term [default: latest]
     pub term: Option<u64>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-pub async fn show_events(arguments: &EventsArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn show_events(arguments: &EventsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
-    let mut observer = Observer::new(cluster.clone());
+    let mut observer = ClusterObserver::new(cluster.clone());
     let mut has_response = false;
     loop {
-        let PollResult { reports, events, .. } = match arguments.node {
+        let ClusterPollResult { reports, events, .. } = match arguments.node {
             Some(node) => observer.poll_node(node).await,
             None => observer.poll().await,
         };
@@ -59,12 +59,12 @@ pub async fn show_events(arguments: &EventsArguments, target: &TargetArguments) 
             return Err(cluster.unavailable_error().into());
         }
         if let Some(node) = arguments.node.filter(|node| !reports.iter().any(|report| report.node == Some(*node))) {
-            return Err(CommandError::new(Exit::NotFound, format!("node {node} not found")));
+            return Err(CommandError::new(CliExitCode::NotFound, format!("node {node} not found")));
         }
         for event in &events {
             print_line(&match arguments.output {
-                Format::Json => json_line(event)?,
-                Format::Table => format_event(event),
+                OutputFormat::Json => json_line(event)?,
+                OutputFormat::Table => format_event(event),
             })?;
         }
         if !arguments.follow {
@@ -75,12 +75,15 @@ pub async fn show_events(arguments: &EventsArguments, target: &TargetArguments) 
 }
 
 /// Formats an event: `2026-11-21 12:34:56.789 CET  node 2  term 4  Active      suspects node 1 (no heartbeat)`.
-fn format_event(event: &Event) -> String {
+fn format_event(event: &NodeEvent) -> String {
     let time = format_local_millis(event.at_unix_ms);
     format!("{time}  node {:<3} term {:<4} {:<10}  {}", event.node, event.term, event.state, event.what)
 }
 
-pub async fn explain_election(arguments: &ExplainArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn explain_election(
+    arguments: &ExplainElectionArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let elections = cluster.elections().await?;
     let election = match arguments.term {
@@ -89,20 +92,23 @@ pub async fn explain_election(arguments: &ExplainArguments, target: &TargetArgum
     };
     let Some(result) = election else {
         if elections.is_empty() {
-            return Err(CommandError::new(Exit::NotFound, "no elections recorded: the cluster has not started yet"));
+            return Err(CommandError::new(
+                CliExitCode::NotFound,
+                "no elections recorded: the cluster has not started yet",
+            ));
         }
         let terms: Vec<String> = elections.iter().map(|result| result.coordinator.term.to_string()).collect();
         let term = arguments.term.map_or(String::new(), |term| format!(" for term {term}"));
         let message = format!("no election recorded{term} (available terms: {})", terms.join(", "));
-        return Err(CommandError::new(Exit::NotFound, message));
+        return Err(CommandError::new(CliExitCode::NotFound, message));
     };
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(result)?);
     }
     print_line(result.to_string().trim_end())?;
     // The time comes from the winner's event history, which is lost on restart.
-    let events = Observer::new(cluster).poll().await.events;
-    let is_this_election = |event: &&Event| matches!(&event.what, EventKind::Elected(elected) if elected.coordinator == result.coordinator);
+    let events = ClusterObserver::new(cluster).poll().await.events;
+    let is_this_election = |event: &&NodeEvent| matches!(&event.what, NodeEventKind::Elected(elected) if elected.coordinator == result.coordinator);
     let date_line =
         events.iter().find(is_this_election).map(|event| format!("  Time: {}", format_local(event.at_unix_ms)));
     date_line.map_or(Ok(()), |date_line| print_line(&date_line))
@@ -118,9 +124,9 @@ mod tests {
     #[test]
     fn event_is_formatted_on_one_line() {
         let what =
-            EventKind::StateChanged { from: NodeState::Recovering, to: NodeState::Active, why: "in sync".into() };
+            NodeEventKind::StateChanged { from: NodeState::Recovering, to: NodeState::Active, why: "in sync".into() };
         let event =
-            Event { seq: 1, at_unix_ms: 3_723_004, node: NodeId(2), term: Term(4), state: NodeState::Active, what };
+            NodeEvent { seq: 1, at_unix_ms: 3_723_004, node: NodeId(2), term: Term(4), state: NodeState::Active, what };
         let (time, message) =
             format_event(&event).split_once("  ").map(|(time, message)| (time.to_owned(), message.to_owned())).unwrap();
         assert_eq!(time, format_local_millis(3_723_004));

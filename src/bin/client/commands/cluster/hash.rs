@@ -6,12 +6,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use image_cloud_base::time::now;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::{Cluster, NodeReport};
+use image_cloud_client::{Cluster, NodeStatusResult};
 use serde::Serialize;
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Format, TableLayout, json_line, new_table, print_line, print_table, print_values};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, TableLayout, json_line, new_table, print_line, print_table, print_values};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -20,13 +20,13 @@ use crate::support::target::TargetArguments;
      no new entries and is given one second to rejoin. Exits with code 0 if the hashes are equal, 6 if they differ, \
      and 4 if they cannot be compared because fewer than two nodes respond or a node is lagging."
 )]
-pub struct HashArguments {
+pub struct StateHashArguments {
     /// Maximum time to wait for all nodes to apply the same entries
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
     pub timeout: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -37,18 +37,18 @@ Examples:
 pub struct LeaderArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Serialize)]
-struct HashReport {
+struct StateHashReport {
     /// `null` if the replicas cannot be compared.
     equal: Option<bool>,
-    nodes: Vec<ReplicaHash>,
+    nodes: Vec<NodeStateHash>,
 }
 
 #[derive(Serialize)]
-struct ReplicaHash {
+struct NodeStateHash {
     address: String,
     commit: Option<u64>,
     hash: Option<String>,
@@ -56,17 +56,17 @@ struct ReplicaHash {
     problem: Option<String>,
 }
 
-impl ReplicaHash {
-    async fn fetch(cluster: &Cluster, report: &NodeReport) -> ReplicaHash {
+impl NodeStateHash {
+    async fn fetch(cluster: &Cluster, report: &NodeStatusResult) -> NodeStateHash {
         let address = report.address.clone();
         match cluster.state_hash(report).await {
             Ok(state) => {
                 let without_quorum_ms = report.result.as_ref().ok().and_then(|status| status.without_quorum_ms);
                 let problem = without_quorum_ms
                     .map(|without_quorum_ms| format!("no quorum for {:.1} s", without_quorum_ms as f64 / 1000.0));
-                ReplicaHash { address, commit: Some(state.commit), hash: Some(state.hash), problem }
+                NodeStateHash { address, commit: Some(state.commit), hash: Some(state.hash), problem }
             }
-            Err(problem) => ReplicaHash { address, commit: None, hash: None, problem: Some(problem) },
+            Err(problem) => NodeStateHash { address, commit: None, hash: None, problem: Some(problem) },
         }
     }
 }
@@ -76,36 +76,36 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether all connected nodes have applied the same entries. Nodes without quorum are ignored after
 /// [`REJOIN_TIMEOUT`].
-fn have_caught_up(rows: &[ReplicaHash], elapsed: Duration) -> bool {
-    let lacks_quorum = |row: &ReplicaHash| row.commit.is_some() && row.problem.is_some();
+fn have_caught_up(rows: &[NodeStateHash], elapsed: Duration) -> bool {
+    let lacks_quorum = |row: &NodeStateHash| row.commit.is_some() && row.problem.is_some();
     let mut commits = rows.iter().filter(|row| row.problem.is_none()).map(|row| row.commit);
     let first = commits.next();
     commits.all(|commit| Some(commit) == first) && (elapsed >= REJOIN_TIMEOUT || !rows.iter().any(lacks_quorum))
 }
 
-pub async fn hash(arguments: &HashArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let start = now();
     let nodes = loop {
         let reports = cluster.status().await;
-        let rows = join_all(reports.iter().map(|report| ReplicaHash::fetch(&cluster, report))).await;
+        let rows = join_all(reports.iter().map(|report| NodeStateHash::fetch(&cluster, report))).await;
         let elapsed = now().since(start);
         if have_caught_up(&rows, elapsed) || elapsed > arguments.timeout {
             break rows;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
-    if arguments.output == Format::Table
+    if arguments.output == OutputFormat::Table
         && nodes.iter().all(|row| row.hash.is_none())
         && let Some(error) = cluster.non_retryable_error()
     {
         return Err(error.into());
     }
-    let outcome = HashComparison::from_rows(&nodes);
-    let hash_report = HashReport { equal: outcome.is_equal(), nodes };
+    let outcome = StateHashComparison::from_rows(&nodes);
+    let hash_report = StateHashReport { equal: outcome.is_equal(), nodes };
     match arguments.output {
-        Format::Json => print_line(&json_line(&hash_report)?)?,
-        Format::Table => {
+        OutputFormat::Json => print_line(&json_line(&hash_report)?)?,
+        OutputFormat::Table => {
             let table = |layout: TableLayout| {
                 let mut table = new_table();
                 table.set_header(["NODE", "COMMIT", "HASH"]);
@@ -131,14 +131,18 @@ pub async fn hash(arguments: &HashArguments, target: &TargetArguments) -> Result
         }
     }
     match outcome {
-        HashComparison::Equal => Ok(()),
-        HashComparison::Different => Err(CommandError::new(Exit::Corrupt, "replica hashes differ")),
-        HashComparison::Lagging => Err(CommandError::new(Exit::Unavailable, describe_lag(&hash_report.nodes))),
-        HashComparison::TooFewNodes => Err(CommandError::new(Exit::Unavailable, "fewer than two nodes responded")),
+        StateHashComparison::Equal => Ok(()),
+        StateHashComparison::Different => Err(CommandError::new(CliExitCode::Corrupt, "replica hashes differ")),
+        StateHashComparison::Lagging => {
+            Err(CommandError::new(CliExitCode::Unavailable, describe_lag(&hash_report.nodes)))
+        }
+        StateHashComparison::TooFewNodes => {
+            Err(CommandError::new(CliExitCode::Unavailable, "fewer than two nodes responded"))
+        }
     }
 }
 
-fn describe_lag(rows: &[ReplicaHash]) -> String {
+fn describe_lag(rows: &[NodeStateHash]) -> String {
     let max_commit = rows.iter().filter_map(|row| row.commit).max().unwrap_or_default();
     let lagging = rows.iter().filter_map(|row| {
         let commit = row.commit.filter(|commit| *commit < max_commit)?;
@@ -150,7 +154,7 @@ fn describe_lag(rows: &[ReplicaHash]) -> String {
 
 /// The result of comparing replica hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum HashComparison {
+enum StateHashComparison {
     Equal,
     /// Two nodes applied the same entries but reached different states.
     Different,
@@ -159,46 +163,46 @@ enum HashComparison {
     TooFewNodes,
 }
 
-impl HashComparison {
-    fn from_rows(rows: &[ReplicaHash]) -> HashComparison {
+impl StateHashComparison {
+    fn from_rows(rows: &[NodeStateHash]) -> StateHashComparison {
         let mut hashes = BTreeMap::new();
         let responses = || rows.iter().filter_map(|row| row.commit.zip(row.hash.as_ref()));
         for (commit, hash) in responses() {
             if hashes.insert(commit, hash).is_some_and(|other| other != hash) {
-                return HashComparison::Different;
+                return StateHashComparison::Different;
             }
         }
         match (responses().count(), hashes.len()) {
-            (0 | 1, _) => HashComparison::TooFewNodes,
-            (_, 1) => HashComparison::Equal,
-            _ => HashComparison::Lagging,
+            (0 | 1, _) => StateHashComparison::TooFewNodes,
+            (_, 1) => StateHashComparison::Equal,
+            _ => StateHashComparison::Lagging,
         }
     }
 
     const fn is_equal(self) -> Option<bool> {
         match self {
-            HashComparison::Equal => Some(true),
-            HashComparison::Different => Some(false),
-            HashComparison::Lagging | HashComparison::TooFewNodes => None,
+            StateHashComparison::Equal => Some(true),
+            StateHashComparison::Different => Some(false),
+            StateHashComparison::Lagging | StateHashComparison::TooFewNodes => None,
         }
     }
 
-    /// The summary line below the table. [`HashComparison::TooFewNodes`] is reported only as an error.
+    /// The summary line below the table. [`StateHashComparison::TooFewNodes`] is reported only as an error.
     const fn label(self) -> Option<&'static str> {
         match self {
-            HashComparison::Equal => Some("equal"),
-            HashComparison::Different => Some("not equal"),
-            HashComparison::Lagging => Some("not comparable: a node is lagging"),
-            HashComparison::TooFewNodes => None,
+            StateHashComparison::Equal => Some("equal"),
+            StateHashComparison::Different => Some("not equal"),
+            StateHashComparison::Lagging => Some("not comparable: a node is lagging"),
+            StateHashComparison::TooFewNodes => None,
         }
     }
 }
 
-pub async fn leader(arguments: &LeaderArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn leader(arguments: &LeaderArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let leadership = target.open(None)?.coordinator().await?;
     match arguments.output {
-        Format::Table => print_line(&format!("node {} in term {}", leadership.node, leadership.term)),
-        Format::Json => print_values(&leadership, Format::Json),
+        OutputFormat::Table => print_line(&format!("node {} in term {}", leadership.node, leadership.term)),
+        OutputFormat::Json => print_values(&leadership, OutputFormat::Json),
     }
 }
 
@@ -209,7 +213,7 @@ mod tests {
     /// A partitioned node gets one second to catch up. An unreachable node is not awaited.
     #[test]
     fn reconnected_node_gets_time_to_catch_up() {
-        let row = |commit: Option<u64>, problem: Option<&str>| ReplicaHash {
+        let row = |commit: Option<u64>, problem: Option<&str>| NodeStateHash {
             address: String::new(),
             commit,
             hash: None,
@@ -225,17 +229,17 @@ mod tests {
     #[test]
     fn only_replicas_at_same_commit_are_compared() {
         let compare = |nodes: &[Option<(u64, &str)>]| {
-            let row = |replica: &Option<(u64, &str)>| ReplicaHash {
+            let row = |replica: &Option<(u64, &str)>| NodeStateHash {
                 address: String::new(),
                 commit: replica.map(|(commit, _)| commit),
                 hash: replica.map(|(_, hash)| hash.to_owned()),
                 problem: None,
             };
-            HashComparison::from_rows(&nodes.iter().map(row).collect::<Vec<_>>())
+            StateHashComparison::from_rows(&nodes.iter().map(row).collect::<Vec<_>>())
         };
-        assert_eq!(compare(&[Some((5, "a")), None, Some((5, "a"))]), HashComparison::Equal);
-        assert_eq!(compare(&[Some((5, "a")), Some((5, "a")), Some((4, "b"))]), HashComparison::Lagging);
-        assert_eq!(compare(&[Some((5, "a")), Some((4, "b")), Some((5, "c"))]), HashComparison::Different);
-        assert_eq!(compare(&[Some((5, "a")), None, None]), HashComparison::TooFewNodes);
+        assert_eq!(compare(&[Some((5, "a")), None, Some((5, "a"))]), StateHashComparison::Equal);
+        assert_eq!(compare(&[Some((5, "a")), Some((5, "a")), Some((4, "b"))]), StateHashComparison::Lagging);
+        assert_eq!(compare(&[Some((5, "a")), Some((4, "b")), Some((5, "c"))]), StateHashComparison::Different);
+        assert_eq!(compare(&[Some((5, "a")), None, None]), StateHashComparison::TooFewNodes);
     }
 }

@@ -4,11 +4,11 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::log_tail::MAX_ENTRIES;
 use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::units::parse::integer_parser;
-use image_cloud_client::observe::LogTable;
+use image_cloud_client::observe::LogComparisonTable;
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Format, json_line, print_line};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -18,7 +18,7 @@ use crate::support::target::TargetArguments;
      stored only by a partitioned node is discarded when the partition heals. The output does not show who viewed or \
      shared which image. To read the log of a stopped node, run `cloud-node log data/node-1`."
 )]
-pub struct Arguments {
+pub struct ClusterLogArguments {
     /// Number of entries to show
     #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = integer_parser(1..=MAX_ENTRIES))]
     last: usize,
@@ -30,11 +30,11 @@ pub struct Arguments {
     node: Option<NodeId>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let Arguments { last, all, node, output } = arguments;
+pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let ClusterLogArguments { last, all, node, output } = arguments;
     let cluster = target.open(None)?;
     let cluster = match node {
         Some(node) => cluster.for_node(*node).await?,
@@ -52,12 +52,15 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         if let Some(rejection) = cluster.non_retryable_error() {
             return Err(rejection.into());
         }
-        return Err(CommandError::new(Exit::Unavailable, format!("no node is reachable: {}", errors.join("; "))));
+        return Err(CommandError::new(
+            CliExitCode::Unavailable,
+            format!("no node is reachable: {}", errors.join("; ")),
+        ));
     }
-    let table = LogTable::from_tails(&tails, *last);
+    let table = LogComparisonTable::from_tails(&tails, *last);
     match output {
-        Format::Json => print_line(&json_line(&table)?)?,
-        Format::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
+        OutputFormat::Json => print_line(&json_line(&table)?)?,
+        OutputFormat::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
     }
     for line in errors.iter().filter(|_| node.is_none()) {
         eprintln!("warning: cannot get the log from {line}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::Address;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::{
     MAX_CATCH_UP_TIMEOUT_MS, MemberList, MemberRole, MemberStatus, MembershipChangeKind, MembershipChangeRequest,
 };
@@ -11,9 +11,9 @@ use image_cloud_base::time;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::{Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Format, json_line, new_table, print_line, print_table};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, json_line, new_table, print_line, print_table};
+use crate::support::target::ClusterConnectionArguments;
 
 /// How often the progress of a new member is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,16 +30,16 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
          Exit codes: 1 if the change is not allowed right now (the reason is printed), 3 if the node does not exist, \
          4 if there is no quorum."
 )]
-pub struct Arguments {
+pub struct MembersArguments {
     #[command(subcommand)]
-    pub change: Option<Command>,
+    pub change: Option<MembersSubcommand>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t, global = true)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum Command {
+pub enum MembersSubcommand {
     /// Add a member to the cluster
     Add(NewMemberArguments),
     /// Replace a running or failed node with a new disk or machine, or update the address of a node that moved with its
@@ -60,10 +60,10 @@ pub struct NewMemberArguments {
     pub node: NodeId,
     /// Address for client traffic
     #[arg(value_name = "HOST:PORT")]
-    pub address: Address,
+    pub address: HostAndPort,
     /// Address for peer traffic [default: same host, port + 1000]
     #[arg(long, value_name = "HOST:PORT")]
-    pub peer: Option<Address>,
+    pub peer: Option<HostAndPort>,
     /// Timeout for catching up with the log; after it, the node remains a learner
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_wait)]
     pub wait: Duration,
@@ -76,7 +76,7 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
     if time <= max_wait { Ok(time) } else { Err(format!("the maximum wait is 1h, got {text}")) }
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let Some(command) = &arguments.change else {
         let members = target.open(None)?.members().await?;
         return print_members(&members, arguments.output);
@@ -96,7 +96,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     print_members(&response.members, arguments.output)
 }
 
-fn build_request(command: &Command) -> MembershipChangeRequest {
+fn build_request(command: &MembersSubcommand) -> MembershipChangeRequest {
     let request_for = |change, member: &NewMemberArguments| MembershipChangeRequest {
         change,
         node: member.node,
@@ -105,9 +105,9 @@ fn build_request(command: &Command) -> MembershipChangeRequest {
         wait_ms: Some(member.wait.as_millis() as u64),
     };
     match command {
-        Command::Add(member) => request_for(MembershipChangeKind::Add, member),
-        Command::Replace(member) => request_for(MembershipChangeKind::Replace, member),
-        Command::Remove { node } => MembershipChangeRequest {
+        MembersSubcommand::Add(member) => request_for(MembershipChangeKind::Add, member),
+        MembersSubcommand::Replace(member) => request_for(MembershipChangeKind::Replace, member),
+        MembersSubcommand::Remove { node } => MembershipChangeRequest {
             change: MembershipChangeKind::Remove,
             node: *node,
             address: None,
@@ -129,13 +129,13 @@ async fn print_progress(cluster: &Cluster, node: NodeId) -> std::convert::Infall
     }
 }
 
-fn print_members(members: &MemberList, format: Format) -> Result<(), CommandError> {
-    if format == Format::Json {
+fn print_members(members: &MemberList, format: OutputFormat) -> Result<(), CommandError> {
+    if format == OutputFormat::Json {
         return print_line(&json_line(members)?);
     }
     if members.members.is_empty() {
         let text = "the cluster has not formed yet: waiting for all configured nodes to connect to each other";
-        return Err(CommandError::new(Exit::Unavailable, text));
+        return Err(CommandError::new(CliExitCode::Unavailable, text));
     }
     let table = |_| {
         let mut table = new_table();

@@ -2,14 +2,14 @@
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::units::format::pluralize;
-use image_cloud_client::api::{RemainingVoters, RestartOutcome};
-use image_cloud_client::{AttemptError, ClientError, FailTarget};
+use image_cloud_client::api::{NodeRestartOutcome, RemainingVoters};
+use image_cloud_client::{ClientError, NodeRequestError, SimulatedFailureTarget};
 use serde_json::json;
 
 use crate::support::confirm;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Format, json_line, print_line};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -21,13 +21,13 @@ use crate::support::target::TargetArguments;
 pub struct ShutdownArguments {
     /// Node ID, or `coordinator`
     #[arg(value_name = "NODE")]
-    pub node: FailTarget,
+    pub node: SimulatedFailureTarget,
     /// Proceed even if the cluster loses quorum and can no longer accept writes
     #[arg(short, long)]
     pub yes: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -38,13 +38,13 @@ pub struct ShutdownArguments {
 pub struct RestartArguments {
     /// Node ID
     #[arg(value_name = "NODE")]
-    pub node: FailTarget,
+    pub node: SimulatedFailureTarget,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-pub async fn shutdown(arguments: &ShutdownArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let node = cluster.resolve_target(arguments.node).await?;
     let remaining_voters = cluster.remaining_voters(node).await?;
@@ -58,12 +58,12 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &TargetArguments) -
             "node {node} was brought back: another node was shut down concurrently, and losing both would break \
              quorum; hint: pass --yes to shut it down anyway"
         );
-        return Err(CommandError::new(Exit::Failure, text));
+        return Err(CommandError::new(CliExitCode::Failure, text));
     }
     // Without a quorum there is no coordinator, even if a node briefly still reports itself as one.
     let coordinator =
         if remaining_voters.has_quorum() { cluster.wait_for_new_coordinator(node).await.ok() } else { None };
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "node": node, "stands_by": true, "coordinator": coordinator }))?);
     }
     let coordinator_status = coordinator.map_or_else(
@@ -74,12 +74,12 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &TargetArguments) -
     Ok(())
 }
 
-pub async fn restart(arguments: &RestartArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn restart(arguments: &RestartArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let node = cluster.resolve_target(arguments.node).await?;
-    let RestartOutcome { stood_by, has_caught_up } =
+    let NodeRestartOutcome { stood_by, has_caught_up } =
         cluster.restart(node).await.map_err(|error| explain_connection_error(error, node))?;
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "node": node, "stood_by": stood_by }))?);
     }
     let status = match (stood_by, has_caught_up) {
@@ -93,10 +93,10 @@ pub async fn restart(arguments: &RestartArguments, target: &TargetArguments) -> 
 
 fn explain_connection_error(error: ClientError, node: NodeId) -> CommandError {
     match &error {
-        ClientError::Exchange { source: AttemptError::Connection(_), .. } => {
+        ClientError::Exchange { source: NodeRequestError::Connection(_), .. } => {
             let text =
                 format!("node {node} is not running; hint: start it with `cloud-node up` or `cloud-node {node}`");
-            CommandError::new(Exit::Unavailable, text)
+            CommandError::new(CliExitCode::Unavailable, text)
         }
         _ => error.into(),
     }

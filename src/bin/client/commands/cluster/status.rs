@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use comfy_table::{Cell, CellAlignment, Color};
 use image_cloud_base::protocol::network_faults;
-use image_cloud_base::protocol::status::{Leadership, NodeState, NodeStatus};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::observe::{NodeOverview, Overview};
+use image_cloud_client::observe::{ClusterOverview, NodeOverview};
 
 use crate::support::exit::CommandError;
-use crate::support::output::{Format, TableLayout, fit_table, json_line, new_table, print_line};
-use crate::support::target::TargetArguments;
+use crate::support::output::{OutputFormat, TableLayout, fit_table, json_line, new_table, print_line};
+use crate::support::target::ClusterConnectionArguments;
 
 /// ANSI sequence that clears the screen and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
@@ -24,10 +24,10 @@ const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
      node, STATE, LOAD and LAST SEEN are the last values observed by its peers. Cut, slow and lossy links are listed \
      below the table. Exits with code 4 if no node responds."
 )]
-pub struct Arguments {
+pub struct StatusArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
     /// Refresh continuously until Ctrl-C
     #[arg(short, long)]
     pub watch: bool,
@@ -36,24 +36,24 @@ pub struct Arguments {
     pub every: Duration,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     loop {
-        let mut overview = Overview::from_reports(&cluster.status().await);
+        let mut overview = ClusterOverview::from_reports(&cluster.status().await);
         if overview.is_coordinator_unreachable() {
             // The coordinator timed out. The other nodes may have elected a new one in the meantime.
-            overview = Overview::from_reports(&cluster.status().await);
+            overview = ClusterOverview::from_reports(&cluster.status().await);
         }
-        if arguments.output == Format::Table
+        if arguments.output == OutputFormat::Table
             && !overview.nodes.iter().any(|row| row.answers)
             && let Some(rejection) = cluster.non_retryable_error()
         {
             return Err(rejection.into());
         }
-        let should_clear = arguments.watch && arguments.output == Format::Table && io::stdout().is_terminal();
+        let should_clear = arguments.watch && arguments.output == OutputFormat::Table && io::stdout().is_terminal();
         let text = match arguments.output {
-            Format::Json => json_line(&overview)?,
-            Format::Table => render(&overview, terminal_width()),
+            OutputFormat::Json => json_line(&overview)?,
+            OutputFormat::Table => render(&overview, terminal_width()),
         };
         print_line(&format!("{}{text}", if should_clear { CLEAR_SCREEN } else { "" }))?;
         if !arguments.watch {
@@ -67,7 +67,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
 }
 
 /// Renders the heading, table and footer, fitting the table to `width` if possible.
-fn render(overview: &Overview, width: Option<u16>) -> String {
+fn render(overview: &ClusterOverview, width: Option<u16>) -> String {
     let table = |layout| {
         let mut table = new_table();
         table.set_header([
@@ -105,7 +105,7 @@ fn render(overview: &Overview, width: Option<u16>) -> String {
     format!("{}\n{table}{}", overview.heading(), footer.collect::<String>())
 }
 
-fn node_row(row: &NodeOverview, coordinator: Option<Leadership>, layout: TableLayout) -> Vec<Cell> {
+fn node_row(row: &NodeOverview, coordinator: Option<ElectedCoordinator>, layout: TableLayout) -> Vec<Cell> {
     let dash = || "-".to_owned();
     let status_field = |value: fn(&NodeStatus) -> String| row.status.as_ref().map_or_else(dash, value);
     let state = row.state.map_or_else(dash, |state| state.to_string());

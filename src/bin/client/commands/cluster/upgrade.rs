@@ -1,13 +1,13 @@
 //! `client upgrade`: shows the progress of a rolling upgrade and finalizes it, which is irreversible.
 
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_client::observe::{Overview, UpgradeStatus};
+use image_cloud_client::observe::{ClusterOverview, ClusterUpgradeStatus};
 use serde_json::json;
 
 use crate::support::confirm;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Format, json_line, print_line};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -18,16 +18,16 @@ use crate::support::target::TargetArguments;
          node can be rolled back to the old binary. New features become available once you finish. Finishing requires \
          the admin token."
 )]
-pub struct Arguments {
+pub struct UpgradeArguments {
     #[command(subcommand)]
-    pub step: Option<UpgradeCommand>,
+    pub step: Option<UpgradeSubcommand>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t, global = true)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum UpgradeCommand {
+pub enum UpgradeSubcommand {
     /// Raise the cluster version to the new release; only a backup can undo this
     Finish {
         /// Skip the confirmation prompt
@@ -36,22 +36,24 @@ pub enum UpgradeCommand {
     },
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
-    let overview = Overview::from_reports(&cluster.status().await);
+    let overview = ClusterOverview::from_reports(&cluster.status().await);
     let Some(upgrade) = overview.upgrade() else { return Err(cluster.unavailable_error().into()) };
-    let Some(UpgradeCommand::Finish { yes }) = arguments.step else { return print_upgrade(&upgrade, arguments.output) };
+    let Some(UpgradeSubcommand::Finish { yes }) = arguments.step else {
+        return print_upgrade(&upgrade, arguments.output);
+    };
     if let Some(reason) = not_started_message(&upgrade) {
-        return Err(CommandError::new(Exit::Failure, reason));
+        return Err(CommandError::new(CliExitCode::Failure, reason));
     }
     if upgrade.is_finished() {
         return print_upgrade(&upgrade, arguments.output);
     }
     // Check first: a leader running an older release does not support the request that finishes an upgrade.
     if let Some(reason) = upgrade.blocker() {
-        return Err(CommandError::new(Exit::Failure, reason));
+        return Err(CommandError::new(CliExitCode::Failure, reason));
     }
-    let UpgradeStatus { level, newest, .. } = upgrade;
+    let ClusterUpgradeStatus { level, newest, .. } = upgrade;
     if !yes && level < newest {
         let consequence = format!(
             "after this step, binaries older than {newest} cannot join the cluster or read its data, and rolling \
@@ -60,7 +62,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         confirm::confirm(&consequence, "Continue?").await?;
     }
     let version = cluster.finish_upgrade().await?.level;
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "level": version, "is_finished": true }))?);
     }
     eprintln!("cluster version set to {version}");
@@ -68,7 +70,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
 }
 
 /// Returns a message if the upgrade has not started, i.e. all nodes run an older release than this client.
-fn not_started_message(upgrade: &UpgradeStatus) -> Option<String> {
+fn not_started_message(upgrade: &ClusterUpgradeStatus) -> Option<String> {
     let (client_version, releases) = (ClusterVersion::NEWEST, upgrade.releases());
     (upgrade.newest < client_version).then(|| {
         format!(
@@ -77,10 +79,10 @@ fn not_started_message(upgrade: &UpgradeStatus) -> Option<String> {
     })
 }
 
-fn print_upgrade(upgrade: &UpgradeStatus, format: Format) -> Result<(), CommandError> {
+fn print_upgrade(upgrade: &ClusterUpgradeStatus, format: OutputFormat) -> Result<(), CommandError> {
     let is_finished = upgrade.is_finished();
     let next = not_started_message(upgrade).or_else(|| upgrade.describe());
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         let mut value = json!(upgrade);
         (value["is_finished"], value["next"]) = (json!(is_finished), json!(next));
         return print_line(&json_line(&value)?);

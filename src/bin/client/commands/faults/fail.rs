@@ -2,37 +2,37 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::state_sync::FailCommand;
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::units::format;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::FailTarget;
+use image_cloud_client::SimulatedFailureTarget;
 use serde_json::json;
 
 use crate::support::exit::CommandError;
-use crate::support::output::{Format, json_line, print_line};
-use crate::support::target::TargetArguments;
+use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  client fail coordinator --for 5s\n  client fail 2 --for 500ms\n\nA failed node ignores all \
      messages but keeps its connections open. It recovers automatically."
 )]
-pub struct Arguments {
+pub struct FailNodeArguments {
     /// Node ID, or `coordinator`
     #[arg(value_name = "NODE")]
-    pub node: FailTarget,
+    pub node: SimulatedFailureTarget,
     /// Duration of the failure, e.g. 500ms, 5s or 2m (maximum 10m)
     #[arg(long = "for", value_name = "TIME", value_parser = parse_failure_duration)]
     pub duration: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 /// Parses a failure duration. Nodes accept 1 ms to 10 minutes.
 fn parse_failure_duration(text: &str) -> Result<Duration, String> {
     let parsed = parse_duration(text)?;
-    let valid_range = Duration::from_millis(1)..=FailCommand::MAX_DURATION;
+    let valid_range = Duration::from_millis(1)..=SimulateFailureRequest::MAX_DURATION;
     if valid_range.contains(&parsed) {
         Ok(parsed)
     } else {
@@ -40,10 +40,10 @@ fn parse_failure_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &FailNodeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let node = target.open(None)?.fail(arguments.node, arguments.duration).await?;
     let duration_ms = arguments.duration.as_millis() as u64;
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "node": node, "duration_ms": duration_ms }))?);
     }
     eprintln!("node {node} is simulating a failure for {}", format::format_duration(arguments.duration));

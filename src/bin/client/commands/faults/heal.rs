@@ -2,21 +2,21 @@
 
 use crate::commands::faults::network_faults::{Faults, LinkFaultEditor, format_node_ids};
 use crate::support::exit::CommandError;
-use crate::support::output::Format;
-use crate::support::target::TargetArguments;
+use crate::support::output::OutputFormat;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  client heal\n\nClears all partitions, delays and packet loss on every reachable node. Exits with \
      code 4 if a node could not be updated."
 )]
-pub struct Arguments {
+pub struct HealNetworkArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &HealNetworkArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let mut state = LinkFaultEditor::load(&cluster).await?;
     state.faults = Faults::default();

@@ -7,17 +7,17 @@ use std::str::FromStr;
 use futures::future::join_all;
 use serde_json::json;
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::{Format, json_line, print_line};
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, json_line, print_line};
 use image_cloud_base::id::NodeId;
-pub use image_cloud_client::LinkFaults as Faults;
-use image_cloud_client::{ClientError, Cluster, NodeReport};
+pub use image_cloud_client::NetworkLinkFaults as Faults;
+use image_cloud_client::{ClientError, Cluster, NodeStatusResult};
 
 /// Two or more disjoint groups of nodes, e.g. `1,2/3`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeGroups(Vec<BTreeSet<NodeId>>);
+pub struct PartitionGroups(Vec<BTreeSet<NodeId>>);
 
-impl FromStr for NodeGroups {
+impl FromStr for PartitionGroups {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -41,18 +41,18 @@ impl FromStr for NodeGroups {
                 "\"{text}\" has only one group; expected at least two, separated by slashes, e.g. 1,2/3"
             ));
         }
-        Ok(NodeGroups(groups))
+        Ok(PartitionGroups(groups))
     }
 }
 
-impl fmt::Display for NodeGroups {
+impl fmt::Display for PartitionGroups {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let groups: Vec<String> = self.0.iter().map(|group| format_node_ids(group).replace(", ", ",")).collect();
         formatter.write_str(&groups.join(" / "))
     }
 }
 
-impl NodeGroups {
+impl PartitionGroups {
     /// Returns the union of all groups.
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.0.iter().flatten().copied().collect()
@@ -104,7 +104,7 @@ impl LinkFaultEditor {
         Ok(LinkFaultEditor::from_reports(&reports))
     }
 
-    fn from_reports(reports: &[NodeReport]) -> LinkFaultEditor {
+    fn from_reports(reports: &[NodeStatusResult]) -> LinkFaultEditor {
         let mut editor = LinkFaultEditor {
             nodes: BTreeMap::new(),
             standby_nodes: BTreeSet::new(),
@@ -171,12 +171,12 @@ impl LinkFaultEditor {
              when they are reachable",
             failed.join("; ")
         );
-        Err(CommandError::new(Exit::Unavailable, text))
+        Err(CommandError::new(CliExitCode::Unavailable, text))
     }
 
     /// Prints `message`, or, in JSON format, each node's current faults as in `client status`.
-    pub fn print_result(&self, message: &str, format: Format) -> Result<(), CommandError> {
-        if format == Format::Json {
+    pub fn print_result(&self, message: &str, format: OutputFormat) -> Result<(), CommandError> {
+        if format == OutputFormat::Json {
             let nodes: Vec<_> =
                 self.nodes.keys().map(|&node| json!({ "node": node, "faults": self.faults.for_node(node) })).collect();
             return print_line(&json_line(&json!({ "nodes": nodes }))?);

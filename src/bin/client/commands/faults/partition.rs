@@ -1,9 +1,9 @@
 //! `client partition`: simulates a network partition by cutting links between nodes.
 
-use crate::commands::faults::network_faults::{LinkFaultEditor, NodeGroups, format_node_ids};
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::Format;
-use crate::support::target::TargetArguments;
+use crate::commands::faults::network_faults::{LinkFaultEditor, PartitionGroups, format_node_ids};
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::OutputFormat;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -16,10 +16,10 @@ use crate::support::target::TargetArguments;
      previous one; delay and loss set by `client slow` remain. Restarting a node clears its cuts. Exits with code 4 \
      if a node could not be updated, leaving the partition partially applied."
 )]
-pub struct Arguments {
+pub struct PartitionArguments {
     /// Node groups: commas separate nodes, slashes separate groups
     #[arg(value_name = "GROUPS")]
-    pub groups: NodeGroups,
+    pub groups: PartitionGroups,
     /// Cut only these links and leave unlisted nodes connected
     #[arg(long)]
     pub only: bool,
@@ -28,14 +28,14 @@ pub struct Arguments {
     pub one_way: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &PartitionArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let groups = &arguments.groups;
     if arguments.one_way && groups.count() != 2 {
         let text = format!("--one-way requires exactly two groups, e.g. 1/2, but \"{groups}\" has {}", groups.count());
-        return Err(CommandError::new(Exit::Usage, text));
+        return Err(CommandError::new(CliExitCode::Usage, text));
     }
     let cluster = target.open(None)?;
     let mut editor = LinkFaultEditor::load(&cluster).await?;
@@ -48,7 +48,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
             "node {} is not in any group; hint: put every node in a group, or use --only",
             format_node_ids(&ungrouped)
         );
-        return Err(CommandError::new(Exit::Usage, text));
+        return Err(CommandError::new(CliExitCode::Usage, text));
     }
     editor.faults.join();
     for (from, to) in groups.pairs() {

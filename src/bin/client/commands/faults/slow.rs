@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::units::format;
 use image_cloud_base::units::parse::parse_duration;
 
-use crate::commands::faults::network_faults::{LinkFaultEditor, NodeGroups};
-use crate::support::exit::{CommandError, Exit};
-use crate::support::output::Format;
-use crate::support::target::TargetArguments;
+use crate::commands::faults::network_faults::{LinkFaultEditor, PartitionGroups};
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::output::OutputFormat;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -23,10 +23,10 @@ use crate::support::target::TargetArguments;
          within a group and existing cuts are unchanged. A new `slow` replaces a link's previous settings. Exits with \
          code 4 if a node could not be updated, leaving some links unchanged."
 )]
-pub struct Arguments {
+pub struct SlowNetworkArguments {
     /// Node groups: commas separate nodes, slashes separate groups
     #[arg(value_name = "GROUPS")]
-    pub groups: NodeGroups,
+    pub groups: PartitionGroups,
     /// Latency added to each message, up to 10s
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub delay: Option<Duration>,
@@ -38,7 +38,7 @@ pub struct Arguments {
     pub loss: Option<f64>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 /// Parses `5%` into a probability.
@@ -50,26 +50,31 @@ fn parse_percentage(text: &str) -> Result<f64, String> {
     }
 }
 
-impl Arguments {
-    fn fault(&self) -> Result<LinkFault, CommandError> {
+impl SlowNetworkArguments {
+    fn fault(&self) -> Result<NetworkLinkFault, CommandError> {
         let milliseconds = |time: Option<Duration>| time.map_or(0, |time| time.as_millis() as u64);
         let format_ms = |milliseconds| format::format_duration(Duration::from_millis(milliseconds));
         let (delay_ms, jitter_ms) = (milliseconds(self.delay), milliseconds(self.jitter));
-        if delay_ms > LinkFault::MAX_DELAY_MS {
+        if delay_ms > NetworkLinkFault::MAX_DELAY_MS {
             return Err(CommandError::new(
-                Exit::Usage,
+                CliExitCode::Usage,
                 format!("--delay must be at most 10s, got {}", format_ms(delay_ms)),
             ));
         }
         if jitter_ms > delay_ms {
             let text = format!("--jitter ({}) must not exceed --delay ({})", format_ms(jitter_ms), format_ms(delay_ms));
-            return Err(CommandError::new(Exit::Usage, text));
+            return Err(CommandError::new(CliExitCode::Usage, text));
         }
-        Ok(LinkFault { delay_ms, jitter_ms, loss: self.loss.unwrap_or_default(), ..LinkFault::none(NodeId(0)) })
+        Ok(NetworkLinkFault {
+            delay_ms,
+            jitter_ms,
+            loss: self.loss.unwrap_or_default(),
+            ..NetworkLinkFault::none(NodeId(0))
+        })
     }
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &SlowNetworkArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let (groups, fault) = (&arguments.groups, arguments.fault()?);
     let cluster = target.open(None)?;
     let mut editor = LinkFaultEditor::load(&cluster).await?;
@@ -99,17 +104,17 @@ mod tests {
     #[test]
     fn jitter_above_delay_is_usage_error() {
         let build_fault = |delay, jitter| {
-            let arguments = Arguments {
+            let arguments = SlowNetworkArguments {
                 groups: "1/2".parse().unwrap(),
                 delay: Some(Duration::from_millis(delay)),
                 jitter: Some(Duration::from_millis(jitter)),
                 loss: None,
-                output: Format::Table,
+                output: OutputFormat::Table,
             };
             arguments.fault().map(|fault| (fault.delay_ms, fault.jitter_ms)).map_err(|error| error.exit)
         };
         assert_eq!(build_fault(50, 10).unwrap(), (50, 10));
-        assert_eq!(build_fault(10, 50).unwrap_err(), Exit::Usage);
-        assert_eq!(build_fault(10_001, 0).unwrap_err(), Exit::Usage);
+        assert_eq!(build_fault(10, 50).unwrap_err(), CliExitCode::Usage);
+        assert_eq!(build_fault(10_001, 0).unwrap_err(), CliExitCode::Usage);
     }
 }

@@ -5,20 +5,20 @@ use std::path::Path;
 use crate::support::batch::run_and_print_values;
 use crate::support::exit::CommandError;
 use crate::support::files::{self, InputImagesArgument};
-use crate::support::output::Format;
-use crate::support::target::TargetArguments;
+use crate::support::output::OutputFormat;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "Examples:\n  client capacity cat.jpg\n\nSupported formats: PNG, JPEG and WebP.")]
-pub struct Arguments {
+pub struct LabelCapacityArguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &LabelCapacityArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let limits = target.limits();
     let measure = async |path: &Path| Ok(image_cloud_image::capacity(&files::read_original(path, &limits)?, &limits)?);
     run_and_print_values(arguments.pictures.paths(), "measured", arguments.output, measure).await

@@ -2,18 +2,18 @@
 
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::config::secrets::{self, ClusterKeys};
+use image_cloud_base::config::secrets::{self, ClusterKeyRing};
 use image_cloud_client::sharing::output_file::ensure_output_directory;
 use image_cloud_image::{ClusterKey, KeyRing, UnsealedImage};
 
 use crate::support::batch::run_per_image;
 use crate::support::exit::CommandError;
 use crate::support::files::InputImagesArgument;
-use crate::support::image_job::{OutputArguments, single_output_error};
-use crate::support::keystore::StoreArguments;
+use crate::support::image_job::{ImageOutputArguments, single_output_error};
+use crate::support::keystore::KeyStorePathArguments;
 use crate::support::output::format_size;
 use crate::support::sealed_files;
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -23,21 +23,21 @@ use crate::support::target::TargetArguments;
      -o, the output is decrypted_NAME in the current directory, where NAME is the original file name. A number is \
      appended if that file exists."
 )]
-pub struct Arguments {
+pub struct DecryptArguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
     /// Cluster key file (old keys in the same directory are also used, but retired keys are not)
     #[arg(long, value_name = "PATH")]
     pub cluster_key: PathBuf,
     #[command(flatten)]
-    pub output: OutputArguments,
+    pub output: ImageOutputArguments,
     #[command(flatten)]
-    pub store: StoreArguments,
+    pub store: KeyStorePathArguments,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &DecryptArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     // Also loads the old and retired keys stored next to the current one.
-    let ClusterKeys { current, old, retired } = secrets::read_cluster_keys(&arguments.cluster_key)?;
+    let ClusterKeyRing { current, old, retired } = secrets::read_cluster_keys(&arguments.cluster_key)?;
     let old = old.into_iter().map(|key| ClusterKey::new(key.0));
     let keys = KeyRing::new(ClusterKey::new(current.0), old, retired);
     let limits = target.limits();
@@ -63,7 +63,7 @@ fn default_name(unsealed: &UnsealedImage) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_image::AccessTerms;
+    use image_cloud_image::ImageAccessTerms;
 
     use super::*;
 
@@ -76,8 +76,12 @@ mod tests {
             ("cat.html", "decrypted_cat.html.jpg"),
         ] {
             let (name, media_type) = (original_name.to_owned(), "image/jpeg".to_owned());
-            let unsealed =
-                UnsealedImage { original: b"\xff\xd8\xff".to_vec(), name, media_type, terms: AccessTerms::default() };
+            let unsealed = UnsealedImage {
+                original: b"\xff\xd8\xff".to_vec(),
+                name,
+                media_type,
+                terms: ImageAccessTerms::default(),
+            };
             assert_eq!(default_name(&unsealed), PathBuf::from(expected));
         }
     }

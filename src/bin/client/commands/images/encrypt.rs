@@ -8,17 +8,18 @@ use bytes::Bytes;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::JobSpec;
 use image_cloud_client::sharing::ShareOptions;
-use image_cloud_client::sharing::output_file::Sink;
+use image_cloud_client::sharing::output_file::OutputDestination;
 
 use crate::commands::sharing::rights::timestamp_after;
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files::{self, InputImagesArgument};
-use crate::support::identity::KeyArguments;
-use crate::support::image_job::{DeadlineArguments, FormArgument, OutputArguments, run_job};
+use crate::support::identity::KeyUnlockArguments;
+use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument, ImageOutputArguments, run_job};
 use crate::support::seal::{
-    Encryption, OwnerSealer, Recipients, for_each_image, merge_recipients, parse_recipients, resolve_outputs,
+    EncryptionLocation, OwnerImageSealer, RecipientQuotas, for_each_image, merge_recipients, parse_recipients,
+    resolve_outputs,
 };
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
 
@@ -32,7 +33,7 @@ const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
      WebP, HEIC, AVIF, GIF, TIFF, BMP, JPEG XL and most camera raw formats. Without -o, the output is \
      encrypted_lsb_image.png for one image and locked_NAME.png for several. A number is appended if the file exists. \
      --input is optional: `client encrypt cat.jpg` also works.")]
-pub struct Arguments {
+pub struct EncryptArguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
     /// Owner of the image, who has unlimited views and controls access
@@ -40,7 +41,7 @@ pub struct Arguments {
     pub owner: Option<String>,
     /// Recipients (name or ID) and their views, e.g. bob=3,carol=1 [default: owner only]
     #[arg(long, value_name = "USER=VIEWS,…", requires = "owner", value_parser = parse_recipients)]
-    pub to: Vec<Recipients>,
+    pub to: Vec<RecipientQuotas>,
     /// Lifetime of the permissions, e.g. 7d. After that, only the owner can ever open the image, and its history is
     /// deleted
     #[arg(long, value_name = "TIME", requires = "owner", value_parser = parse_duration)]
@@ -52,18 +53,19 @@ pub struct Arguments {
     #[arg(long, requires = "owner")]
     pub local: bool,
     #[command(flatten)]
-    pub output: OutputArguments,
+    pub output: ImageOutputArguments,
     /// Encoding of the encrypted image
     #[arg(long, value_enum, default_value_t)]
-    pub form: FormArgument,
+    pub form: ImageEncodingArgument,
     #[command(flatten)]
     pub deadline: DeadlineArguments,
     #[command(flatten)]
-    pub keys: KeyArguments,
+    pub keys: KeyUnlockArguments,
 }
 
-pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let Arguments { pictures, owner, to, expires, leases_returnable, local, output, form, deadline, keys } = arguments;
+pub async fn run(arguments: EncryptArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let EncryptArguments { pictures, owner, to, expires, leases_returnable, local, output, form, deadline, keys } =
+        arguments;
     let destinations = match (pictures.single(), &output.output) {
         (Some(input), None) => vec![(input.to_owned(), output.sink(Path::new(DEFAULT_OUTPUT))?)],
         _ => resolve_outputs(pictures.paths(), &output, |_| Path::new(""))?,
@@ -75,14 +77,14 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
         if image_cloud_image::has_sealed_prefix(&original) {
             let message =
                 format!("{} is already encrypted; hint: use `client share` to offer it to others", input.display());
-            return Err(CommandError::new(Exit::Failure, message));
+            return Err(CommandError::new(CliExitCode::Failure, message));
         }
         Ok(original)
     };
     let Some(name) = owner else {
         let cluster = target.open(deadline)?;
         cluster.ping_any().await?;
-        let encrypt = async |input: &Path, original: Bytes, sink: &Sink| {
+        let encrypt = async |input: &Path, original: Bytes, sink: &OutputDestination| {
             Ok(run_job(input, original, JobSpec::Seal(form.into()), sink, &cluster, "encrypted").await?.line)
         };
         return for_each_image(&destinations, read, &cluster, encrypt).await;
@@ -94,9 +96,9 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
         leases_returnable,
         form: form.into(),
     };
-    let encryption = if local { Encryption::Local } else { Encryption::Cluster };
-    let owner = OwnerSealer::new(Arc::new(session), options, encryption, limits.clone()).await?;
-    let encrypt = async |input: &Path, original: Bytes, sink: &Sink| {
+    let encryption = if local { EncryptionLocation::Local } else { EncryptionLocation::Cluster };
+    let owner = OwnerImageSealer::new(Arc::new(session), options, encryption, limits.clone()).await?;
+    let encrypt = async |input: &Path, original: Bytes, sink: &OutputDestination| {
         let sealed = owner.seal(input, original.clone(), sink).await?;
         // The image is already sealed, so failing to save its catalog entry is only a warning.
         if let Err(error) = owner.add_to_catalog(input, &original, &sealed) {

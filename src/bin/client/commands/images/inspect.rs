@@ -9,40 +9,40 @@ use serde::Serialize;
 use crate::support::batch::run_and_print_values;
 use crate::support::exit::CommandError;
 use crate::support::files::InputImagesArgument;
-use crate::support::keystore::StoreArguments;
-use crate::support::output::Format;
+use crate::support::keystore::KeyStorePathArguments;
+use crate::support::output::OutputFormat;
 use crate::support::sealed_files;
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  client inspect locked.png\n  client inspect 3f9a1c -o json    Select an image encrypted here by \
      its ID"
 )]
-pub struct Arguments {
+pub struct InspectImageArguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
     #[command(flatten)]
-    pub store: StoreArguments,
+    pub store: KeyStorePathArguments,
 }
 
 #[derive(Serialize)]
-struct InspectResult {
+struct InspectImageResult {
     /// The image ID used by commands and the cluster.
     image: ImageId,
     #[serde(flatten)]
     seen: SealedImageInfo,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &InspectImageArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let limits = target.limits();
     let inspect = async |path: &Path| {
         let file = sealed_files::read_bytes(path, &arguments.store, target)?;
         let image = image_cloud_image::read_header(&file, &limits)?.image_id();
-        Ok(InspectResult { image, seen: image_cloud_image::inspect(&file, &limits)? })
+        Ok(InspectImageResult { image, seen: image_cloud_image::inspect(&file, &limits)? })
     };
     run_and_print_values(&arguments.pictures.sealed_paths()?, "inspected", arguments.output, inspect).await
 }

@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use image_cloud_base::protocol::job::Label;
+use image_cloud_base::protocol::job::ImageLabel;
 use image_cloud_base::protocol::problem::ProblemCode;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::{Cluster, JobSpec};
 
 use crate::support::exit::CommandError;
 use crate::support::files::{self, InputImageArgument};
-use crate::support::identity::UserArguments;
-use crate::support::image_job::{DeadlineArguments, OutputArguments, run_job, with_slow_notice};
-use crate::support::target::TargetArguments;
+use crate::support::identity::UserIdentityArguments;
+use crate::support::image_job::{DeadlineArguments, ImageOutputArguments, run_job, with_slow_notice};
+use crate::support::target::ClusterConnectionArguments;
 
 const DEFAULT_OUTPUT: &str = "labelled_image.png";
 
@@ -21,7 +21,7 @@ const DEFAULT_OUTPUT: &str = "labelled_image.png";
     before_help = "Examples:\n  client label cat.jpg --to alice,bob --quota 5   writes labelled_image.png\n  client read-label \
      labelled_image.png\n\nSupported formats: PNG, JPEG and WebP."
 )]
-pub struct Arguments {
+pub struct EmbedLabelArguments {
     #[command(flatten)]
     pub picture: InputImageArgument,
     /// Users allowed to view the image, comma-separated
@@ -31,18 +31,18 @@ pub struct Arguments {
     #[arg(long, value_name = "N", value_parser = integer_parser(0..=u64::MAX))]
     pub quota: u64,
     #[command(flatten)]
-    pub output: OutputArguments,
+    pub output: ImageOutputArguments,
     #[command(flatten)]
     pub deadline: DeadlineArguments,
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
 }
 
-pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: EmbedLabelArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let sink = arguments.output.sink(Path::new(DEFAULT_OUTPUT))?;
     let names = arguments.to.iter().flat_map(|names| names.split([',', ';']));
     let usernames = names.map(|name| name.trim().to_owned()).collect();
-    let label = Label { usernames, quota: arguments.quota };
+    let label = ImageLabel { usernames, quota: arguments.quota };
     let (input, deadline) = (arguments.picture.path(), Some(arguments.deadline.deadline));
     let image = files::read_original(input, &target.limits())?;
     let submit = async |cluster: &Cluster, work| {

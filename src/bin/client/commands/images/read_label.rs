@@ -5,18 +5,18 @@ use std::path::Path;
 use crate::support::batch::run_per_image;
 use crate::support::exit::CommandError;
 use crate::support::files::{self, InputImagesArgument};
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "\
 Examples:
   client read-label labelled_image.png")]
-pub struct Arguments {
+pub struct ReadLabelArguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &ReadLabelArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let limits = target.limits();
     let read_one = async |path: &Path| Ok(image_cloud_image::read_label(&files::read(path, &limits)?, &limits)?);
     run_per_image(arguments.pictures.paths(), read_one, |_| ()).await.print_json("read the labels of")

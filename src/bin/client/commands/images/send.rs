@@ -7,21 +7,21 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::output_file::{OverwritePolicy, Sink};
+use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::{Cluster, Job, JobError, JobOutput, JobSpec};
 
 use crate::commands::images::test_images;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::image_job::{DeadlineArguments, FormArgument};
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument};
 use crate::support::output::{format_size, print_line};
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  client 1 5               send 5 requests as client 1, into results/client-1/\n  client send 2 100 \
      --out /tmp/sealed --form stored\n\nResults from an earlier run with the same client number are overwritten."
 )]
-pub struct Arguments {
+pub struct SendTestImagesArguments {
     /// Client number
     #[arg(value_name = "CLIENT", value_parser = clap::value_parser!(u32).range(1..))]
     pub client: u32,
@@ -33,13 +33,13 @@ pub struct Arguments {
     pub out: Option<PathBuf>,
     /// Encoding of the encrypted images
     #[arg(long, value_enum, default_value_t)]
-    pub form: FormArgument,
+    pub form: ImageEncodingArgument,
     #[command(flatten)]
     pub deadline: DeadlineArguments,
 }
 
-pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let Arguments { client, requests, .. } = arguments;
+pub async fn run(arguments: SendTestImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let SendTestImagesArguments { client, requests, .. } = arguments;
     let cluster = target.open(Some(arguments.deadline.deadline))?;
     cluster.ping_any().await?;
     let directory = arguments.out.unwrap_or_else(|| PathBuf::from(format!("results/client-{client}")));
@@ -78,7 +78,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
         None => Ok(()),
         // If every request failed, exit with the code of the last failure. If only some failed, exit with code 1.
         Some(failure) if succeeded == 0 => Err(CommandError { message: None, ..failure.into() }),
-        Some(_) => Err(CommandError::silent(Exit::Failure)),
+        Some(_) => Err(CommandError::silent(CliExitCode::Failure)),
     }
 }
 
@@ -88,11 +88,11 @@ async fn send_one(
     cluster: &Cluster,
     client: u32,
     number: u32,
-    form: FormArgument,
+    form: ImageEncodingArgument,
     directory: &Path,
 ) -> Result<Result<(String, NodeId), JobError>, CommandError> {
     let image = test_images::generate(client, number)
-        .map_err(|error| CommandError::new(Exit::Failure, format!("cannot generate a test image: {error}")))?;
+        .map_err(|error| CommandError::new(CliExitCode::Failure, format!("cannot generate a test image: {error}")))?;
     let description = format!("{} ({})", image.name, format_size(image.file.len()));
     let work = JobSpec::Seal(form.into());
     let job = Job { id: new_request_id(), image: image.file.into(), name: image.name, work };
@@ -103,7 +103,7 @@ async fn send_one(
     };
     let elapsed = now().since(start);
     let path = directory.join(format!("request-{number}.png"));
-    Sink::check(&path, OverwritePolicy::Replace)?.write(&job_output.image)?;
+    OutputDestination::check(&path, OverwritePolicy::Replace)?.write(&job_output.image)?;
     let line = format!(
         "{description} -> {} ({}), node {}, {}, {:.1} ms",
         path.display(),

@@ -7,32 +7,36 @@ use std::time::Duration;
 
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, InboxRequest};
-use image_cloud_base::protocol::rights::{ImageAction, MAX_VIEWS};
+use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::SealedFile;
+use image_cloud_client::SealedImageFile;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::keystore::{CatalogEntry, OriginalHash};
+use image_cloud_client::keystore::{CatalogEntry, OriginalImageHash};
 use image_cloud_client::sharing::albums::{Album, AlbumLink};
-use image_cloud_client::sharing::{DecryptedShareLink, Rendition, ShareLinkOptions, ShareOptions, UserSession};
+use image_cloud_client::sharing::{
+    DecryptedShareLink, ShareLinkImageCopy, ShareLinkOptions, ShareOptions, UserSession,
+};
 use image_cloud_image::seal::sanitize_name;
-use image_cloud_image::{Limits, PreviewKind};
+use image_cloud_image::{ImageSizeLimits, PreviewKind};
 
 use crate::commands::sharing::rights::timestamp_after;
-use crate::commands::sharing::seal_and_offer::{ShareExtras, Sharer, reject_owner_as_recipient};
-use crate::commands::sharing::share::PreviewArgument;
+use crate::commands::sharing::seal_and_offer::{ExtraShareOptions, ImageSharer, reject_owner_as_recipient};
+use crate::commands::sharing::share::PreviewSharpnessArgument;
 use crate::commands::sharing::share_links::{
-    DEFAULT_LINK_TTL, LinkArgument, parse_display_name, print_link, warn_if_unchanged,
+    DEFAULT_LINK_TTL, LinkRecipientArgument, parse_display_name, print_link, warn_if_unchanged,
 };
 use crate::support::batch::run_batch;
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files::{collect_images, is_pipe, read};
-use crate::support::identity::UserArguments;
-use crate::support::image_job::{ForceArgument, OutputArguments};
-use crate::support::output::{Format, json_line, new_table, print_line, print_table};
-use crate::support::seal::{Encryption, OwnerSealer, Recipients, merge_recipients, parse_recipients, resolve_outputs};
+use crate::support::identity::UserIdentityArguments;
+use crate::support::image_job::{ForceOverwriteArgument, ImageOutputArguments};
+use crate::support::output::{OutputFormat, json_line, new_table, print_line, print_table};
+use crate::support::seal::{
+    EncryptionLocation, OwnerImageSealer, RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs,
+};
 use crate::support::sealed_files::read_sealed_file;
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -43,7 +47,7 @@ use crate::support::target::TargetArguments;
      albums\n\nRecipients can see the album name, but nodes cannot. Albums are stored only on the computer where you \
      create them."
 )]
-pub struct Arguments {
+pub struct AlbumArguments {
     /// Album name (omit to list all albums)
     #[arg(value_name = "ALBUM", value_parser = parse_display_name)]
     pub name: Option<String>,
@@ -52,10 +56,10 @@ pub struct Arguments {
     pub pictures: Vec<PathBuf>,
     /// Recipients of all current and future images, with views per image, e.g. bob=3,carol=1
     #[arg(long, value_name = "USER=VIEWS,…", value_parser = parse_recipients, requires = "name")]
-    pub to: Vec<Recipients>,
+    pub to: Vec<RecipientQuotas>,
     /// Create a share link to the album, e.g. Grandma=3
     #[arg(long, value_name = "NAME[=VIEWS]", requires = "name")]
-    pub link: Vec<LinkArgument>,
+    pub link: Vec<LinkRecipientArgument>,
     /// Lifetime of the share link, e.g. 7d [default: 30d]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "link")]
     pub expires: Option<Duration>,
@@ -67,26 +71,29 @@ pub struct Arguments {
     pub delete: bool,
     /// Show recipients a small preview of images added from now on: blurred, or unblurred with =sharp
     #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", requires = "pictures")]
-    pub preview: Option<PreviewArgument>,
+    pub preview: Option<PreviewSharpnessArgument>,
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let Arguments { name, pictures, to, link, expires, remove, delete, preview, user, output } = arguments;
+pub async fn run(arguments: AlbumArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let AlbumArguments { name, pictures, to, link, expires, remove, delete, preview, user, output } = arguments;
     if let Some(missing) = pictures.iter().find(|path| !path.exists()) {
         let message = format!(
             "file not found: {}; hint: if this is part of the album name, put the name in quotes",
             missing.display()
         );
-        return Err(CommandError::new(Exit::NotFound, message));
+        return Err(CommandError::new(CliExitCode::NotFound, message));
     }
     let (added, to) = (collect_images(&pictures)?, merge_recipients(&to)?);
     if added.iter().any(|path| is_pipe(path)) {
-        return Err(CommandError::new(Exit::Usage, "cannot add a pipe to an album; hint: specify regular files"));
+        return Err(CommandError::new(
+            CliExitCode::Usage,
+            "cannot add a pipe to an album; hint: specify regular files",
+        ));
     }
     let session = user.open(target, None).await?;
     let Some(name) = name else { return print_albums(session.identity.albums()?, &session, output) };
@@ -96,7 +103,7 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
     let not_found = || {
         let message =
             format!("album {name} not found; hint: run `client album {name} IMAGE --to USER=VIEWS` to create it");
-        CommandError::new(Exit::NotFound, message)
+        CommandError::new(CliExitCode::NotFound, message)
     };
     let has_changes = !(added.is_empty() && to.is_empty() && link.is_empty() && remove.is_empty() && !delete);
     let mut album = match existing {
@@ -136,7 +143,7 @@ struct AlbumEditor {
     /// All albums as they were before the edit.
     albums: Vec<Album>,
     session: Arc<UserSession>,
-    limits: Limits,
+    limits: ImageSizeLimits,
 }
 
 impl AlbumEditor {
@@ -159,7 +166,7 @@ impl AlbumEditor {
         let mut new_paths: Vec<PathBuf> = Vec::new();
         for path in added {
             // Skip images that are already in the album, since sharing them again would reset every quota.
-            let original = read(&path, &self.limits).ok().map(|file| OriginalHash::from_bytes(&file));
+            let original = read(&path, &self.limits).ok().map(|file| OriginalImageHash::from_bytes(&file));
             let is_same_image = |entry: &CatalogEntry| {
                 (entry.original.is_some() && entry.original == original)
                     || entry.file.as_ref().is_some_and(|file| is_same_file(file, &path))
@@ -184,13 +191,18 @@ impl AlbumEditor {
     }
 
     async fn share_with(&mut self, paths: &[PathBuf], quotas: Vec<(String, u64)>) -> Result<(), CommandError> {
-        let output = OutputArguments { output: None, force: ForceArgument { force: false } };
+        let output = ImageOutputArguments { output: None, force: ForceOverwriteArgument { force: false } };
         let destinations = resolve_outputs(paths, &output, |input| input.parent().unwrap_or(Path::new("")))?;
-        let extras =
-            ShareExtras { stores_in_cluster: true, preview: self.album.preview, album: Some(self.album.name.clone()) };
+        let extras = ExtraShareOptions {
+            stores_in_cluster: true,
+            preview: self.album.preview,
+            album: Some(self.album.name.clone()),
+        };
         let options = ShareOptions { to: quotas, ..ShareOptions::default() };
-        let owner = OwnerSealer::new(self.session.clone(), options, Encryption::Local, self.limits.clone()).await?;
-        let sharer = Sharer::new(owner, extras, self.limits.clone()).await?;
+        let owner =
+            OwnerImageSealer::new(self.session.clone(), options, EncryptionLocation::Local, self.limits.clone())
+                .await?;
+        let sharer = ImageSharer::new(owner, extras, self.limits.clone()).await?;
         let result = sharer.share(&destinations).await;
         self.album.pictures.extend(sharer.shared_images());
         self.save()?;
@@ -198,17 +210,17 @@ impl AlbumEditor {
     }
 
     /// Creates the share link renditions of the given images.
-    async fn renditions(&self, entries: &[CatalogEntry]) -> Result<Vec<Rendition>, CommandError> {
+    async fn renditions(&self, entries: &[CatalogEntry]) -> Result<Vec<ShareLinkImageCopy>, CommandError> {
         let to_rendition = async |entry: &CatalogEntry| {
             let file = read_sealed_file(entry.clone(), &self.limits)?;
             let original = self.session.open_as_owner(&file).await?;
             if entry.original.is_none() {
                 self.session.identity.save_catalog_entry(&CatalogEntry {
-                    original: Some(OriginalHash::from_bytes(&original)),
+                    original: Some(OriginalImageHash::from_bytes(&original)),
                     ..entry.clone()
                 })?;
             }
-            let rendition = Rendition::from_original(&entry.name, original.into(), false, &self.limits)?;
+            let rendition = ShareLinkImageCopy::from_original(&entry.name, original.into(), false, &self.limits)?;
             warn_if_unchanged(&entry.name, &rendition);
             Ok(rendition)
         };
@@ -216,11 +228,11 @@ impl AlbumEditor {
     }
 
     /// Creates a share link. If the recipient already has one, resets its view quotas instead.
-    async fn link(&mut self, link: &LinkArgument, expires: Option<Duration>) -> Result<(), CommandError> {
+    async fn link(&mut self, link: &LinkRecipientArgument, expires: Option<Duration>) -> Result<(), CommandError> {
         let entries = self.catalog_entries()?;
         if let Some(share_link) = self.find_link(&link.name).await? {
             let left = link.views.unwrap_or(MAX_VIEWS);
-            self.apply_to_link(share_link.id, ImageAction::SetQuota { user: share_link.id, left }).await?;
+            self.apply_to_link(share_link.id, ImageRightsAction::SetQuota { user: share_link.id, left }).await?;
             self.album.links.entry(share_link.number).or_default().views = link.views;
             self.save()?;
             eprintln!("{} already has a share link to {}; its views were reset:", link.name, self.album.name);
@@ -311,7 +323,7 @@ impl AlbumEditor {
         });
         if entries.is_empty() {
             let message = format!("{name} is not a recipient or an image of album {}", self.album.name);
-            return Err(CommandError::new(Exit::NotFound, message));
+            return Err(CommandError::new(CliExitCode::NotFound, message));
         }
         for recipient in self.album.readers.keys().cloned().collect::<Vec<_>>() {
             self.revoke_images(&recipient, &entries).await?;
@@ -368,12 +380,12 @@ impl AlbumEditor {
 
     /// Returns the hash of an image's original, unsealing the image once if it was sealed on another machine. Returns
     /// `None` if its file is missing.
-    async fn original_hash(&self, entry: &CatalogEntry) -> Result<Option<OriginalHash>, CommandError> {
+    async fn original_hash(&self, entry: &CatalogEntry) -> Result<Option<OriginalImageHash>, CommandError> {
         if entry.original.is_some() {
             return Ok(entry.original.clone());
         }
         let Ok(file) = read_sealed_file(entry.clone(), &self.limits) else { return Ok(None) };
-        let original = Some(OriginalHash::from_bytes(&self.session.open_as_owner(&file).await?));
+        let original = Some(OriginalImageHash::from_bytes(&self.session.open_as_owner(&file).await?));
         self.session.identity.save_catalog_entry(&CatalogEntry { original: original.clone(), ..entry.clone() })?;
         Ok(original)
     }
@@ -393,7 +405,7 @@ impl AlbumEditor {
     }
 
     /// Applies `action` to each image of a share link.
-    async fn apply_to_link(&self, link: UserId, action: ImageAction) -> Result<(), CommandError> {
+    async fn apply_to_link(&self, link: UserId, action: ImageRightsAction) -> Result<(), CommandError> {
         for entry in self.session.identity.catalog_entries()? {
             if entry.link.as_ref().is_some_and(|(id, _)| *id == link) {
                 self.act(&entry, action).await?;
@@ -410,7 +422,7 @@ impl AlbumEditor {
         let still_shared: BTreeSet<ImageId> = other_albums.flat_map(|album| album.pictures.iter().copied()).collect();
         let revoked: Vec<&CatalogEntry> = entries.iter().filter(|entry| !still_shared.contains(&entry.image)).collect();
         for entry in &revoked {
-            self.act(entry, ImageAction::Revoke { user }).await?;
+            self.act(entry, ImageRightsAction::Revoke { user }).await?;
         }
         for item in self.session.inbox().await? {
             let InboxItem { number, to, image, matter: kind, state, .. } = &item.letter;
@@ -425,8 +437,8 @@ impl AlbumEditor {
 
     /// Applies `action` to an image's rights. Permanent rejections are ignored, e.g. revoking a right that was never
     /// granted.
-    async fn act(&self, entry: &CatalogEntry, action: ImageAction) -> Result<(), CommandError> {
-        let Some(file) = SealedFile::from_catalog_entry(entry, self.limits.clone()) else { return Ok(()) };
+    async fn act(&self, entry: &CatalogEntry, action: ImageRightsAction) -> Result<(), CommandError> {
+        let Some(file) = SealedImageFile::from_catalog_entry(entry, self.limits.clone()) else { return Ok(()) };
         match self.session.act(&file, action, new_request_id()).await {
             Err(error) if error.problem_code().is_none_or(|code| code.is_retryable()) => Err(error.into()),
             _ => Ok(()),
@@ -438,8 +450,8 @@ fn is_same_file(a: &Path, b: &Path) -> bool {
     a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
 }
 
-fn print_albums(albums: Vec<Album>, session: &UserSession, output: Format) -> Result<(), CommandError> {
-    if output == Format::Json {
+fn print_albums(albums: Vec<Album>, session: &UserSession, output: OutputFormat) -> Result<(), CommandError> {
+    if output == OutputFormat::Json {
         return print_line(&json_line(&albums)?);
     }
     if albums.is_empty() {

@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use image_cloud_base::protocol::inbox::{InboxItemKind, InboxItemState};
-use image_cloud_client::p2p::{IncomingOffer, PeerClients, fetch};
+use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, fetch};
 use image_cloud_client::sharing::UserSession;
 use image_cloud_client::sharing::output_file::ensure_output_directory;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::support::batch::run_each;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::UserArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::UserIdentityArguments;
 use crate::support::output::format_size;
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -22,7 +22,7 @@ use crate::support::target::TargetArguments;
      --user bob -o photos/\n\nRun the same command again to resume an interrupted download. Open the downloaded image \
      with `client view`."
 )]
-pub struct Arguments {
+pub struct FetchImagesArguments {
     /// Offer numbers from `client inbox`, or `all`
     #[arg(value_name = "NUMBER", required = true)]
     pub offers: Vec<OfferSelector>,
@@ -30,7 +30,7 @@ pub struct Arguments {
     #[arg(short, long, value_name = "DIR")]
     pub output: Option<PathBuf>,
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
 }
 
 /// Selects one offer or all offers.
@@ -51,15 +51,15 @@ impl FromStr for OfferSelector {
     }
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &FetchImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let directory = arguments.output.clone().unwrap_or_default();
     if arguments.output.is_some() && !ensure_output_directory(&directory)? {
         let message = format!("{0} is not a directory; hint: use -o {0}/ to create it", directory.display());
-        return Err(CommandError::new(Exit::Usage, message));
+        return Err(CommandError::new(CliExitCode::Usage, message));
     }
     let session = arguments.user.open(target, None).await?;
     let mut offers = find_offers(&arguments.offers, &session).await?;
-    let clients = PeerClients::default();
+    let clients = P2pHttpClients::default();
     if offers.len() == 1 {
         let offer = &offers.remove(0)?;
         let style = ProgressStyle::with_template("{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left");
@@ -115,7 +115,7 @@ async fn find_offers(
     });
     let offers: Vec<_> = pending.map(|decrypted| Ok(IncomingOffer::from_inbox_item(decrypted, user_id)?)).collect();
     if offers.is_empty() {
-        return Err(CommandError::new(Exit::NotFound, "no pending offers to fetch"));
+        return Err(CommandError::new(CliExitCode::NotFound, "no pending offers to fetch"));
     }
     Ok(offers)
 }

@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_client::SealedFile;
+use image_cloud_client::SealedImageFile;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::keystore::{CatalogEntry, OriginalHash};
+use image_cloud_client::keystore::{CatalogEntry, OriginalImageHash};
 use image_cloud_client::sharing::{DecryptedShareLink, SharingError, UserSession};
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::KeyArguments;
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::KeyUnlockArguments;
+use crate::support::target::ClusterConnectionArguments;
 use crate::support::{files, sealed_files};
 
 /// Length of the ID prefix that replaces the path of an original.
@@ -20,7 +20,7 @@ const ID_PREFIX_DIGITS: usize = 12;
 fn match_originals(
     paths: Vec<PathBuf>,
     session: &UserSession,
-    target: &TargetArguments,
+    target: &ClusterConnectionArguments,
 ) -> Result<Vec<(PathBuf, Vec<CatalogEntry>)>, CommandError> {
     if !paths.iter().any(|path| files::is_original(path)) {
         return Ok(paths.into_iter().map(|path| (path, Vec::new())).collect());
@@ -30,7 +30,7 @@ fn match_originals(
         if !files::is_original(&path) {
             return Ok((path, Vec::new()));
         }
-        let hash = Some(OriginalHash::from_bytes(&files::read(&path, &target.limits())?));
+        let hash = Some(OriginalImageHash::from_bytes(&files::read(&path, &target.limits())?));
         let entries = catalog.iter().filter(|entry| entry.original == hash).cloned().collect();
         Ok((path, entries))
     };
@@ -45,7 +45,7 @@ fn id_prefix(entry: &CatalogEntry) -> PathBuf {
 pub fn expand_originals(
     paths: Vec<PathBuf>,
     session: &UserSession,
-    target: &TargetArguments,
+    target: &ClusterConnectionArguments,
 ) -> Result<Vec<PathBuf>, CommandError> {
     let matches = match_originals(paths, session, target)?.into_iter();
     // Keep a path that has no sealed image, so that the command reports the error.
@@ -63,8 +63,8 @@ pub async fn resolve_grantee(
     grantee: &str,
     allow_new_recipient: bool,
     session: &UserSession,
-    keys: &KeyArguments,
-    target: &TargetArguments,
+    keys: &KeyUnlockArguments,
+    target: &ClusterConnectionArguments,
 ) -> Result<(Vec<PathBuf>, UserId), CommandError> {
     let user = if allow_new_recipient {
         session.resolve_recipient(grantee).await
@@ -83,7 +83,7 @@ async fn resolve_user_images(
     images: Vec<PathBuf>,
     user: UserId,
     session: &UserSession,
-    target: &TargetArguments,
+    target: &ClusterConnectionArguments,
 ) -> Result<Vec<PathBuf>, CommandError> {
     let mut resolved = Vec::new();
     for (path, mut entries) in match_originals(images, session, target)? {
@@ -91,7 +91,7 @@ async fn resolve_user_images(
         if entries.len() > 1 {
             let mut granted = Vec::new();
             for entry in &entries {
-                let Some(file) = SealedFile::from_catalog_entry(entry, target.limits()) else { continue };
+                let Some(file) = SealedImageFile::from_catalog_entry(entry, target.limits()) else { continue };
                 let info = session
                     .cluster
                     .query_rights(session.signer(), new_request_id(), &file.rights_query(u64::MAX))
@@ -104,7 +104,7 @@ async fn resolve_user_images(
                 let files = entries.iter().filter_map(|entry| Some(entry.file.as_ref()?.display().to_string()));
                 let files = files.collect::<Vec<_>>().join(", ");
                 let text = format!("{} was encrypted more than once; hint: specify one of {files}", path.display());
-                return Err(CommandError::new(Exit::Usage, text));
+                return Err(CommandError::new(CliExitCode::Usage, text));
             }
             entries = granted;
         }
@@ -118,8 +118,8 @@ async fn resolve_link_images(
     images: Vec<PathBuf>,
     (grantee, user_error): (&str, SharingError),
     session: &UserSession,
-    keys: &KeyArguments,
-    target: &TargetArguments,
+    keys: &KeyUnlockArguments,
+    target: &ClusterConnectionArguments,
 ) -> Result<(Vec<PathBuf>, UserId), CommandError> {
     let links = if session.about.keeps_pictures { session.share_links().await.unwrap_or_default() } else { Vec::new() };
     let matches_name = |link: &&DecryptedShareLink| {
@@ -147,7 +147,7 @@ async fn resolve_link_images(
                 "the share link for {grantee} does not include this image; hint: run `client links` to see the images \
                  in each link"
             );
-            Err(CommandError::new(Exit::NotFound, text))
+            Err(CommandError::new(CliExitCode::NotFound, text))
         }
         ref candidates => {
             let numbers: Vec<String> = candidates.iter().map(|link| link.number.to_string()).collect();
@@ -156,7 +156,7 @@ async fn resolve_link_images(
                 "{grantee} has multiple share links with this image; hint: use the link number ({numbers}) instead of \
                  the name"
             );
-            Err(CommandError::new(Exit::Usage, text))
+            Err(CommandError::new(CliExitCode::Usage, text))
         }
     }
 }
@@ -166,7 +166,7 @@ fn unknown_user_error(error: SharingError, grantee: &str) -> CommandError {
     if Path::new(grantee).is_file() && !matches!(error, SharingError::Call(_)) {
         let text =
             format!("{grantee} is an image, not a user; hint: specify the user as the last argument, after all images");
-        return CommandError::new(Exit::Usage, text);
+        return CommandError::new(CliExitCode::Usage, text);
     }
     error.into()
 }

@@ -8,24 +8,24 @@ use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::sharing::{DecryptedInboxItem, SharingError};
 
-use crate::commands::sharing::inbox_selection::{ItemNumbersArgument, describe_item, image_name};
+use crate::commands::sharing::inbox_selection::{InboxItemsArgument, describe_item, image_name};
 use crate::support::batch::{run_and_print, run_batch};
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files::InputImagesArgument;
-use crate::support::identity::UserArguments;
+use crate::support::identity::UserIdentityArguments;
 use crate::support::image_job::file_name;
-use crate::support::output::{Format, json_line, print_line};
+use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::sealed_files;
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 /// Arguments shared by the inbox commands.
 #[derive(Clone, Debug, clap::Args)]
-pub struct CommonArguments {
+pub struct CommonInboxArguments {
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -34,14 +34,14 @@ pub struct CommonArguments {
      carol         Request one view of each image\n\nAnyone who has an encrypted file can request views. The owner \
      does not need to be online: requests stay open for 30 days. Repeating a request does not create a duplicate."
 )]
-pub struct RequestArguments {
+pub struct RequestViewsArguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
     /// Number of views to request per image
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = integer_parser(1..=MAX_VIEWS))]
     pub views: u64,
     #[command(flatten)]
-    pub letter: CommonArguments,
+    pub letter: CommonInboxArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -54,7 +54,7 @@ pub struct InboxArguments {
     #[arg(short, long)]
     pub all: bool,
     #[command(flatten)]
-    pub letter: CommonArguments,
+    pub letter: CommonInboxArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -62,26 +62,29 @@ pub struct InboxArguments {
     before_help = "Examples:\n  client approve 7 --user alice             Grant the requested views\n  client approve 7 --views 3 \
      --user alice\n  client approve 7 9 12-20 --user alice     List the range, then confirm"
 )]
-pub struct ApproveArguments {
+pub struct ApproveViewsArguments {
     #[command(flatten)]
-    pub numbers: ItemNumbersArgument,
+    pub numbers: InboxItemsArgument,
     /// Number of views to grant per request [default: the number requested]
     #[arg(long, value_name = "N", value_parser = integer_parser(1..=MAX_VIEWS))]
     pub views: Option<u64>,
     #[command(flatten)]
-    pub letter: CommonArguments,
+    pub letter: CommonInboxArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
-pub struct CloseArguments {
+pub struct CloseInboxItemArguments {
     #[command(flatten)]
-    pub numbers: ItemNumbersArgument,
+    pub numbers: InboxItemsArgument,
     #[command(flatten)]
-    pub letter: CommonArguments,
+    pub letter: CommonInboxArguments,
 }
 
-pub async fn request(arguments: &RequestArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let RequestArguments { pictures: inputs, views, letter: common } = arguments;
+pub async fn request(
+    arguments: &RequestViewsArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
+    let RequestViewsArguments { pictures: inputs, views, letter: common } = arguments;
     let (inputs, session) = (inputs.sealed_paths()?, common.user.open(target, None).await?);
     let items = session.inbox().await?;
     let request = async |path: &Path| {
@@ -114,8 +117,11 @@ pub async fn request(arguments: &RequestArguments, target: &TargetArguments) -> 
     run_and_print(&inputs, "requested views of", common.output, request).await
 }
 
-pub async fn approve(arguments: &ApproveArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let ApproveArguments { numbers, views, letter: common } = arguments;
+pub async fn approve(
+    arguments: &ApproveViewsArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
+    let ApproveViewsArguments { numbers, views, letter: common } = arguments;
     let session = common.user.open(target, None).await?;
     let user_id = session.identity.user();
     let is_eligible = |item: &InboxItem| {
@@ -130,7 +136,7 @@ pub async fn approve(arguments: &ApproveArguments, target: &TargetArguments) -> 
             let message = format!(
                 "cannot approve {number} because you sent it; hint: run `client withdraw {number}` to withdraw it"
             );
-            return Err(CommandError::new(Exit::Denied, message));
+            return Err(CommandError::new(CliExitCode::Denied, message));
         }
         let response = session.send_inbox_request(&InboxRequest::Approve { number, views: *views }).await?;
         let granted = match response.state {
@@ -143,18 +149,24 @@ pub async fn approve(arguments: &ApproveArguments, target: &TargetArguments) -> 
 }
 
 /// Declines requests and offers from other users.
-pub async fn refuse(arguments: &CloseArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn refuse(
+    arguments: &CloseInboxItemArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
     close(arguments, target, false).await
 }
 
 /// Withdraws the user's own requests, offers and share links.
-pub async fn withdraw(arguments: &CloseArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn withdraw(
+    arguments: &CloseInboxItemArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
     close(arguments, target, true).await
 }
 
 async fn close(
-    CloseArguments { numbers, letter: common }: &CloseArguments,
-    target: &TargetArguments,
+    CloseInboxItemArguments { numbers, letter: common }: &CloseInboxItemArguments,
+    target: &ClusterConnectionArguments,
     is_withdrawal: bool,
 ) -> Result<(), CommandError> {
     let session = common.user.open(target, None).await?;
@@ -188,7 +200,7 @@ async fn close(
                     "cannot refuse {number} because you sent it; hint: run `client withdraw {number}` to withdraw it"
                 ),
             };
-            return Err(CommandError::new(Exit::Denied, message));
+            return Err(CommandError::new(CliExitCode::Denied, message));
         }
         let response = session.send_inbox_request(&InboxRequest::Close { number }).await?;
         let note = match kind {
@@ -214,7 +226,7 @@ async fn respond_to_each(
     numbers: &[u64],
     verb: &str,
     noun: &str,
-    format: Format,
+    format: OutputFormat,
     respond: impl AsyncFn(u64) -> Result<(InboxResponse, String), CommandError>,
 ) -> Result<(), CommandError> {
     let respond = async |number: &u64| match respond(*number).await {
@@ -224,12 +236,12 @@ async fn respond_to_each(
         result => result,
     };
     let show = |(_, line): &(InboxResponse, String)| {
-        if format == Format::Table {
+        if format == OutputFormat::Table {
             eprintln!("{line}");
         }
     };
     let outcome = run_batch(numbers, respond, show).await;
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         outcome.results.iter().try_for_each(|(response, _)| print_line(&json_line(response)?))?;
     }
     outcome.summarize(verb, noun)
@@ -237,7 +249,7 @@ async fn respond_to_each(
 
 pub async fn inbox(
     InboxArguments { all, letter: common }: &InboxArguments,
-    target: &TargetArguments,
+    target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let session = common.user.open(target, None).await?;
     let mut items = session.inbox().await?;
@@ -250,7 +262,7 @@ pub async fn inbox(
         *all || decrypted.letter.state == InboxItemState::Open
             || (is_own_request && decrypted.letter.state != InboxItemState::Withdrawn)
     });
-    if common.output == Format::Json {
+    if common.output == OutputFormat::Json {
         return print_line(&json_line(&items)?);
     }
     for decrypted in &items {

@@ -10,43 +10,43 @@ use image_cloud_base::units::format::pluralize;
 use image_cloud_client::sharing::{DecryptedInboxItem, DecryptedShareLink, UserSession};
 
 use crate::support::confirm::confirm;
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::output::{TableLayout, date};
 
 /// The inbox items that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ItemNumbersArgument {
+pub struct InboxItemsArgument {
     /// Item numbers from `client inbox`: one or more numbers, ranges such as 8-47, or `all`
     #[arg(value_name = "NUMBER", required = true)]
-    numbers: Vec<ItemSelector>,
+    numbers: Vec<InboxItemSelector>,
     /// Skip the confirmation prompt for ranges and `all`
     #[arg(short, long)]
     yes: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum ItemSelector {
+enum InboxItemSelector {
     Single(u64),
     /// All applicable items in the range.
     Range(RangeInclusive<u64>),
 }
 
-impl FromStr for ItemSelector {
+impl FromStr for InboxItemSelector {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<ItemSelector, String> {
+    fn from_str(text: &str) -> Result<InboxItemSelector, String> {
         let parse_range =
-            |(first, last): (&str, &str)| Some(ItemSelector::Range(first.parse().ok()?..=last.parse().ok()?));
-        let parse_single = || text.parse().ok().map(ItemSelector::Single);
+            |(first, last): (&str, &str)| Some(InboxItemSelector::Range(first.parse().ok()?..=last.parse().ok()?));
+        let parse_single = || text.parse().ok().map(InboxItemSelector::Single);
         let selector = match text {
-            "all" => Some(ItemSelector::Range(0..=u64::MAX)),
+            "all" => Some(InboxItemSelector::Range(0..=u64::MAX)),
             _ => parse_single().or_else(|| text.split_once('-').and_then(parse_range)),
         };
         selector.ok_or_else(|| "expected a number, a range such as 8-47, or \"all\"".to_owned())
     }
 }
 
-impl ItemNumbersArgument {
+impl InboxItemsArgument {
     /// Returns the selected item numbers without duplicates. A range expands to the items in it that match `is_applicable`;
     /// these are listed for confirmation because the user did not name them individually. `verb` is the verb for the
     /// prompt, e.g. "withdraws". `links` are the share links that the command can close.
@@ -60,14 +60,14 @@ impl ItemNumbersArgument {
         let is_in_range = |number: u64| {
             self.numbers
                 .iter()
-                .any(|selector| matches!(selector, ItemSelector::Range(range) if range.contains(&number)))
+                .any(|selector| matches!(selector, InboxItemSelector::Range(range) if range.contains(&number)))
         };
         let mut selected: BTreeSet<u64> = self
             .numbers
             .iter()
-            .filter_map(|selector| if let ItemSelector::Single(number) = selector { Some(*number) } else { None })
+            .filter_map(|selector| if let InboxItemSelector::Single(number) = selector { Some(*number) } else { None })
             .collect();
-        if self.numbers.iter().all(|selector| matches!(selector, ItemSelector::Single(_))) {
+        if self.numbers.iter().all(|selector| matches!(selector, InboxItemSelector::Single(_))) {
             return Ok(selected.into_iter().collect());
         }
         let mut items = session.inbox().await?;
@@ -75,7 +75,7 @@ impl ItemNumbersArgument {
         let links: Vec<&DecryptedShareLink> = links.iter().filter(|link| is_in_range(link.number)).collect();
         if items.is_empty() && links.is_empty() && selected.is_empty() {
             return Err(CommandError::new(
-                Exit::NotFound,
+                CliExitCode::NotFound,
                 "no matching inbox items for this command; hint: run `client inbox` to list your items",
             ));
         }

@@ -8,16 +8,16 @@ use std::time::Duration;
 use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::units::format;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
-use image_cloud_client::sharing::LeaseOutcome;
+use image_cloud_client::sharing::StoredLeaseOutcome;
 use serde_json::json;
 
 use crate::commands::sharing::view::format_views_left;
 use crate::support::batch::run_and_print;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::UserArguments;
-use crate::support::output::{Format, date};
-use crate::support::sealed_files::{self, ImagesArgument};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::UserIdentityArguments;
+use crate::support::output::{OutputFormat, date};
+use crate::support::sealed_files::{self, EncryptedImagesArgument};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -28,11 +28,11 @@ use crate::support::target::TargetArguments;
      leased views as spent immediately and does not refund them when the lease expires. Offline views are counted on \
      this machine, which protects against accidents and theft, but not against the recipient, who has the key."
 )]
-pub struct Arguments {
+pub struct ViewLeaseArguments {
     #[command(subcommand)]
-    pub command: Option<Command>,
+    pub command: Option<ViewLeaseSubcommand>,
     #[command(flatten)]
-    pub images: ImagesArgument,
+    pub images: EncryptedImagesArgument,
     // `views` and `time` are required, but not with a subcommand: hence `Option`.
     /// Number of views per image
     #[arg(long, value_name = "N", required = true, value_parser = integer_parser(1..=MAX_VIEWS))]
@@ -41,34 +41,34 @@ pub struct Arguments {
     #[arg(long = "for", value_name = "TIME", required = true, value_parser = parse_duration)]
     pub time: Option<Duration>,
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
     /// Output format
     #[arg(short, long, value_enum, default_value_t, global = true)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum Command {
+pub enum ViewLeaseSubcommand {
     /// Return unused leased views
     Return {
         #[command(flatten)]
-        images: ImagesArgument,
+        images: EncryptedImagesArgument,
         /// Number of views per image
         #[arg(long, value_name = "N", value_parser = integer_parser(1..=MAX_VIEWS))]
         views: u64,
         #[command(flatten)]
-        user: UserArguments,
+        user: UserIdentityArguments,
     },
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let Arguments { command, images, views, time, user, output } = arguments;
-    if let Some(Command::Return { images, views, user }) = command {
+pub async fn run(arguments: &ViewLeaseArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let ViewLeaseArguments { command, images, views, time, user, output } = arguments;
+    if let Some(ViewLeaseSubcommand::Return { images, views, user }) = command {
         return return_views(images, *views, user, target, *output).await;
     }
     let (Some(views), Some(time)) = (*views, *time) else {
         return Err(CommandError::new(
-            Exit::Usage,
+            CliExitCode::Usage,
             "--views and --for are required; hint: run `client lease locked.png --views 2 --for 24h`",
         ));
     };
@@ -77,9 +77,9 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let lease_one = async |image: &Path| {
         let file = sealed_files::find(image, &user.keys, target)?;
         if !seen_images.borrow_mut().insert(file.image) {
-            return Err(CommandError::new(Exit::Usage, "image specified more than once"));
+            return Err(CommandError::new(CliExitCode::Usage, "image specified more than once"));
         }
-        let LeaseOutcome { until, answer: response } = session.lease(&file, views, time).await?;
+        let StoredLeaseOutcome { until, answer: response } = session.lease(&file, views, time).await?;
         let remaining = format_views_left(response.right);
         let json_output = json!({
             "image": file.image, "views": views, "until": until, "right": response.right, "commit": response.commit
@@ -93,11 +93,11 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
 }
 
 async fn return_views(
-    images: &ImagesArgument,
+    images: &EncryptedImagesArgument,
     views: u64,
-    user: &UserArguments,
-    target: &TargetArguments,
-    format: Format,
+    user: &UserIdentityArguments,
+    target: &ClusterConnectionArguments,
+    format: OutputFormat,
 ) -> Result<(), CommandError> {
     let session = user.open(target, None).await?;
     let return_one = async |image: &Path| {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::rights::{ImageAction, MAX_VIEWS, Right};
+use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::sharing::RightsInfo;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
@@ -19,23 +19,23 @@ use crate::commands::sharing::view::format_views_left;
 use crate::commands::sharing::view_history::ImageQueryArguments;
 use crate::support::batch::{run_and_print, run_per_image};
 use crate::support::confirm::confirm;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::UserArguments;
-use crate::support::output::{Format, date, new_table, print_table};
-use crate::support::sealed_files::{self, ImagesAndUserArgument, ImagesArgument};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::UserIdentityArguments;
+use crate::support::output::{OutputFormat, date, new_table, print_table};
+use crate::support::sealed_files::{self, EncryptedImagesArgument, ImagesAndUserArgument};
+use crate::support::target::ClusterConnectionArguments;
 
 /// Flags shared by the commands that change permissions.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ActionArguments {
+pub struct PermissionChangeArguments {
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
     /// Idempotency key, 32 hex digits: a request with the same ID is applied only once [default: random]
     #[arg(long, value_name = "ID")]
     pub request_id: Option<RequestId>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -44,7 +44,7 @@ pub struct ActionArguments {
      alice     as the owner: all recipients' views\n  client rights received/ --user bob        all images in a \
      directory\n\nThis command does not use up a view."
 )]
-pub struct RightsArguments {
+pub struct ListRightsArguments {
     #[command(flatten)]
     pub about: ImageQueryArguments,
 }
@@ -55,14 +55,14 @@ pub struct RightsArguments {
      alice     the user comes last\n  client grant photo.jpg Grandma --views 2          add views to a share link"
 )]
 #[command(override_usage = "client grant [OPTIONS] --views <N> <IMAGE>... <USER>")]
-pub struct GrantArguments {
+pub struct GrantViewsArguments {
     #[command(flatten)]
     pub images: ImagesAndUserArgument,
     /// Number of views to add
     #[arg(long, value_name = "N", value_parser = integer_parser(1..=MAX_VIEWS))]
     pub views: u64,
     #[command(flatten)]
-    pub action: ActionArguments,
+    pub action: PermissionChangeArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -71,14 +71,14 @@ pub struct GrantArguments {
      bob --views 1 --user alice           one view per image"
 )]
 #[command(override_usage = "client quota [OPTIONS] --views <N> <IMAGE>... <USER>")]
-pub struct QuotaArguments {
+pub struct ViewQuotaArguments {
     #[command(flatten)]
     pub images: ImagesAndUserArgument,
     /// New number of remaining views
     #[arg(long, value_name = "N", value_parser = integer_parser(0..=MAX_VIEWS))]
     pub views: u64,
     #[command(flatten)]
-    pub action: ActionArguments,
+    pub action: PermissionChangeArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -92,7 +92,7 @@ pub struct RevokeArguments {
     #[command(flatten)]
     pub images: ImagesAndUserArgument,
     #[command(flatten)]
-    pub action: ActionArguments,
+    pub action: PermissionChangeArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -101,9 +101,9 @@ pub struct RevokeArguments {
      alice     only the owner can open it\n  client expire locked.png --never --user alice"
 )]
 #[command(group(clap::ArgGroup::new("when").required(true).args(["within", "never"])))]
-pub struct ExpireArguments {
+pub struct ImageExpiryArguments {
     #[command(flatten)]
-    pub images: ImagesArgument,
+    pub images: EncryptedImagesArgument,
     /// Time until the permissions expire
     #[arg(long = "in", id = "within", value_name = "TIME", value_parser = parse_duration)]
     pub within: Option<Duration>,
@@ -111,7 +111,7 @@ pub struct ExpireArguments {
     #[arg(long)]
     pub never: bool,
     #[command(flatten)]
-    pub action: ActionArguments,
+    pub action: PermissionChangeArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -121,9 +121,9 @@ pub struct ExpireArguments {
      report that they are unused."
 )]
 #[command(group(clap::ArgGroup::new("whether").required(true).args(["allow", "forbid"])))]
-pub struct ReturnsArguments {
+pub struct LeaseReturnPolicyArguments {
     #[command(flatten)]
-    pub images: ImagesArgument,
+    pub images: EncryptedImagesArgument,
     /// Allow returning leased views
     #[arg(long)]
     pub allow: bool,
@@ -131,47 +131,47 @@ pub struct ReturnsArguments {
     #[arg(long)]
     pub forbid: bool,
     #[command(flatten)]
-    pub action: ActionArguments,
+    pub action: PermissionChangeArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "Examples:\n  client burn locked.png --user bob     give up bob's remaining views")]
-pub struct BurnArguments {
+pub struct BurnViewsArguments {
     #[command(flatten)]
-    pub images: ImagesArgument,
+    pub images: EncryptedImagesArgument,
     /// Skip the confirmation prompt for multiple images
     #[arg(short, long)]
     pub yes: bool,
     #[command(flatten)]
-    pub action: ActionArguments,
+    pub action: PermissionChangeArguments,
 }
 
-pub async fn grant(arguments: &GrantArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let GrantArguments { images, views, action } = arguments;
+pub async fn grant(arguments: &GrantViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let GrantViewsArguments { images, views, action } = arguments;
     let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
     let (images, user) = resolve_grantee(images, &grantee, true, &session, &action.user.keys, target).await?;
     let message = format!("granted {grantee} {}", pluralize(*views, "more view", "more views"));
-    apply_action(&session, &images, ImageAction::Grant { user, views: *views }, action, target, &message).await
+    apply_action(&session, &images, ImageRightsAction::Grant { user, views: *views }, action, target, &message).await
 }
 
-pub async fn quota(arguments: &QuotaArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let QuotaArguments { images, views, action } = arguments;
+pub async fn quota(arguments: &ViewQuotaArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let ViewQuotaArguments { images, views, action } = arguments;
     let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
     let (images, user) = resolve_grantee(images, &grantee, true, &session, &action.user.keys, target).await?;
     let message = format!("updated {grantee}'s quota");
-    apply_action(&session, &images, ImageAction::SetQuota { user, left: *views }, action, target, &message).await
+    apply_action(&session, &images, ImageRightsAction::SetQuota { user, left: *views }, action, target, &message).await
 }
 
-pub async fn revoke(arguments: &RevokeArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn revoke(arguments: &RevokeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let RevokeArguments { images, action } = arguments;
     let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
     let (images, user) = resolve_grantee(images, &grantee, false, &session, &action.user.keys, target).await?;
     let message = format!("revoked {grantee}'s access");
-    apply_action(&session, &images, ImageAction::Revoke { user }, action, target, &message).await
+    apply_action(&session, &images, ImageRightsAction::Revoke { user }, action, target, &message).await
 }
 
-pub async fn expire(arguments: &ExpireArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let ExpireArguments { images, within, action, .. } = arguments;
+pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let ImageExpiryArguments { images, within, action, .. } = arguments;
     let session = action.user.open(target, None).await?;
     let images = expand_originals(images.paths()?, &session, target)?;
     let expires_at = within.map(timestamp_after);
@@ -179,25 +179,28 @@ pub async fn expire(arguments: &ExpireArguments, target: &TargetArguments) -> Re
         || "permissions never expire".to_owned(),
         |expires_at| format!("permissions expire at {}", date(expires_at)),
     );
-    apply_action(&session, &images, ImageAction::Expire { at: expires_at }, action, target, &message).await
+    apply_action(&session, &images, ImageRightsAction::Expire { at: expires_at }, action, target, &message).await
 }
 
-pub async fn returns(arguments: &ReturnsArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let ReturnsArguments { images, allow, action, .. } = arguments;
+pub async fn returns(
+    arguments: &LeaseReturnPolicyArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
+    let LeaseReturnPolicyArguments { images, allow, action, .. } = arguments;
     let session = action.user.open(target, None).await?;
     let images = expand_originals(images.paths()?, &session, target)?;
     let message = format!("leased views may {}be returned", if *allow { "" } else { "not " });
-    apply_action(&session, &images, ImageAction::AllowReturns { allowed: *allow }, action, target, &message).await
+    apply_action(&session, &images, ImageRightsAction::AllowReturns { allowed: *allow }, action, target, &message).await
 }
 
-pub async fn burn(arguments: &BurnArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let BurnArguments { images, yes, action } = arguments;
+pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let BurnViewsArguments { images, yes, action } = arguments;
     let (images, session) = (images.paths()?, action.user.open(target, None).await?);
     if images.len() > 1 && !yes {
         let consequence = format!("this gives up all your remaining views of {} images", images.len());
         confirm(&consequence, "Continue?").await?;
     }
-    apply_action(&session, &images, ImageAction::Burn, action, target, "gave up the remaining views").await
+    apply_action(&session, &images, ImageRightsAction::Burn, action, target, "gave up the remaining views").await
 }
 
 /// Returns the timestamp `delay` from now, by the local clock.
@@ -208,14 +211,14 @@ pub fn timestamp_after(delay: Duration) -> UnixMillis {
 async fn apply_action(
     session: &UserSession,
     images: &[PathBuf],
-    action: ImageAction,
-    arguments: &ActionArguments,
-    target: &TargetArguments,
+    action: ImageRightsAction,
+    arguments: &PermissionChangeArguments,
+    target: &ClusterConnectionArguments,
     message: &str,
 ) -> Result<(), CommandError> {
     if images.len() > 1 && arguments.request_id.is_some() {
         let text = "--request-id applies to a single image; hint: specify only the image to retry";
-        return Err(CommandError::new(Exit::Usage, text));
+        return Err(CommandError::new(CliExitCode::Usage, text));
     }
     let apply_one = async |image: &Path| {
         let file = sealed_files::find(image, &arguments.user.keys, target)?;
@@ -232,7 +235,10 @@ async fn apply_action(
     run_and_print(images, "changed permissions for", arguments.output, apply_one).await
 }
 
-pub async fn rights(RightsArguments { about }: &RightsArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn rights(
+    ListRightsArguments { about }: &ListRightsArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
     let (images, session) = (about.images.paths()?, about.user.open(target, None).await?);
     let images = expand_originals(images, &session, target)?;
     let query = async |image: &Path| {
@@ -245,11 +251,11 @@ pub async fn rights(RightsArguments { about }: &RightsArguments, target: &Target
         Ok(info)
     };
     let outcome = run_per_image(&images, query, |_| ()).await;
-    if about.output == Format::Json || outcome.results.is_empty() {
+    if about.output == OutputFormat::Json || outcome.results.is_empty() {
         return outcome.print_json("showed");
     }
     let user_id = session.identity.user();
-    let rights_by_user = |info: &RightsInfo| -> Vec<(UserId, Right)> {
+    let rights_by_user = |info: &RightsInfo| -> Vec<(UserId, ViewBalance)> {
         match &info.owned {
             Some(owned) => owned.rights.iter().map(|(user, right)| (*user, *right)).collect(),
             None => info.right.map(|right| (user_id, right)).into_iter().collect(),
@@ -268,7 +274,7 @@ pub async fn rights(RightsArguments { about }: &RightsArguments, target: &Target
         table.set_header(&header[columns.clone()]);
         for (image, info) in &outcome.results {
             for (user, right) in rights_by_user(info) {
-                let Right { granted, left, spent, revoked, burnt, leased, is_revoked } = right;
+                let ViewBalance { granted, left, spent, revoked, burnt, leased, is_revoked } = right;
                 let counts = [left, granted, spent, leased, revoked, burnt].map(|number| number.to_string());
                 let state = if is_revoked { "revoked" } else { "" };
                 let expiry = info.expires.map_or_else(|| "never".to_owned(), date);

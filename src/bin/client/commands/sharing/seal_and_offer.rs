@@ -8,20 +8,20 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::User;
-use image_cloud_client::SealedFile;
-use image_cloud_client::keystore::{CatalogEntry, OriginalHash};
-use image_cloud_client::sharing::output_file::Sink;
+use image_cloud_client::SealedImageFile;
+use image_cloud_client::keystore::{CatalogEntry, OriginalImageHash};
+use image_cloud_client::sharing::output_file::OutputDestination;
 use image_cloud_client::sharing::{PreviewMetadata, UserSession};
-use image_cloud_image::{Format, Limits, PreviewKind};
+use image_cloud_image::{ImageFileFormat, ImageSizeLimits, PreviewKind};
 
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files;
 use crate::support::image_job::file_name;
-use crate::support::seal::{OwnerSealer, for_each_image};
+use crate::support::seal::{OwnerImageSealer, for_each_image};
 
 /// Sharing options beyond view quotas.
 #[derive(Clone, Debug, Default)]
-pub struct ShareExtras {
+pub struct ExtraShareOptions {
     /// Whether to store a copy in the cluster, if the cluster supports it.
     pub stores_in_cluster: bool,
     /// Preview shown for unopened images.
@@ -38,16 +38,16 @@ pub fn reject_owner_as_recipient(
     if recipients.contains_key(&session.identity.user()) {
         let text =
             "cannot share with yourself: you can always open your own images; hint: specify other users with --to";
-        return Err(CommandError::new(Exit::Usage, text));
+        return Err(CommandError::new(CliExitCode::Usage, text));
     }
     Ok(())
 }
 
 /// Shares images from one owner with a fixed set of recipients.
-pub struct Sharer {
-    pub sealer: OwnerSealer,
-    extras: ShareExtras,
-    limits: Limits,
+pub struct ImageSharer {
+    pub sealer: OwnerImageSealer,
+    extras: ExtraShareOptions,
+    limits: ImageSizeLimits,
     /// Recipients, in command-line order.
     recipients: Vec<User>,
     /// Images previously sealed on this machine.
@@ -56,16 +56,20 @@ pub struct Sharer {
     shared_images: RefCell<Vec<ImageId>>,
 }
 
-impl Sharer {
-    pub async fn new(sealer: OwnerSealer, extras: ShareExtras, limits: Limits) -> Result<Sharer, CommandError> {
+impl ImageSharer {
+    pub async fn new(
+        sealer: OwnerImageSealer,
+        extras: ExtraShareOptions,
+        limits: ImageSizeLimits,
+    ) -> Result<ImageSharer, CommandError> {
         reject_owner_as_recipient(&sealer.session, &sealer.recipients)?;
         let catalog = sealer.session.identity.catalog_entries()?;
         let recipients = stream::iter(&sealer.options.to).then(async |(name, _)| sealer.session.get_user(name).await);
         let recipients: Vec<User> = recipients.try_collect().await?;
         let stores_in_cluster = sealer.session.about.keeps_pictures && extras.stores_in_cluster;
-        Ok(Sharer {
+        Ok(ImageSharer {
             sealer,
-            extras: ShareExtras { stores_in_cluster, ..extras },
+            extras: ExtraShareOptions { stores_in_cluster, ..extras },
             limits,
             recipients,
             catalog,
@@ -79,8 +83,9 @@ impl Sharer {
     }
 
     /// Shares each image and prints a status line. An image that this user has already sealed is offered as is.
-    pub async fn share(&self, targets: &[(PathBuf, Sink)]) -> Result<(), CommandError> {
-        let share = async |input: &Path, contents: Bytes, sink: &Sink| self.share_one(input, contents, sink).await;
+    pub async fn share(&self, targets: &[(PathBuf, OutputDestination)]) -> Result<(), CommandError> {
+        let share =
+            async |input: &Path, contents: Bytes, sink: &OutputDestination| self.share_one(input, contents, sink).await;
         // Inputs may already be sealed, so they may exceed the size limit for originals.
         for_each_image(targets, |input| files::read(input, &self.limits), &self.sealer.session.cluster, share).await
     }
@@ -90,11 +95,11 @@ impl Sharer {
         self.shared_images.borrow().clone()
     }
 
-    async fn share_one(&self, input: &Path, contents: Bytes, sink: &Sink) -> Result<String, CommandError> {
-        let Sharer { sealer, limits, .. } = self;
+    async fn share_one(&self, input: &Path, contents: Bytes, sink: &OutputDestination) -> Result<String, CommandError> {
+        let ImageSharer { sealer, limits, .. } = self;
         // Only these formats can hold a sealed image. Probing a photo for one takes longer than sealing it.
-        if matches!(Format::detect(&contents), Some(Format::Png | Format::WebP))
-            && let Ok(sealed) = SealedFile::parse(contents.clone(), limits.clone())
+        if matches!(ImageFileFormat::detect(&contents), Some(ImageFileFormat::Png | ImageFileFormat::WebP))
+            && let Ok(sealed) = SealedImageFile::parse(contents.clone(), limits.clone())
         {
             return self.offer_existing(&sealed, None, input).await;
         }
@@ -103,7 +108,7 @@ impl Sharer {
         if let Some((sealed, path)) = existing {
             match self.offer_existing(&sealed, Some(&contents), path).await {
                 // The existing image no longer accepts grants, e.g. because it has expired.
-                Err(error) if error.exit == Exit::Denied => {}
+                Err(error) if error.exit == CliExitCode::Denied => {}
                 result => return result,
             }
         }
@@ -117,28 +122,32 @@ impl Sharer {
     }
 
     /// Returns the sealed file for `original` if one already exists at the output path.
-    fn find_existing_sealed<'a>(&self, original: &[u8], sink: &'a Sink) -> Option<(SealedFile, &'a Path)> {
+    fn find_existing_sealed<'a>(
+        &self,
+        original: &[u8],
+        sink: &'a OutputDestination,
+    ) -> Option<(SealedImageFile, &'a Path)> {
         let path = sink.file()?;
-        let file = SealedFile::parse(files::read(path, &self.limits).ok()?, self.limits.clone()).ok()?;
-        let hash = Some(OriginalHash::from_bytes(original));
+        let file = SealedImageFile::parse(files::read(path, &self.limits).ok()?, self.limits.clone()).ok()?;
+        let hash = Some(OriginalImageHash::from_bytes(original));
         self.catalog.iter().any(|entry| entry.image == file.image && entry.original == hash).then_some((file, path))
     }
 
     /// Grants views of an already sealed image and offers it.
     async fn offer_existing(
         &self,
-        file: &SealedFile,
+        file: &SealedImageFile,
         original: Option<&Bytes>,
         input: &Path,
     ) -> Result<String, CommandError> {
-        let OwnerSealer { session: person, options: sharing, recipients, .. } = &self.sealer;
+        let OwnerImageSealer { session: person, options: sharing, recipients, .. } = &self.sealer;
         let location = input.display().to_string();
         if sharing.expires.is_some() {
             let text = format!(
                 "cannot set --expires: {location} is already encrypted; hint: run `client expire` to set the \
                      expiration time for all its recipients"
             );
-            return Err(CommandError::new(Exit::Usage, text));
+            return Err(CommandError::new(CliExitCode::Usage, text));
         }
         person.set_quotas(file, recipients).await?;
         let entry = person.identity.catalog_entry(file.image)?;
@@ -148,8 +157,13 @@ impl Sharer {
     }
 
     /// Offers the sealed image at `location` to the recipients. Returns the suffix for the status line.
-    async fn offer(&self, file: &SealedFile, original: Option<&Bytes>, location: &str) -> Result<String, CommandError> {
-        let OwnerSealer { session: person, options: sharing, .. } = &self.sealer;
+    async fn offer(
+        &self,
+        file: &SealedImageFile,
+        original: Option<&Bytes>,
+        location: &str,
+    ) -> Result<String, CommandError> {
+        let OwnerImageSealer { session: person, options: sharing, .. } = &self.sealer;
         let metadata = self.build_preview(file.image, original)?;
         if sharing.to.is_empty() {
             self.shared_images.borrow_mut().push(file.image);
@@ -175,7 +189,7 @@ impl Sharer {
     /// Builds the preview metadata. Recipients added to an album later get the same preview as existing ones.
     fn build_preview(&self, image: ImageId, original: Option<&Bytes>) -> Result<PreviewMetadata, CommandError> {
         let identity = &self.sealer.session.identity;
-        let ShareExtras { preview, album, .. } = &self.extras;
+        let ExtraShareOptions { preview, album, .. } = &self.extras;
         let name = identity.catalog_entry(image)?.map(|entry| entry.name);
         let cached = identity.preview_metadata(image).filter(|cached| album.is_some() && cached.album == *album);
         let metadata =

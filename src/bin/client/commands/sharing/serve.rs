@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering;
 
 use image_cloud_client::p2p::P2pServer;
 use image_cloud_client::sharing::DecryptedInboxItem;
-use image_cloud_client::web::gallery::Gallery;
+use image_cloud_client::web::gallery::GalleryAppState;
 use tokio::signal::unix::SignalKind;
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::UserArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::UserIdentityArguments;
 use crate::support::output::print_line;
 use crate::support::signals::{IS_SERVING, listen_for_signal};
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -22,7 +22,7 @@ use crate::support::target::TargetArguments;
      incoming offers, the encrypted images you can open, and who opened your images and when. Anyone who has the URL \
      can act as you.\n\nAlso serves the images you offered with `client share` to their recipients."
 )]
-pub struct Arguments {
+pub struct ServeImagesArguments {
     /// Port for serving images to recipients [default: any free port]
     #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
     pub port: u16,
@@ -33,27 +33,27 @@ pub struct Arguments {
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub pictures: PathBuf,
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &ServeImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let (mut interrupt, mut terminate) =
         (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
-    let Arguments { port, page_port, pictures, user } = arguments;
+    let ServeImagesArguments { port, page_port, pictures, user } = arguments;
     let directory_error = |error| {
         let text = format!(
             "cannot use {} as the image directory: {error}; hint: choose another directory with --pictures",
             pictures.display()
         );
-        CommandError::new(Exit::Usage, text)
+        CommandError::new(CliExitCode::Usage, text)
     };
     let directory = pictures.canonicalize().and_then(|path| path.read_dir().map(|_| path)).map_err(directory_error)?;
     let session = Arc::new(user.open(target, None).await?);
     let name = session.identity.name().to_owned();
-    let gallery = Gallery::new(session.clone(), &directory, &target.limits());
+    let gallery = GalleryAppState::new(session.clone(), &directory, &target.limits());
     let page = gallery.open(*page_port).map_err(|error| {
         CommandError::new(
-            Exit::Failure,
+            CliExitCode::Failure,
             format!(
                 "cannot serve the gallery on port {page_port}: {error}; hint: choose another port with --page-port"
             ),
@@ -73,7 +73,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let result = tokio::select! {
         error = server.run() => Err(error.into()),
         _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Err(CommandError::silent(Exit::Terminated)),
+        _ = terminate.recv() => Err(CommandError::silent(CliExitCode::Terminated)),
     };
     server.close().await;
     IS_SERVING.store(false, Ordering::Relaxed);

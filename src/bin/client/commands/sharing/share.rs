@@ -9,29 +9,33 @@ use image_cloud_client::sharing::ShareOptions;
 use image_cloud_image::PreviewKind;
 
 use crate::commands::sharing::rights::timestamp_after;
-use crate::commands::sharing::seal_and_offer::{ShareExtras, Sharer};
-use crate::commands::sharing::share_links::{self, LinkArgument};
-use crate::support::exit::{CommandError, Exit};
+use crate::commands::sharing::seal_and_offer::{ExtraShareOptions, ImageSharer};
+use crate::commands::sharing::share_links::{self, LinkRecipientArgument};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files::{InputImagesArgument, is_pipe};
-use crate::support::identity::UserArguments;
-use crate::support::image_job::{DeadlineArguments, ForceArgument, FormArgument, OutputArguments};
-use crate::support::seal::{Encryption, OwnerSealer, Recipients, merge_recipients, parse_recipients, resolve_outputs};
-use crate::support::target::TargetArguments;
+use crate::support::identity::UserIdentityArguments;
+use crate::support::image_job::{
+    DeadlineArguments, ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments,
+};
+use crate::support::seal::{
+    EncryptionLocation, OwnerImageSealer, RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs,
+};
+use crate::support::target::ClusterConnectionArguments;
 
 /// How much of an unopened image recipients can see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum PreviewArgument {
+pub enum PreviewSharpnessArgument {
     /// Only brightness and colors
     Blurred,
     /// A recognizable thumbnail
     Sharp,
 }
 
-impl From<PreviewArgument> for PreviewKind {
-    fn from(argument: PreviewArgument) -> Self {
+impl From<PreviewSharpnessArgument> for PreviewKind {
+    fn from(argument: PreviewSharpnessArgument) -> Self {
         match argument {
-            PreviewArgument::Blurred => PreviewKind::Blurred,
-            PreviewArgument::Sharp => PreviewKind::Sharp,
+            PreviewSharpnessArgument::Blurred => PreviewKind::Blurred,
+            PreviewSharpnessArgument::Sharp => PreviewKind::Sharp,
         }
     }
 }
@@ -44,21 +48,21 @@ impl From<PreviewArgument> for PreviewKind {
      recipients can open, so this machine can be offline when they fetch it. An image that you have already encrypted \
      is offered as is, even if you specify its original."
 )]
-pub struct Arguments {
+pub struct ShareArguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
     /// Recipients and their view quotas, e.g. bob=3,carol=1
     #[arg(long, value_name = "USER=VIEWS,…", required_unless_present = "link", value_parser = parse_recipients)]
-    pub to: Vec<Recipients>,
+    pub to: Vec<RecipientQuotas>,
     /// Create a share link that opens in any browser without an account, e.g. Grandma=3
     #[arg(long, value_name = "NAME[=VIEWS]")]
-    pub link: Vec<LinkArgument>,
+    pub link: Vec<LinkRecipientArgument>,
     /// Serve the original files through the link instead of resized copies without location data
     #[arg(long, requires = "link")]
     pub original: bool,
     /// Show recipients a small preview of unopened images: blurred, or unblurred with =sharp
     #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", conflicts_with = "no_keep")]
-    pub preview: Option<PreviewArgument>,
+    pub preview: Option<PreviewSharpnessArgument>,
     /// Time until the permissions expire, e.g. 7d
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub expires: Option<Duration>,
@@ -70,24 +74,36 @@ pub struct Arguments {
     pub output: Option<PathBuf>,
     /// Encoding of the encrypted images
     #[arg(long, value_enum, default_value_t)]
-    pub form: FormArgument,
+    pub form: ImageEncodingArgument,
     /// Do not store a copy in the cluster; recipients fetch from this machine while `client serve` is running
     #[arg(long)]
     pub no_keep: bool,
     #[command(flatten)]
     pub deadline: DeadlineArguments,
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
 }
 
-pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let Arguments { pictures, to, link, original, preview, expires, local: _, output, form, no_keep, deadline, user } =
-        arguments;
+pub async fn run(arguments: ShareArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let ShareArguments {
+        pictures,
+        to,
+        link,
+        original,
+        preview,
+        expires,
+        local: _,
+        output,
+        form,
+        no_keep,
+        deadline,
+        user,
+    } = arguments;
     if pictures.paths().iter().chain(&output).any(|path| is_pipe(path)) {
         let text = "cannot share through a pipe: shared images are served from their files; hint: specify file paths";
-        return Err(CommandError::new(Exit::Usage, text));
+        return Err(CommandError::new(CliExitCode::Usage, text));
     }
-    let output = OutputArguments { output, force: ForceArgument { force: false } };
+    let output = ImageOutputArguments { output, force: ForceOverwriteArgument { force: false } };
     let targets = resolve_outputs(pictures.paths(), &output, |input| input.parent().unwrap_or(Path::new("")))?;
     pictures.check()?;
     let limits = target.limits();
@@ -104,9 +120,10 @@ pub async fn run(arguments: Arguments, target: &TargetArguments) -> Result<(), C
         leases_returnable: false,
         form: form.into(),
     };
-    let sealer = OwnerSealer::new(Arc::new(session), options, Encryption::Local, limits.clone()).await?;
-    let extras = ShareExtras { stores_in_cluster: !no_keep, preview: preview.map(PreviewKind::from), album: None };
-    let sharer = Sharer::new(sealer, extras, limits).await?;
+    let sealer = OwnerImageSealer::new(Arc::new(session), options, EncryptionLocation::Local, limits.clone()).await?;
+    let extras =
+        ExtraShareOptions { stores_in_cluster: !no_keep, preview: preview.map(PreviewKind::from), album: None };
+    let sharer = ImageSharer::new(sealer, extras, limits).await?;
     sharer.share(&targets).await?;
     let user_flag = user.user.map_or_else(String::new, |user_flag| format!(" --user {user_flag}"));
     match sharer.stores_in_cluster() {

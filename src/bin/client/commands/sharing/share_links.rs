@@ -4,43 +4,43 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use image_cloud_base::protocol::rights::{MAX_VIEWS, Right};
+use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::sharing::{
-    CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, Rendition, ShareLinkOptions, UserSession,
+    CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, ShareLinkImageCopy, ShareLinkOptions, UserSession,
 };
-use image_cloud_image::Limits;
+use image_cloud_image::ImageSizeLimits;
 
 use crate::commands::sharing::rights::timestamp_after;
 use crate::support::batch::run_batch;
-use crate::support::exit::{CommandError, Exit};
+use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files::read_original;
-use crate::support::identity::UserArguments;
+use crate::support::identity::UserIdentityArguments;
 use crate::support::image_job::file_name;
-use crate::support::output::{Format, date, json_line, new_table, print_line, print_table};
-use crate::support::target::TargetArguments;
+use crate::support::output::{OutputFormat, date, json_line, new_table, print_line, print_table};
+use crate::support::target::ClusterConnectionArguments;
 
 /// Default lifetime of a share link, the same as that of an offer.
 pub const DEFAULT_LINK_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// A share link's recipient and view limit: `Grandma=3`, or `Grandma` for unlimited views.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LinkArgument {
+pub struct LinkRecipientArgument {
     pub name: String,
     pub views: Option<u64>,
 }
 
-impl FromStr for LinkArgument {
+impl FromStr for LinkRecipientArgument {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<LinkArgument, String> {
+    fn from_str(text: &str) -> Result<LinkRecipientArgument, String> {
         let (name, views) = match text.rsplit_once('=') {
             None => (text, None),
             Some((name, views)) => (name, Some(integer_parser(1..=MAX_VIEWS)(views)?)),
         };
         let name = parse_display_name(name).map_err(|error| format!("{error}, e.g. Grandma=3"))?;
-        Ok(LinkArgument { name, views })
+        Ok(LinkRecipientArgument { name, views })
     }
 }
 
@@ -56,15 +56,15 @@ pub fn parse_display_name(text: &str) -> Result<String, String> {
 /// Creates one share link per recipient, each containing all the images.
 pub async fn create_links(
     paths: &[PathBuf],
-    links: &[LinkArgument],
+    links: &[LinkRecipientArgument],
     (expires, send_originals): (Option<Duration>, bool),
     session: &UserSession,
-    limits: &Limits,
+    limits: &ImageSizeLimits,
 ) -> Result<(), CommandError> {
     let renditions =
         run_batch(paths, async |path| load_rendition(path, send_originals, limits), |_| ()).await.into_results()?;
     let until = timestamp_after(expires.unwrap_or(DEFAULT_LINK_TTL));
-    for LinkArgument { name, views } in links {
+    for LinkRecipientArgument { name, views } in links {
         let options = ShareLinkOptions { name: name.clone(), views: *views, until };
         print_link(&options, &session.create_share_link(&options, &renditions, limits).await?)?;
     }
@@ -88,14 +88,18 @@ pub fn print_link(
 }
 
 /// Reads an image and builds the rendition that the share link serves.
-fn load_rendition(path: &Path, send_original: bool, limits: &Limits) -> Result<Rendition, CommandError> {
+fn load_rendition(
+    path: &Path,
+    send_original: bool,
+    limits: &ImageSizeLimits,
+) -> Result<ShareLinkImageCopy, CommandError> {
     let original = read_original(path, limits)?;
     if image_cloud_image::has_sealed_prefix(&original) {
         let text =
             format!("{} is already encrypted; hint: pass the original image to create a share link", path.display());
-        return Err(CommandError::new(Exit::Usage, text));
+        return Err(CommandError::new(CliExitCode::Usage, text));
     }
-    let rendition = Rendition::from_original(&file_name(path), original, send_original, limits);
+    let rendition = ShareLinkImageCopy::from_original(&file_name(path), original, send_original, limits);
     let rendition = rendition.map_err(|error| CommandError::from(error).with_path(path))?;
     if !send_original {
         warn_if_unchanged(&path.to_string_lossy(), &rendition);
@@ -104,7 +108,7 @@ fn load_rendition(path: &Path, send_original: bool, limits: &Limits) -> Result<R
 }
 
 /// Warns if a share link sends the original file, because its format cannot be converted.
-pub fn warn_if_unchanged(name: &str, rendition: &Rendition) {
+pub fn warn_if_unchanged(name: &str, rendition: &ShareLinkImageCopy) {
     if !rendition.is_smaller {
         eprintln!("warning: {name} is sent unchanged, including any location data; some browsers can only download it");
     }
@@ -115,18 +119,18 @@ pub fn warn_if_unchanged(name: &str, rendition: &Rendition) {
     before_help = "Examples:\n  client links --user alice\n  client withdraw 9 --user alice     revoke link 9\n\nLists your active \
      share links. To create one, run `client share --link NAME`."
 )]
-pub struct Arguments {
+pub struct ShareLinksArguments {
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &ShareLinksArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let session = arguments.user.open(target, None).await?;
     let links = session.share_links().await?;
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&links)?);
     }
     if links.is_empty() {
@@ -157,7 +161,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
 /// Formats the remaining views of a link's images.
 fn format_views_left(link: &DecryptedShareLink) -> String {
     let rights = || link.rights.values().filter(|right| !right.is_revoked);
-    let views_left = |right: Option<&Right>| right.map_or(0, |right| right.left);
+    let views_left = |right: Option<&ViewBalance>| right.map_or(0, |right| right.left);
     let (min, max) = (rights().min_by_key(|right| right.left), rights().max_by_key(|right| right.left));
     match (min, views_left(min), views_left(max)) {
         (None, ..) => "revoked".to_owned(),
@@ -173,11 +177,11 @@ mod tests {
 
     #[test]
     fn link_argument_parses_name_and_optional_views() {
-        let link = |name: &str, views| Ok(LinkArgument { name: name.to_owned(), views });
+        let link = |name: &str, views| Ok(LinkRecipientArgument { name: name.to_owned(), views });
         assert_eq!("Grandma=3".parse(), link("Grandma", Some(3)));
         assert_eq!("Oma und Opa".parse(), link("Oma und Opa", None));
         for invalid in ["", "=3", "Grandma=", "Grandma=0", "Grandma=often", &"a".repeat(65)] {
-            assert!(invalid.parse::<LinkArgument>().is_err(), "{invalid}");
+            assert!(invalid.parse::<LinkRecipientArgument>().is_err(), "{invalid}");
         }
     }
 }

@@ -4,21 +4,21 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::protocol::rights::Right;
+use image_cloud_base::protocol::rights::ViewBalance;
 use image_cloud_base::units::format::pluralize;
-use image_cloud_client::SealedFile;
-use image_cloud_client::keystore::Identity;
+use image_cloud_client::SealedImageFile;
+use image_cloud_client::keystore::UserIdentity;
 use image_cloud_client::sharing::output_file::{OverwritePolicy, ensure_output_directory};
-use image_cloud_client::sharing::{self, PreparedView, UserSession, ViewOutput};
+use image_cloud_client::sharing::{self, PreparedImageView, UserSession, ViewOutputTarget};
 
 use crate::support::batch::run_each;
 use crate::support::exit::CommandError;
 use crate::support::files::{InputImagesArgument, extension_mismatch_note};
-use crate::support::identity::UserArguments;
-use crate::support::image_job::{ForceArgument, reject_format_as_file_name, single_output_error};
+use crate::support::identity::UserIdentityArguments;
+use crate::support::image_job::{ForceOverwriteArgument, reject_format_as_file_name, single_output_error};
 use crate::support::output::format_size;
 use crate::support::sealed_files;
-use crate::support::target::TargetArguments;
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -29,7 +29,7 @@ use crate::support::target::TargetArguments;
      permission, the Access Denied image is saved as a .png and the exit code is 5. If a response is lost, run the \
      command again: the view is not counted twice. `client view locked.png` is equivalent to using --input."
 )]
-pub struct Arguments {
+pub struct ViewImageArguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,
     /// Output file or directory, or `-` for stdout [default: viewable_image with the original's extension, numbered if
@@ -37,23 +37,23 @@ pub struct Arguments {
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
     #[command(flatten)]
-    pub force: ForceArgument,
+    pub force: ForceOverwriteArgument,
     /// Use a leased view without contacting the cluster
     #[arg(long)]
     pub offline: bool,
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let Arguments { pictures, output, force, user, .. } = arguments;
+pub async fn run(arguments: &ViewImageArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let ViewImageArguments { pictures, output, force, user, .. } = arguments;
     output.iter().try_for_each(|output| reject_format_as_file_name(output))?;
     let existing = OverwritePolicy::from(*force);
     let find = |sealed_path: &Path| sealed_files::find_with_contents(sealed_path, &user.keys, target);
     if let Some(sealed_path) = pictures.single() {
         let file = find(sealed_path)?;
-        let prepared = ViewOutput::new(output.as_deref(), existing, sealed_path)?.prepare(&file)?;
-        let viewer = Viewer::new(&file, arguments, target).await?;
+        let prepared = ViewOutputTarget::new(output.as_deref(), existing, sealed_path)?.prepare(&file)?;
+        let viewer = ViewerSession::new(&file, arguments, target).await?;
         eprintln!("{}", viewer.view(sealed_path, prepared).await?);
         return Ok(());
     }
@@ -63,7 +63,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         return Err(single_output_error(directory, paths.len(), "opened/"));
     }
     let first_readable = paths.iter().find_map(|sealed_path| find(sealed_path).ok());
-    let viewer = Viewer::new(&first_readable.map_or_else(|| find(&paths[0]), Ok)?, arguments, target).await?;
+    let viewer = ViewerSession::new(&first_readable.map_or_else(|| find(&paths[0]), Ok)?, arguments, target).await?;
     let seen_images = RefCell::new(BTreeSet::new());
     let view_one = async |sealed_path: &PathBuf| {
         let file = find(sealed_path)?;
@@ -71,7 +71,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
         if !seen_images.borrow_mut().insert(file.image) {
             return Ok(format!("skipped {}: duplicate of another input image", sealed_path.display()));
         }
-        let prepared = ViewOutput::with_original_name(directory, existing, sealed_path).prepare(&file)?;
+        let prepared = ViewOutputTarget::with_original_name(directory, existing, sealed_path).prepare(&file)?;
         viewer.view(sealed_path, prepared).await
     };
     run_each(&paths, "opened", async |sealed_path| {
@@ -81,31 +81,35 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
 }
 
 /// The user who opens the images, and how their views are counted.
-enum Viewer {
+enum ViewerSession {
     /// The cluster counts the views.
     Online(Box<UserSession>),
     /// Uses leased views without contacting the cluster.
-    Offline(Box<Identity>),
+    Offline(Box<UserIdentity>),
 }
 
-impl Viewer {
+impl ViewerSession {
     /// `file` is any of the input images; it identifies the cluster.
-    async fn new(file: &SealedFile, arguments: &Arguments, target: &TargetArguments) -> Result<Viewer, CommandError> {
-        let Arguments { user, offline, .. } = arguments;
+    async fn new(
+        file: &SealedImageFile,
+        arguments: &ViewImageArguments,
+        target: &ClusterConnectionArguments,
+    ) -> Result<ViewerSession, CommandError> {
+        let ViewImageArguments { user, offline, .. } = arguments;
         if *offline {
-            return Ok(Viewer::Offline(Box::new(user.load(file.header.public.cluster_id)?)));
+            return Ok(ViewerSession::Offline(Box::new(user.load(file.header.public.cluster_id)?)));
         }
-        Ok(Viewer::Online(Box::new(user.open(target, None).await?)))
+        Ok(ViewerSession::Online(Box::new(user.open(target, None).await?)))
     }
 
     /// Unseals an image and returns the status line.
-    async fn view(&self, sealed_path: &Path, prepared: PreparedView<'_>) -> Result<String, CommandError> {
+    async fn view(&self, sealed_path: &Path, prepared: PreparedImageView<'_>) -> Result<String, CommandError> {
         let (destination, bytes, remaining) = match self {
-            Viewer::Online(session) => {
+            ViewerSession::Online(session) => {
                 let viewed = session.view(prepared).await?;
                 (viewed.place, viewed.bytes, format_views_left(viewed.right))
             }
-            Viewer::Offline(identity) => {
+            ViewerSession::Offline(identity) => {
                 let viewed = sharing::view_offline(identity, prepared)?;
                 let remaining = format!("{} left", pluralize(viewed.left, "leased view", "leased views"));
                 (viewed.place, viewed.bytes, remaining)
@@ -117,9 +121,9 @@ impl Viewer {
 }
 
 /// Formats the remaining views, e.g. "2 of 3 views left".
-pub fn format_views_left(right: Option<Right>) -> String {
+pub fn format_views_left(right: Option<ViewBalance>) -> String {
     match right {
-        Some(Right { left, granted, .. }) => format!("{left} of {} left", pluralize(granted, "view", "views")),
+        Some(ViewBalance { left, granted, .. }) => format!("{left} of {} left", pluralize(granted, "view", "views")),
         None => "the owner's views are not counted".to_owned(),
     }
 }
@@ -130,8 +134,8 @@ mod tests {
 
     #[test]
     fn remaining_views_are_pluralized() {
-        let right = Right { granted: 3, left: 2, spent: 1, ..Right::default() };
+        let right = ViewBalance { granted: 3, left: 2, spent: 1, ..ViewBalance::default() };
         assert_eq!(format_views_left(Some(right)), "2 of 3 views left");
-        assert_eq!(format_views_left(Some(Right::with_views(1))), "1 of 1 view left");
+        assert_eq!(format_views_left(Some(ViewBalance::with_views(1))), "1 of 1 view left");
     }
 }

@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::{AuditEntry, ImageAction, Right};
+use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, ViewBalance};
 use image_cloud_base::protocol::sharing::OwnedImage;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::keystore::CatalogEntry;
-use image_cloud_client::sharing::audit::{ReportedImage, verify};
+use image_cloud_client::sharing::audit::{ImageAuditReport, verify};
 use image_cloud_client::sharing::{UserNames, UserSession};
 use serde_json::json;
 
 use crate::commands::sharing::grantee::expand_originals;
 use crate::support::batch::run_per_image;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::UserArguments;
-use crate::support::output::{Format, TableLayout, date, json_line, new_table, print_line, print_table};
-use crate::support::sealed_files::{self, ImagesArgument};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::UserIdentityArguments;
+use crate::support::output::{OutputFormat, TableLayout, date, json_line, new_table, print_line, print_table};
+use crate::support::sealed_files::{self, EncryptedImagesArgument};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -27,7 +27,7 @@ use crate::support::target::TargetArguments;
      locked.png --user alice -o json\n\nShows who opened the image, when and through which node, and every permission \
      change. Only the owner can run this command."
 )]
-pub struct ViewsArguments {
+pub struct ViewHistoryArguments {
     #[command(flatten)]
     pub about: ImageQueryArguments,
 }
@@ -36,12 +36,12 @@ pub struct ViewsArguments {
 #[derive(Clone, Debug, clap::Args)]
 pub struct ImageQueryArguments {
     #[command(flatten)]
-    pub images: ImagesArgument,
+    pub images: EncryptedImagesArgument,
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -50,12 +50,12 @@ pub struct ImageQueryArguments {
      Lists the images you encrypted on this machine, plus those encrypted elsewhere that have been opened. ENTRIES is \
      the number of audit log entries; run `client views` to see them."
 )]
-pub struct ImagesArguments {
+pub struct ListImagesArguments {
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -65,11 +65,11 @@ pub struct ImagesArguments {
 )]
 pub struct AuditArguments {
     #[command(subcommand)]
-    pub command: AuditCommand,
+    pub command: AuditSubcommand,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum AuditCommand {
+pub enum AuditSubcommand {
     /// Verify that no entry was altered or omitted and that the view counts are consistent
     #[command(
         before_help = "Examples:\n  client audit verify locked.png --user alice\n  client audit verify locked/ --user alice -o \
@@ -78,12 +78,15 @@ pub enum AuditCommand {
     Verify(ImageQueryArguments),
 }
 
-pub async fn views(ViewsArguments { about }: &ViewsArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn views(
+    ViewHistoryArguments { about }: &ViewHistoryArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
     let (images, session) = (about.images.paths()?, about.user.open(target, None).await?);
     let images = expand_originals(images, &session, target)?;
     let fetch = async |image: &Path| Ok(fetch_owner_report(&session, image, about, target).await?.audit);
     let audits = run_per_image(&images, fetch, |_| ()).await;
-    if about.output == Format::Json || audits.results.is_empty() {
+    if about.output == OutputFormat::Json || audits.results.is_empty() {
         return audits.print_json("showed");
     }
     let entries = || audits.results.iter().flat_map(|(image, audit)| audit.iter().map(move |entry| (image, entry)));
@@ -114,45 +117,45 @@ pub async fn views(ViewsArguments { about }: &ViewsArguments, target: &TargetArg
 }
 
 /// Returns the user that an action targets.
-const fn target_user(action: &ImageAction) -> Option<UserId> {
+const fn target_user(action: &ImageRightsAction) -> Option<UserId> {
     match action {
-        ImageAction::Grant { user, .. } | ImageAction::SetQuota { user, .. } | ImageAction::Revoke { user } => {
-            Some(*user)
-        }
+        ImageRightsAction::Grant { user, .. }
+        | ImageRightsAction::SetQuota { user, .. }
+        | ImageRightsAction::Revoke { user } => Some(*user),
         _ => None,
     }
 }
 
-fn describe_action(entry: &AuditEntry, names: &UserNames) -> String {
+fn describe_action(entry: &ImageAuditEntry, names: &UserNames) -> String {
     match &entry.action {
-        ImageAction::View => "viewed".to_owned(),
-        ImageAction::Grant { user, views } => {
+        ImageRightsAction::View => "viewed".to_owned(),
+        ImageRightsAction::Grant { user, views } => {
             format!("granted {} {}", names.display_name(*user), pluralize(*views, "view", "views"))
         }
-        ImageAction::SetQuota { user, left } => {
+        ImageRightsAction::SetQuota { user, left } => {
             format!("set {}'s quota to {}", names.display_name(*user), pluralize(*left, "view", "views"))
         }
-        ImageAction::Revoke { user } => format!("revoked {}'s access", names.display_name(*user)),
-        ImageAction::Expire { at: None } => "removed expiration".to_owned(),
-        ImageAction::Expire { at: Some(at) } => format!("set expiration to {}", date(*at)),
-        ImageAction::Burn => "burned".to_owned(),
-        ImageAction::Lease { views, .. } => format!("leased {}", pluralize(*views, "view", "views")),
-        ImageAction::Return { views, .. } => {
+        ImageRightsAction::Revoke { user } => format!("revoked {}'s access", names.display_name(*user)),
+        ImageRightsAction::Expire { at: None } => "removed expiration".to_owned(),
+        ImageRightsAction::Expire { at: Some(at) } => format!("set expiration to {}", date(*at)),
+        ImageRightsAction::Burn => "burned".to_owned(),
+        ImageRightsAction::Lease { views, .. } => format!("leased {}", pluralize(*views, "view", "views")),
+        ImageRightsAction::Return { views, .. } => {
             format!(
                 "returned {} (claimed by {}'s client)",
                 pluralize(*views, "view", "views"),
                 names.display_name(entry.by)
             )
         }
-        ImageAction::AllowReturns { allowed: true } => "allowed lease returns".to_owned(),
-        ImageAction::AllowReturns { allowed: false } => "forbade lease returns".to_owned(),
+        ImageRightsAction::AllowReturns { allowed: true } => "allowed lease returns".to_owned(),
+        ImageRightsAction::AllowReturns { allowed: false } => "forbade lease returns".to_owned(),
     }
 }
 
-pub async fn images(arguments: &ImagesArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let session = arguments.user.open(target, None).await?;
     let images = session.images(&target.limits()).await?;
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&images)?);
     }
     let names = session.names(images.iter().flat_map(|image| image.rights.keys().copied())).await?;
@@ -162,7 +165,7 @@ pub async fn images(arguments: &ImagesArguments, target: &TargetArguments) -> Re
         let mut table = new_table();
         table.set_header(["IMAGE", "NAME", "VIEWS LEFT", "EXPIRES", "ENTRIES"]);
         for OwnedImage { image, expires, rights, entries } in &images {
-            let format_right = |(user, right): (&UserId, &Right)| {
+            let format_right = |(user, right): (&UserId, &ViewBalance)| {
                 format!("{}: {} of {}", names.display_name(*user), right.left, right.granted)
             };
             let rights: Vec<String> = rights.iter().map(format_right).collect();
@@ -186,19 +189,20 @@ fn display_name(entry: &CatalogEntry) -> String {
     format!("{}{sealed_name}", entry.name.escape_debug())
 }
 
-pub async fn audit(arguments: &AuditArguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let AuditCommand::Verify(query) = &arguments.command;
+pub async fn audit(arguments: &AuditArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let AuditSubcommand::Verify(query) = &arguments.command;
     let (images, session) = (query.images.paths()?, query.user.open(target, None).await?);
     let images = expand_originals(images, &session, target)?;
     let check = async |image: &Path| {
         let report = fetch_owner_report(&session, image, query, target).await?;
-        verify(&report)
-            .map_err(|fault| CommandError::new(Exit::Corrupt, format!("audit chain verification failed: {fault}")))?;
+        verify(&report).map_err(|fault| {
+            CommandError::new(CliExitCode::Corrupt, format!("audit chain verification failed: {fault}"))
+        })?;
         Ok(report)
     };
     let verified = run_per_image(&images, check, |_| ()).await;
-    if query.output == Format::Json {
-        let to_json = |report: ReportedImage| {
+    if query.output == OutputFormat::Json {
+        let to_json = |report: ImageAuditReport| {
             json!({
                 "image": report.image, "entries": report.entries, "users": report.rights.len(), "link": report.link,
                 "whole": true
@@ -223,7 +227,7 @@ async fn fetch_owner_report(
     session: &UserSession,
     image: &Path,
     query: &ImageQueryArguments,
-    target: &TargetArguments,
-) -> Result<ReportedImage, CommandError> {
+    target: &ClusterConnectionArguments,
+) -> Result<ImageAuditReport, CommandError> {
     Ok(session.audit_report(&sealed_files::find(image, &query.user.keys, target)?).await?)
 }

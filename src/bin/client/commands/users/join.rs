@@ -11,16 +11,16 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::termios::{QueueSelector, tcflush};
 
 use crate::commands::users::register::print_backup_reminder;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::{KeyArguments, fetch_cluster_identity};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::{KeyUnlockArguments, fetch_cluster_identity};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "Examples:\n  client join                    Prompt for the invitation code\n  client join \
      invitation.txt     Read it from a file that only you can read\n  client join --passphrase       Protect the new \
      keys with a passphrase\n\nThe invitation code contains the cluster's addresses and your user name. Your keys are \
      generated locally and never leave this machine. After you join, `client` finds the cluster automatically.")]
-pub struct Arguments {
+pub struct JoinClusterArguments {
     /// File (mode 0600) containing the invitation code, or - for stdin [default: prompt, or read piped input]
     #[arg(value_name = "FILE")]
     pub file: Option<PathBuf>,
@@ -28,13 +28,13 @@ pub struct Arguments {
     #[arg(long)]
     pub passphrase: bool,
     #[command(flatten)]
-    pub keys: KeyArguments,
+    pub keys: KeyUnlockArguments,
 }
 
 /// The maximum amount of input searched for an invitation code.
 const MAX_INPUT_BYTES: u64 = 64 << 10;
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &JoinClusterArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let invitation = read_invitation(arguments.file.as_deref())?;
     let settings = ClientSettings::from_invitation(&invitation).await?;
     let cluster =
@@ -58,7 +58,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
 }
 
 /// Explains how later commands reach the cluster. Another cluster, such as a local one, may take precedence.
-fn connection_hint(invitation: &InvitationCode, target: &TargetArguments) -> String {
+fn connection_hint(invitation: &InvitationCode, target: &ClusterConnectionArguments) -> String {
     let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
     match target.settings() {
         Ok(settings) if settings.nodes.iter().any(|node| urls.contains(&node.url)) => {
@@ -78,20 +78,20 @@ fn read_invitation(file: Option<&Path>) -> Result<InvitationCode, CommandError> 
     if path.to_string_lossy().parse::<InvitationCode>() != Err(ParseInvitationError::Missing) {
         let message = "an invitation code on the command line is visible to other users and saved in your shell history; hint: \
              run `client join` without arguments and paste the code at the prompt";
-        return Err(CommandError::new(Exit::Usage, message));
+        return Err(CommandError::new(CliExitCode::Usage, message));
     }
     if !path.exists() {
         let message = format!(
             "file not found: {}; hint: run `client join` without arguments and paste the invitation code",
             path.display()
         );
-        return Err(CommandError::new(Exit::NotFound, message));
+        return Err(CommandError::new(CliExitCode::NotFound, message));
     }
     read_secret(path)?.parse().map_err(|error| invitation_error(error).with_path(path))
 }
 
 fn invitation_error(error: ParseInvitationError) -> CommandError {
-    CommandError::new(Exit::Usage, error.to_string())
+    CommandError::new(CliExitCode::Usage, error.to_string())
 }
 
 fn stdin_error(error: io::Error) -> CommandError {

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::fs::sync_parent_directory;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::output_file::{OverwritePolicy, Sink};
+use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::sharing::{SharingError, UserSession};
 
 use crate::support::confirm::confirm;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::{KeyArguments, UserArguments};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::{KeyUnlockArguments, UserIdentityArguments};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -21,22 +21,22 @@ use crate::support::target::TargetArguments;
      another machine\n  client keys import alice.toml\n  client keys reset alice                         Recover from \
      lost keys\n\nAfter a rotation, requests signed with the old keys are rejected."
 )]
-pub struct Arguments {
+pub struct UserKeysArguments {
     #[command(subcommand)]
-    pub command: KeysCommand,
+    pub command: UserKeysSubcommand,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum KeysCommand {
+pub enum UserKeysSubcommand {
     /// Replace your keys with new ones
-    Rotate(UserArguments),
+    Rotate(UserIdentityArguments),
     /// Export your keys, protected by their passphrase if they have one
     Export {
         /// New file to write (readable only by you), or - for stdout
         #[arg(short, long, value_name = "FILE")]
         output: PathBuf,
         #[command(flatten)]
-        user: UserArguments,
+        user: UserIdentityArguments,
     },
     /// Import keys exported on another machine
     Import {
@@ -44,7 +44,7 @@ pub enum KeysCommand {
         #[arg(value_name = "FILE")]
         input: PathBuf,
         #[command(flatten)]
-        keys: KeyArguments,
+        keys: KeyUnlockArguments,
     },
     /// Let a user who lost their keys register the same name again (administrators only)
     Reset {
@@ -57,25 +57,25 @@ pub enum KeysCommand {
     },
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &UserKeysArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     match &arguments.command {
-        KeysCommand::Rotate(user) => rotate(user, target).await,
-        KeysCommand::Export { output, user } => {
+        UserKeysSubcommand::Rotate(user) => rotate(user, target).await,
+        UserKeysSubcommand::Export { output, user } => {
             if output.is_file() {
                 let message = format!(
                     "{} already exists; hint: specify a new file with -o, since key exports never overwrite",
                     output.display()
                 );
-                return Err(CommandError::new(Exit::Failure, message));
+                return Err(CommandError::new(CliExitCode::Failure, message));
             }
-            let sink = Sink::check(output, OverwritePolicy::Refuse)?;
+            let sink = OutputDestination::check(output, OverwritePolicy::Refuse)?;
             let UserSession { identity, about: cluster_identity, .. } = user.open(target, None).await?;
             let mut export = identity.file().clone();
             // Include the connection details, so that the other machine can find the cluster.
             export.joined = user.keys.store()?.find_cluster(cluster_identity.cluster_id)?;
             let contents = export.text();
             match &sink {
-                Sink::New(path) => write_private_file(path, &contents)?,
+                OutputDestination::New(path) => write_private_file(path, &contents)?,
                 pipe => drop(pipe.write(contents.as_bytes())?),
             }
             let warning = if identity.file().is_encrypted() {
@@ -86,17 +86,17 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
             eprintln!("exported the keys for {} to {}{warning}", identity.name(), sink.name());
             Ok(())
         }
-        KeysCommand::Import { input, keys } => {
+        UserKeysSubcommand::Import { input, keys } => {
             let input = if input == Path::new("-") { Path::new("/dev/stdin") } else { input };
             let file = keys.store()?.import(input)?;
             eprintln!("imported the keys for {} (user {}) in cluster {}", file.name, file.user, file.cluster);
             Ok(())
         }
-        KeysCommand::Reset { user, yes } => reset(user, *yes, target).await,
+        UserKeysSubcommand::Reset { user, yes } => reset(user, *yes, target).await,
     }
 }
 
-async fn reset(name: &str, yes: bool, target: &TargetArguments) -> Result<(), CommandError> {
+async fn reset(name: &str, yes: bool, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let no_such_user = || SharingError::NoSuchUser { name: name.to_owned() };
     let user = cluster.user(None, new_request_id(), name).await?.ok_or_else(no_such_user)?;
@@ -116,7 +116,7 @@ async fn reset(name: &str, yes: bool, target: &TargetArguments) -> Result<(), Co
     Ok(())
 }
 
-async fn rotate(user: &UserArguments, target: &TargetArguments) -> Result<(), CommandError> {
+async fn rotate(user: &UserIdentityArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let mut session = user.open(target, None).await?;
     let keys = session.rotate_keys().await?;
     eprintln!("rotated the keys for {} (new key ID: {})", session.identity.name(), keys.id());

@@ -14,10 +14,10 @@ use tokio::time::sleep;
 
 use crate::commands::users::register::parse_name;
 use crate::support::confirm::confirm;
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::UserArguments;
-use crate::support::output::{Format, TableLayout, date, json_line, new_table, print_line, print_table};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::UserIdentityArguments;
+use crate::support::output::{OutputFormat, TableLayout, date, json_line, new_table, print_line, print_table};
+use crate::support::target::ClusterConnectionArguments;
 
 /// How often `client invite NAME` checks whether the user has joined.
 const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,12 +27,12 @@ const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 Examples:
   client users
   client users -o json")]
-pub struct UsersArguments {
+pub struct ListUsersArguments {
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -55,7 +55,7 @@ pub struct InviteArguments {
     pub time: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -63,7 +63,7 @@ pub struct InviteArguments {
     before_help = "Examples:\n  client expel mallory\n\nAll further requests from the user are rejected, permanently. Requires the \
      admin token."
 )]
-pub struct ExpelArguments {
+pub struct ExpelUserArguments {
     /// User name or ID
     #[arg(value_name = "USER")]
     pub user: String,
@@ -72,12 +72,12 @@ pub struct ExpelArguments {
     pub yes: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
-pub async fn users(arguments: &UsersArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn users(arguments: &ListUsersArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let users = fetch_users(&arguments.user, target.open(None)?).await?;
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&users)?);
     }
     let table = |layout: TableLayout| {
@@ -97,7 +97,7 @@ pub async fn users(arguments: &UsersArguments, target: &TargetArguments) -> Resu
     print_table(table, &[key_column])
 }
 
-async fn fetch_users(user: &UserArguments, cluster: Cluster) -> Result<Vec<User>, CommandError> {
+async fn fetch_users(user: &UserIdentityArguments, cluster: Cluster) -> Result<Vec<User>, CommandError> {
     if user.user.is_none() {
         match cluster.users(None, new_request_id()).await {
             // The cluster requires authentication, so retry with a signed request.
@@ -109,13 +109,13 @@ async fn fetch_users(user: &UserArguments, cluster: Cluster) -> Result<Vec<User>
     Ok(session.cluster.users(Some(session.signer()), new_request_id()).await?)
 }
 
-pub async fn invite(arguments: &InviteArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     if arguments.read_only {
         return print_read_only_token(arguments, target);
     }
     let (cluster, name) = (target.open(None)?, arguments.name.as_deref());
     let invitation = cluster.invite(new_request_id(), arguments.time.as_millis() as u64, name).await?;
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&invitation)?);
     }
     if let (Some(name), Some(code)) = (name, &invitation.line) {
@@ -136,14 +136,14 @@ pub async fn invite(arguments: &InviteArguments, target: &TargetArguments) -> Re
     Ok(())
 }
 
-fn print_read_only_token(arguments: &InviteArguments, target: &TargetArguments) -> Result<(), CommandError> {
+fn print_read_only_token(arguments: &InviteArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let token = target.credentials()?.token.ok_or_else(|| {
         let text =
             "admin token not found: the read-only token is derived from it; hint: specify it with --admin-token-file";
-        CommandError::new(Exit::NotFound, text)
+        CommandError::new(CliExitCode::NotFound, text)
     })?;
     let token = token.to_read_only();
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&serde_json::json!({ "token": token.secret() }))?);
     }
     print_line(token.secret())?;
@@ -166,12 +166,12 @@ async fn wait_for_join(name: &str, cluster: &Cluster, expires_at: UnixMillis) ->
         }
     }
     Err(CommandError::new(
-        Exit::Failure,
+        CliExitCode::Failure,
         format!("the invitation expired before {name} joined; hint: run `client invite {name}` to create a new one"),
     ))
 }
 
-pub async fn expel(arguments: &ExpelArguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn expel(arguments: &ExpelUserArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let no_such_user = || SharingError::NoSuchUser { name: arguments.user.clone() };
     let user = cluster.user(None, new_request_id(), &arguments.user).await?.ok_or_else(no_such_user)?;
@@ -184,7 +184,7 @@ pub async fn expel(arguments: &ExpelArguments, target: &TargetArguments) -> Resu
         confirm(&consequence, "Expel this user permanently?").await?;
     }
     let expelled = cluster.remove_user(new_request_id(), user.id).await?;
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&expelled)?);
     }
     eprintln!("expelled {} (user {})", user.name, user.id);

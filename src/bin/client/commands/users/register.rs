@@ -9,10 +9,10 @@ use image_cloud_base::protocol::invitation::{InvitationCode, ParseInvitationErro
 use image_cloud_base::protocol::user::check_name;
 use image_cloud_client::sharing::{self, RegistrationOptions};
 
-use crate::support::exit::{CommandError, Exit};
-use crate::support::identity::{KeyArguments, fetch_cluster_identity};
-use crate::support::output::{Format, json_line, print_line};
-use crate::support::target::TargetArguments;
+use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::identity::{KeyUnlockArguments, fetch_cluster_identity};
+use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -21,7 +21,7 @@ use crate::support::target::TargetArguments;
      never leave this machine; the cluster receives only the public keys. Registering with a cluster on another \
      machine requires an invitation."
 )]
-pub struct Arguments {
+pub struct RegisterUserArguments {
     /// User name (first come, first served)
     #[arg(value_name = "NAME", value_parser = parse_name)]
     pub name: String,
@@ -32,10 +32,10 @@ pub struct Arguments {
     #[arg(long)]
     pub passphrase: bool,
     #[command(flatten)]
-    pub keys: KeyArguments,
+    pub keys: KeyUnlockArguments,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 pub fn parse_name(text: &str) -> Result<String, String> {
@@ -50,8 +50,8 @@ fn find_invitation(text: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
-    let Arguments { name, invitation_file, keys, .. } = arguments;
+pub async fn run(arguments: &RegisterUserArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let RegisterUserArguments { name, invitation_file, keys, .. } = arguments;
     let invitation = invitation_file.as_deref().map(read_invitation).transpose()?;
     let cluster = target.open(None)?;
     let cluster_info = fetch_cluster_identity(&cluster).await?;
@@ -67,7 +67,7 @@ pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), 
     let (identity, registration) =
         sharing::register(&cluster, &cluster_info, &store, options, &prompt_passphrase).await?;
     store.remember_cluster(&cluster, &cluster_info)?;
-    if arguments.output == Format::Json {
+    if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&registration)?);
     }
     eprintln!("registered {name} as user {}", identity.user());
@@ -81,7 +81,7 @@ fn read_invitation(path: &Path) -> Result<String, CommandError> {
     find_invitation(&text).ok_or_else(|| {
         let path = path.display();
         CommandError::new(
-            Exit::Usage,
+            CliExitCode::Usage,
             match text.parse::<InvitationCode>() {
                 Err(ParseInvitationError::Missing) => {
                     format!("no invitation found in {path}: expected a 32-character token")

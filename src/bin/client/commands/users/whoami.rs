@@ -6,21 +6,21 @@ use image_cloud_client::sharing::UserSession;
 use serde::Serialize;
 
 use crate::support::exit::CommandError;
-use crate::support::identity::UserArguments;
-use crate::support::output::{Format, print_values};
-use crate::support::target::TargetArguments;
+use crate::support::identity::UserIdentityArguments;
+use crate::support::output::{OutputFormat, print_values};
+use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(before_help = "\
 Examples:
   client whoami
   client whoami --user alice -o json")]
-pub struct Arguments {
+pub struct WhoamiArguments {
     #[command(flatten)]
-    pub user: UserArguments,
+    pub user: UserIdentityArguments,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
 }
 
 #[derive(Serialize)]
@@ -35,7 +35,7 @@ struct WhoamiResult {
     has_passphrase: bool,
 }
 
-pub async fn run(arguments: &Arguments, target: &TargetArguments) -> Result<(), CommandError> {
+pub async fn run(arguments: &WhoamiArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let UserSession { cluster, about, identity } = arguments.user.open(target, None).await?;
     let registered = cluster.user(Some(identity.signer()), new_request_id(), &identity.user().to_string()).await?;
     let keys = identity.signer().keys();

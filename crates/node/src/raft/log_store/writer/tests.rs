@@ -8,7 +8,7 @@ use crate::raft::types::{Entry, Payload};
 /// Appends an entry and runs the write job inline, without a writer thread.
 fn write_entry(log: &LogWriter, index: u64) {
     let entry = Entry { log_id: LogId::new_term_index(1, index), payload: Payload::Blank };
-    log.state().put(LogOp::Entry(entry)).unwrap();
+    log.state().put(RaftLogMutation::Entry(entry)).unwrap();
     let job = log.state().take_job(log.segment_bytes);
     log.process_job(job);
 }
@@ -18,10 +18,14 @@ fn write_entry(log: &LogWriter, index: u64) {
 #[test]
 fn first_frame_preallocates_blocks_for_later_frames() {
     let directory = tempfile::tempdir().unwrap();
-    let checkpoint = Checkpoint::default();
+    let checkpoint = LogSegmentMetadata::default();
     let segment = segments::create(directory.path(), 1, 1 << 20, &checkpoint).unwrap();
-    let log =
-        LogWriter::new(directory.path().to_owned(), 1 << 20, LogIndex::from_checkpoint(checkpoint), vec![segment]);
+    let log = LogWriter::new(
+        directory.path().to_owned(),
+        1 << 20,
+        InMemoryLogIndex::from_checkpoint(checkpoint),
+        vec![segment],
+    );
     write_entry(&log, 0);
     let segment = log.state().segments[0].clone();
     assert_eq!(segment.allocated, segment.end + (128 << 10));

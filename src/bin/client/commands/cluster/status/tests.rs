@@ -1,11 +1,11 @@
 //! Tests for the status table: rows for reachable, unreachable and unqueried nodes, plus the heading and footer.
 
-use image_cloud_base::id::{Incarnation, Load, LogPosition, NodeId, Term};
+use image_cloud_base::id::{Incarnation, LogPosition, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::ElectionCause;
-use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::status::{NodeResources, PeerStatus, RaftRole, StaleData};
-use image_cloud_client::NodeReport;
+use image_cloud_client::NodeStatusResult;
 
 use super::*;
 
@@ -14,13 +14,13 @@ fn peer(node: u16, last_seen_ms: Option<u64>, load: f64) -> PeerStatus {
         node: NodeId(node),
         address: None,
         state: NodeState::Active,
-        load: Load::from(load),
+        load: NodeLoad::from(load),
         last_seen_ms,
         problem: None,
     }
 }
 
-fn reachable_report(node: u16, applied: u64, coordinator: (u64, u16), peers: Vec<PeerStatus>) -> NodeReport {
+fn reachable_report(node: u16, applied: u64, coordinator: (u64, u16), peers: Vec<PeerStatus>) -> NodeStatusResult {
     let status = NodeStatus {
         node: NodeId(node),
         incarnation: Incarnation(1),
@@ -35,10 +35,10 @@ fn reachable_report(node: u16, applied: u64, coordinator: (u64, u16), peers: Vec
         lost_majority: Vec::new(),
         role: RaftRole::Follower,
         term: Term(coordinator.0),
-        coordinator: Some(Leadership { term: Term(coordinator.0), node: NodeId(coordinator.1) }),
+        coordinator: Some(ElectedCoordinator { term: Term(coordinator.0), node: NodeId(coordinator.1) }),
         without_quorum_ms: None,
         cause: Some(if coordinator.0 == 4 { ElectionCause::PlannedStop } else { ElectionCause::Silence }),
-        load: Load::from(0.5),
+        load: NodeLoad::from(0.5),
         workers: 2,
         queued: 3,
         running: 2,
@@ -59,29 +59,29 @@ fn reachable_report(node: u16, applied: u64, coordinator: (u64, u16), peers: Vec
         warnings: Vec::new(),
         peers,
     };
-    NodeReport { address: format!("http://127.0.0.1:800{node}"), node: Some(NodeId(node)), result: Ok(status) }
+    NodeStatusResult { address: format!("http://127.0.0.1:800{node}"), node: Some(NodeId(node)), result: Ok(status) }
 }
 
-fn unreachable_report(node: Option<u16>) -> NodeReport {
-    NodeReport { address: "http://127.0.0.1:9".into(), node: node.map(NodeId), result: Err("no answer".into()) }
+fn unreachable_report(node: Option<u16>) -> NodeStatusResult {
+    NodeStatusResult { address: "http://127.0.0.1:9".into(), node: node.map(NodeId), result: Err("no answer".into()) }
 }
 
 #[test]
 fn unreachable_node_shows_last_observed_state() {
-    let overview = Overview::from_reports(&[
+    let overview = ClusterOverview::from_reports(&[
         unreachable_report(Some(2)),
         reachable_report(1, 40, (4, 1), vec![peer(2, Some(900), 0.25), peer(3, Some(5), 0.5)]),
         reachable_report(3, 38, (3, 2), vec![peer(2, Some(700), 0.75), peer(1, Some(4), 0.5)]),
     ]);
     assert_eq!(
         overview.coordinator,
-        Some(Leadership { term: Term(4), node: NodeId(1) }),
+        Some(ElectedCoordinator { term: Term(4), node: NodeId(1) }),
         "the highest term should win"
     );
     let rows: Vec<_> =
         overview.nodes.iter().map(|row| (row.node.unwrap().0, row.answers, row.last_seen_ms, row.lag)).collect();
     assert_eq!(rows, [(1, true, None, Some(0)), (2, false, Some(700), None), (3, true, None, Some(2))]);
-    assert_eq!(overview.nodes[1].load, Some(Load::from(0.75)));
+    assert_eq!(overview.nodes[1].load, Some(NodeLoad::from(0.75)));
     let table = render(&overview, None);
     let heading = "coordinator: node 1 since term 4 (the one before was told to stop)";
     for expected in [heading, "no answer (was Active)", "0.7 s ago", "[COORDINATOR]", "2+3"] {
@@ -93,8 +93,12 @@ fn unreachable_node_shows_last_observed_state() {
 
 #[test]
 fn unqueried_peers_are_listed() {
-    let overview =
-        Overview::from_reports(&[reachable_report(1, 40, (4, 3), vec![peer(2, None, 0.0), peer(3, Some(5), 0.5)])]);
+    let overview = ClusterOverview::from_reports(&[reachable_report(
+        1,
+        40,
+        (4, 3),
+        vec![peer(2, None, 0.0), peer(3, Some(5), 0.5)],
+    )]);
     let rows: Vec<_> = overview.nodes.iter().map(|row| (row.node.unwrap().0, row.state)).collect();
     assert_eq!(rows, [(1, Some(NodeState::Active)), (2, None), (3, Some(NodeState::Active))]);
     assert!(render(&overview, None).contains("never"));
@@ -102,13 +106,13 @@ fn unqueried_peers_are_listed() {
 
 #[test]
 fn table_renders_when_all_nodes_are_unreachable() {
-    let overview = Overview::from_reports(&[unreachable_report(None), unreachable_report(Some(1))]);
+    let overview = ClusterOverview::from_reports(&[unreachable_report(None), unreachable_report(Some(1))]);
     assert_eq!(overview.nodes[0].node, Some(NodeId(1)));
     assert!(render(&overview, None).contains("coordinator: none confirmed"));
     assert!(serde_json::to_string(&overview).unwrap().contains("\"answers\":false"));
 }
 
-fn without_coordinator(node: u16, term: u64, without_quorum_ms: u64) -> NodeReport {
+fn without_coordinator(node: u16, term: u64, without_quorum_ms: u64) -> NodeStatusResult {
     let mut report = reachable_report(node, 40, (term, node), Vec::new());
     let status = report.result.as_mut().unwrap();
     (status.coordinator, status.without_quorum_ms) = (None, Some(without_quorum_ms));
@@ -117,20 +121,21 @@ fn without_coordinator(node: u16, term: u64, without_quorum_ms: u64) -> NodeRepo
 
 #[test]
 fn heading_explains_missing_coordinator() {
-    let without_quorum = Overview::from_reports(&[without_coordinator(1, 4, 3_200), without_coordinator(2, 4, 2_900)]);
+    let without_quorum =
+        ClusterOverview::from_reports(&[without_coordinator(1, 4, 3_200), without_coordinator(2, 4, 2_900)]);
     assert!(
         render(&without_quorum, None).starts_with("coordinator: none confirmed, no quorum for 2.9 s\n"),
         "{}",
         render(&without_quorum, None)
     );
-    let fresh_cluster = Overview::from_reports(&[without_coordinator(1, 0, 3_200), unreachable_report(Some(2))]);
+    let fresh_cluster = ClusterOverview::from_reports(&[without_coordinator(1, 0, 3_200), unreachable_report(Some(2))]);
     assert!(
         render(&fresh_cluster, None).starts_with("coordinator: none, and no node that answers knows"),
         "{}",
         render(&fresh_cluster, None)
     );
     let one_partitioned =
-        Overview::from_reports(&[without_coordinator(1, 4, 3_200), reachable_report(2, 40, (5, 2), Vec::new())]);
+        ClusterOverview::from_reports(&[without_coordinator(1, 4, 3_200), reachable_report(2, 40, (5, 2), Vec::new())]);
     assert!(
         render(&one_partitioned, None).starts_with("coordinator: node 2 since term 5"),
         "{}",
@@ -140,12 +145,12 @@ fn heading_explains_missing_coordinator() {
     let mut report = without_coordinator(1, 4, 3_200);
     let problem = Some("10.0.0.2:9001 did not answer within 1500 ms".to_owned());
     report.result.as_mut().unwrap().peers = vec![PeerStatus { problem, ..peer(2, Some(3_300), 0.0) }];
-    let output = render(&Overview::from_reports(&[report, reachable_report(2, 40, (5, 2), Vec::new())]), None);
+    let output = render(&ClusterOverview::from_reports(&[report, reachable_report(2, 40, (5, 2), Vec::new())]), None);
     let reason = "\nnode 1 has had no coordinator for 3 s, as it cannot reach node 2: 10.0.0.2:9001 did not answer within 1500 ms";
     assert!(output.contains(reason), "{output}");
     // Two of five nodes remain. One still follows the other, which has already stepped down.
     let two_of_five =
-        Overview::from_reports(&[without_coordinator(1, 4, 3_200), reachable_report(2, 40, (4, 1), Vec::new())]);
+        ClusterOverview::from_reports(&[without_coordinator(1, 4, 3_200), reachable_report(2, 40, (4, 1), Vec::new())]);
     assert!(
         render(&two_of_five, None).starts_with("coordinator: none confirmed, no quorum"),
         "{}",
@@ -159,7 +164,8 @@ fn footer_suggests_command_to_admit_node() {
     let mut report = reachable_report(2, 0, (4, 1), Vec::new());
     report.result.as_mut().unwrap().is_outsider = true;
     for (peers, command) in [(vec![peer(2, None, 0.0)], "replace"), (Vec::new(), "add")] {
-        let table = render(&Overview::from_reports(&[reachable_report(1, 40, (4, 1), peers), report.clone()]), None);
+        let table =
+            render(&ClusterOverview::from_reports(&[reachable_report(1, 40, (4, 1), peers), report.clone()]), None);
         assert!(table.contains(&format!("`client members {command} 2 127.0.0.1:8002`")), "{table}");
         assert_eq!(table.matches("client members").count(), 1, "{table}");
         assert!(!table.contains("\nnode 1"), "{table}");
@@ -167,7 +173,7 @@ fn footer_suggests_command_to_admit_node() {
     // A node bound to all interfaces does not know its externally reachable address.
     report.result.as_mut().unwrap().address = "0.0.0.0:8001".to_owned();
     report.address = "https://node-2:8001".to_owned();
-    let table = render(&Overview::from_reports(&[reachable_report(1, 40, (4, 1), Vec::new()), report]), None);
+    let table = render(&ClusterOverview::from_reports(&[reachable_report(1, 40, (4, 1), Vec::new()), report]), None);
     assert!(table.contains("`client members add 2 node-2:8001`"), "{table}");
 }
 
@@ -178,7 +184,7 @@ fn footer_lists_recovery_steps_for_stale_data() {
     let status = report.result.as_mut().unwrap();
     let position = |length| LogPosition { term: Term(4), length };
     (status.is_outsider, status.old_copy) = (true, Some(StaleData { has: position(30), had: position(40) }));
-    let table = render(&Overview::from_reports(&[reachable_report(1, 40, (4, 1), Vec::new()), report]), None);
+    let table = render(&ClusterOverview::from_reports(&[reachable_report(1, 40, (4, 1), Vec::new()), report]), None);
     assert!(table.contains("\nnode 2 has an older copy of its data (its log ends at 4-30"), "{table}");
     let commands = ["Stop it", "cloud-node reset 2 --yes", "start it", "client members replace 2 127.0.0.1:8002"];
     let positions: Vec<_> = commands.iter().map(|command| table.find(command).expect(command)).collect();
@@ -192,7 +198,7 @@ fn footer_reports_removed_node_still_in_config() {
         let peers =
             |node_id: u16| peers.iter().filter(|id| **id != node_id).map(|id| peer(*id, Some(5), 0.5)).collect();
         render(
-            &Overview::from_reports(&[
+            &ClusterOverview::from_reports(&[
                 reachable_report(1, 40, (4, 1), peers(1)),
                 reachable_report(2, 40, (4, 1), peers(2)),
                 unreachable_report(Some(3)),
@@ -214,7 +220,7 @@ fn footer_reports_majority_data_loss() {
     let mut wiped = [without_coordinator(2, 0, 3_200), without_coordinator(3, 0, 3_200)];
     wiped.iter_mut().for_each(|report| report.result.as_mut().unwrap().is_outsider = true);
     let [second, third] = wiped;
-    let table = render(&Overview::from_reports(&[survivor, second, third]), None);
+    let table = render(&ClusterOverview::from_reports(&[survivor, second, third]), None);
     assert!(table.contains("\na majority of the members has lost its data (node 2, 3)"), "{table}");
     assert!(!table.contains("client members replace 2"), "{table}");
 }
@@ -229,7 +235,8 @@ fn stale_leader_is_not_shown_as_leader() {
         status.coordinator = status.coordinator.filter(|_| without_quorum_ms.is_none());
         let mut leader = reachable_report(1, 41, (5, 1), Vec::new());
         leader.result.as_mut().unwrap().role = RaftRole::Leader;
-        let overview = Overview::from_reports(&[leader, reachable_report(2, 41, (5, 1), Vec::new()), without_quorum]);
+        let overview =
+            ClusterOverview::from_reports(&[leader, reachable_report(2, 41, (5, 1), Vec::new()), without_quorum]);
         let table = render(&overview, None);
         assert_eq!(table.matches("leader").count(), 1, "{table}");
         let row = table.lines().find(|line| line.contains("127.0.0.1:8003")).unwrap();
@@ -247,9 +254,9 @@ fn stale_leader_is_not_shown_as_leader() {
 #[test]
 fn footer_lists_cut_links() {
     let mut report = reachable_report(1, 40, (4, 1), Vec::new());
-    let cut = LinkFault { cut_in: true, cut_out: true, ..LinkFault::none(NodeId(3)) };
+    let cut = NetworkLinkFault { cut_in: true, cut_out: true, ..NetworkLinkFault::none(NodeId(3)) };
     report.result.as_mut().unwrap().faults = vec![cut];
-    let overview = Overview::from_reports(&[report, reachable_report(2, 40, (4, 1), Vec::new())]);
+    let overview = ClusterOverview::from_reports(&[report, reachable_report(2, 40, (4, 1), Vec::new())]);
     let table = render(&overview, None);
     assert!(table.ends_with("\nnode 1: link to node 3: cut both ways"), "{table}");
     assert!(serde_json::to_string(&overview).unwrap().contains("\"faults\":[{\"peer\":3,\"cut_in\":true"));

@@ -1,6 +1,6 @@
 //! Tests for node group parsing and link faults.
 
-use image_cloud_base::protocol::network_faults::LinkFault;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 
 use super::*;
 
@@ -8,12 +8,12 @@ const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
 
-fn parse_groups(text: &str) -> NodeGroups {
+fn parse_groups(text: &str) -> PartitionGroups {
     text.parse().unwrap()
 }
 
-fn unreachable_report(node: Option<NodeId>) -> NodeReport {
-    NodeReport { address: "http://127.0.0.1:9".into(), node, result: Err("no answer within 500 ms".into()) }
+fn unreachable_report(node: Option<NodeId>) -> NodeStatusResult {
+    NodeStatusResult { address: "http://127.0.0.1:9".into(), node, result: Err("no answer within 500 ms".into()) }
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn invalid_groups_have_specific_errors() {
         ("1,/2", "\"\" is not a node id"),
         ("0/1", "\"0\" is not a node id"),
     ] {
-        let error = text.parse::<NodeGroups>().unwrap_err();
+        let error = text.parse::<PartitionGroups>().unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
     }
 }
@@ -45,9 +45,9 @@ fn invalid_groups_have_specific_errors() {
 fn cut_applies_to_both_ends_and_delay_to_sender() {
     let mut faults = Faults::default();
     faults.cut(ONE, TWO);
-    assert_eq!(faults.for_node(ONE), [LinkFault { cut_out: true, ..LinkFault::none(TWO) }]);
-    assert_eq!(faults.for_node(TWO), [LinkFault { cut_in: true, ..LinkFault::none(ONE) }]);
-    let delay = LinkFault { delay_ms: 50, ..LinkFault::none(THREE) };
+    assert_eq!(faults.for_node(ONE), [NetworkLinkFault { cut_out: true, ..NetworkLinkFault::none(TWO) }]);
+    assert_eq!(faults.for_node(TWO), [NetworkLinkFault { cut_in: true, ..NetworkLinkFault::none(ONE) }]);
+    let delay = NetworkLinkFault { delay_ms: 50, ..NetworkLinkFault::none(THREE) };
     faults.slow(ONE, THREE, delay);
     assert_eq!(faults.for_node(ONE).len(), 2);
     assert_eq!(faults.for_node(THREE), []);
@@ -57,10 +57,10 @@ fn cut_applies_to_both_ends_and_delay_to_sender() {
 #[test]
 fn cuts_and_delays_are_independent() {
     let mut faults = Faults::default();
-    let delay = LinkFault { delay_ms: 50, loss: 0.5, ..LinkFault::none(TWO) };
+    let delay = NetworkLinkFault { delay_ms: 50, loss: 0.5, ..NetworkLinkFault::none(TWO) };
     faults.cut(ONE, TWO);
     faults.slow(ONE, TWO, delay);
-    assert_eq!(faults.for_node(ONE), [LinkFault { cut_out: true, ..delay }]);
+    assert_eq!(faults.for_node(ONE), [NetworkLinkFault { cut_out: true, ..delay }]);
     faults.join();
     assert_eq!(faults.for_node(ONE), [delay]);
     assert_eq!(faults.for_node(TWO), []);
@@ -73,7 +73,7 @@ fn unreachable_nodes_are_accepted_and_unknown_nodes_rejected() {
     let editor = LinkFaultEditor::from_reports(&[unreachable_report(Some(ONE)), unreachable_report(None)]);
     assert!(editor.ensure_known(&[ONE].into()).is_ok());
     let error = editor.ensure_known(&[ONE, THREE].into()).unwrap_err();
-    assert_eq!(error.exit, Exit::NotFound);
+    assert_eq!(error.exit, CliExitCode::NotFound);
     assert!(error.message.unwrap().contains("no node 3 is known"));
     assert_eq!(editor.unknown_addresses.len(), 1);
 }

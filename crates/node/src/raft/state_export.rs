@@ -20,7 +20,7 @@ use super::{RaftError, RaftNode, open_stores, storage_error};
 
 /// The replicated state, with its log position and cluster membership.
 #[derive(Clone, Debug)]
-pub struct Replica {
+pub struct ExportedState {
     /// Position of the last applied entry.
     pub position: LogPosition,
     /// The cluster members and their addresses.
@@ -30,21 +30,21 @@ pub struct Replica {
     state: ReplicatedState,
 }
 
-impl From<AppliedState> for Replica {
-    fn from(AppliedState { last, membership, state }: AppliedState) -> Replica {
+impl From<AppliedState> for ExportedState {
+    fn from(AppliedState { last, membership, state }: AppliedState) -> ExportedState {
         let members = membership.nodes().map(|(member, addresses)| (*member, addresses.clone())).collect();
-        Replica { position: log_position(last), members, voters: membership.voter_ids().collect(), state }
+        ExportedState { position: log_position(last), members, voters: membership.voter_ids().collect(), state }
     }
 }
 
 impl RaftNode {
     /// Returns a copy of the applied state. This is cheap because only a few pointers are copied.
-    pub fn replica(&self) -> Replica {
+    pub fn replica(&self) -> ExportedState {
         self.group().machine().applied().clone().into()
     }
 }
 
-impl Replica {
+impl ExportedState {
     /// Decodes a replica from the state stored in a backup.
     ///
     /// # Errors
@@ -53,9 +53,9 @@ impl Replica {
         position: LogPosition,
         members: BTreeMap<MemberId, MemberAddresses>,
         state: &[u8],
-    ) -> Result<Replica, CodecError> {
+    ) -> Result<ExportedState, CodecError> {
         let voters = members.keys().copied().collect();
-        Ok(Replica { position, members, voters, state: ReplicatedState::from_snapshot(state)? })
+        Ok(ExportedState { position, members, voters, state: ReplicatedState::from_snapshot(state)? })
     }
 
     /// Loads a stopped node's state from `directory` by applying every log entry on top of the snapshot. Entries not
@@ -64,7 +64,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`RaftError::Directory`] on I/O errors, or [`RaftError::Corrupt`].
-    pub async fn load_offline(node: MemberId, directory: &Path) -> Result<Replica, RaftError> {
+    pub async fn load_offline(node: MemberId, directory: &Path) -> Result<ExportedState, RaftError> {
         let (mut log, mut machine) = open_stores(node, directory, SEGMENT_BYTES)?;
         let read_error = |error| storage_error(node, "read", directory, &error);
         loop {
