@@ -27,7 +27,7 @@ const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
 
 /// The layers of top-level modules, lowest first. A module may import only from lower layers.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("base", &["id time fs scheduling terminal units", "signals protocol", "identity config"]),
+    ("base", &["cli id time fs scheduling terminal units", "signals protocol", "identity config"]),
     ("node", &["raft transport", "state upgrade", "jobs", "actor", "services", "http admin", "daemon"]),
     ("client", &["api", "jobs keystore observe", "sharing", "p2p runner", "web"]),
     ("bin-client", &["support", "commands", "args", "shell"]),

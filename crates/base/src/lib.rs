@@ -17,6 +17,7 @@ macro_rules! verbose {
     };
 }
 
+pub mod cli;
 pub mod config;
 mod deprecated;
 pub mod fs;

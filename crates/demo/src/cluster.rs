@@ -12,6 +12,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_base::cli::format_error;
 use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsError};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, JobsConfig};
 use image_cloud_base::id::NodeId;
@@ -308,7 +309,7 @@ fn run_node(directory: &Path, id: NodeId, seed: u64) -> ExitCode {
     let (addresses, config) = match config {
         Ok(loaded) => loaded,
         Err(error) => {
-            eprintln!("demo: {error}");
+            eprintln!("{}", format_error(&error));
             return ExitCode::from(2);
         }
     };

@@ -11,6 +11,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use image_cloud_base::cli::format_error;
 use image_cloud_client::web::dashboard::replay::RecordedRunError;
 use serde::Deserialize;
 use serde_json::Value;
@@ -26,7 +27,7 @@ const MIN_SECONDS: usize = 5;
 
 /// Compare two runs
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
+#[command(after_help = "\
 Examples:
   demo compare runs/20261121-031446-7f3a runs/latest")]
 pub struct CompareArguments {
@@ -91,7 +92,7 @@ pub fn run(arguments: &CompareArguments) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("demo: {error}");
+            eprintln!("{}", format_error(&error));
             ExitCode::from(match error {
                 RecordedRunError::NotFound(_) => 3,
                 RecordedRunError::File { .. } => 1,

@@ -29,7 +29,7 @@ const EXIT_CODES: &str = "Exit codes: 0 success, 1 a request failed or a respons
 
 /// Start a cluster, send it images while injecting failures, verify every response and print a report
 #[derive(Clone, Debug, Parser)]
-#[command(name = "demo", version, before_help = EXAMPLES, after_help = EXIT_CODES)]
+#[command(name = "demo", version, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct DemoArguments {
     /// Subcommand to run instead of a load test.

@@ -3,6 +3,8 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
+use clap::CommandFactory;
+use image_cloud_base::cli::{format_error, run_generator, with_generators};
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::{config, scheduling};
@@ -28,7 +30,11 @@ pub fn main() -> ExitCode {
     if args.get(1).is_some_and(|arg| arg == NODE_ARGUMENT) {
         return run_as_node(&args[2..]);
     }
-    let arguments: DemoArguments = config::parse_arguments();
+    let build_command = || with_generators(DemoArguments::command());
+    if let Some(exit_code) = run_generator(build_command) {
+        return exit_code;
+    }
+    let (arguments, _): (DemoArguments, _) = config::parse_with_command(build_command());
     // Log only the demo's warnings and errors. Nodes log to the run directory.
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn"))
         .format_timestamp_millis()
@@ -56,7 +62,7 @@ pub fn main() -> ExitCode {
     match result {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            eprintln!("demo: {error:#}");
+            eprintln!("{}", format_error(format_args!("{error:#}")));
             ExitCode::from(error.downcast_ref().map_or(1, SetupError::exit_code))
         }
     }

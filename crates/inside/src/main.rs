@@ -14,13 +14,14 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
+use image_cloud_base::cli::format_error;
 
 /// Step through a simulated election in a browser, message by message
 #[derive(Parser)]
 #[command(
     name = "inside",
     version,
-    before_help = "Examples:\n  cargo run -p inside\n  cargo run -p inside -- --write lessons.html     export a standalone \
+    after_help = "Examples:\n  cargo run -p inside\n  cargo run -p inside -- --write lessons.html     export a standalone \
          HTML file"
 )]
 struct ElectionViewerArgs {
@@ -45,7 +46,7 @@ async fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("inside: {error}");
+            eprintln!("{}", format_error(&error));
             ExitCode::FAILURE
         }
     }

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use image_cloud_base::cli::with_generators;
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 
 use crate::commands::cluster::{backup, dashboard, events, hash, log, members, shutdown, status, upgrade};
@@ -51,7 +52,7 @@ const COMMAND_GROUPS: [(&str, &str); 6] = [
 
 /// Encrypt and share images with view limits, and manage the cluster that enforces them
 #[derive(Debug, Parser)]
-#[command(name = "client", version, max_term_width = 100, before_help = EXAMPLES, after_help = EXIT_CODES)]
+#[command(name = "client", version, max_term_width = 100, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 pub struct ClientCli {
     #[command(subcommand)]
     pub command: ClientSubcommand,
@@ -264,7 +265,7 @@ impl ClientSubcommand {
 
 /// Builds the clap command, with a help template that groups the subcommands.
 pub fn build_command() -> clap::Command {
-    let root = with_build_id(with_tilde_expansion(ClientCli::command()));
+    let root = with_build_id(with_tilde_expansion(with_generators(ClientCli::command())));
     let mut commands = String::new();
     for (group, names) in COMMAND_GROUPS {
         commands += &format!("{group}:\n");

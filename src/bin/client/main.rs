@@ -19,6 +19,9 @@ use support::signals::{force_exit_after_signal, listen_for_signal};
 fn main() -> ExitCode {
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("error")).init();
     image_cloud_base::config::secrets::disable_core_dumps();
+    if let Some(exit_code) = image_cloud_base::cli::run_generator(args::build_command) {
+        return exit_code;
+    }
     let cli = match args::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {

@@ -11,7 +11,7 @@ use image_cloud_node::admin::data_dir::DataDir;
 
 #[derive(clap::Args)]
 #[command(
-    before_help = "Examples:\n  cloud-node log data/node-1                 the last 20 entries\n  cloud-node log data/node-1 \
+    after_help = "Examples:\n  cloud-node log data/node-1                 the last 20 entries\n  cloud-node log data/node-1 \
      data/node-2     two logs side by side\n  cloud-node log data/node-1 --last 100\n\nReads the log files without \
      modifying them, even while the node is running. The commit status in the files can lag slightly behind the node. \
      To query running nodes, use `client log`."

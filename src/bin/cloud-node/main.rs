@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, Parser, Subcommand};
+use image_cloud_base::cli::{format_error, run_generator, with_generators};
 use image_cloud_base::config::secrets::bundles::BundleAction;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command};
 use image_cloud_base::id::KeyId;
@@ -29,6 +30,32 @@ use up::NodeSelector;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+const AFTER_HELP: &str = "\
+Examples:
+  cloud-node up                    start all configured nodes; see also down
+  cloud-node up --home             also serve the home network
+  cloud-node 1                     run node 1 in this terminal; likewise 2, 3
+  cloud-node 2 --listen 127.0.0.1:8012 --data /tmp/two
+  cloud-node 4 --listen 127.0.0.1:8004 --join
+                                   wait to be added by `client members add`
+  cloud-node init --out secrets    create secrets for a multi-machine cluster
+  cloud-node 1 --secrets node-1    run one of its nodes on that node's machine
+  cloud-node key rotate            create a new key; old images still open
+  cloud-node reset 2 --yes         delete node 2's data on this machine
+  cloud-node restore FILE 1        restore from a backup; see also rescue
+  cloud-node log data/node-1       show a node's log, even if it is stopped
+  cloud-node openapi > api.json    export the HTTP API description
+  cloud-node config                show all settings and their sources
+  NODE_ID=1 PORT=8001 PEERS_JSON='{\"2\":\"http://localhost:8002\"}' cloud-node
+                                   run node 1 without a configuration file
+  RUST_LOG=debug cloud-node 3
+
+On Ctrl-C or SIGTERM, a node shuts down gracefully: it stops accepting jobs, transfers leadership if it is the \
+coordinator, finishes its jobs and exits. A second signal at least half a second later makes it exit without finishing \
+its jobs.
+
+Exit codes: 0 stopped by Ctrl-C or SIGTERM, 1 failure, 2 usage or configuration error, 5 removed from the cluster.";
+
 /// Run Image Cloud nodes and manage their data on this machine
 #[derive(Parser)]
 #[command(
@@ -36,22 +63,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
     version,
     subcommand_negates_reqs = true,
     args_conflicts_with_subcommands = true,
-    before_help = "Examples:\n  cloud-node up                    start all configured nodes; see also down\n  cloud-node up \
-         --home             also serve the home network\n  cloud-node 1                     run node 1 in this \
-         terminal; likewise 2, 3\n  cloud-node 2 --listen 127.0.0.1:8012 --data /tmp/two\n  cloud-node 4 --listen \
-         127.0.0.1:8004 --join\n                                   wait to be added by `client members \
-         add`\n  cloud-node init --out secrets    create secrets for a multi-machine cluster\n  cloud-node 1 \
-         --secrets node-1    run one of its nodes on that node's machine\n  cloud-node key rotate            create a \
-         new key; old images still open\n  cloud-node reset 2 --yes         delete node 2's data on this \
-         machine\n  cloud-node restore FILE 1        restore from a backup; see also rescue\n  cloud-node log \
-         data/node-1       show a node's log, even if it is stopped\n  cloud-node openapi > api.json    export the \
-         HTTP API description\n  cloud-node config                show all settings and their sources\n  NODE_ID=1 \
-         PORT=8001 PEERS_JSON='{\"2\":\"http://localhost:8002\"}' cloud-node\n                                   run \
-         node 1 without a configuration file\n  RUST_LOG=debug cloud-node 3",
-    after_help = "On Ctrl-C or SIGTERM, a node shuts down gracefully: it stops accepting jobs, transfers leadership if it is \
-         the coordinator, finishes its jobs and exits. A second signal at least half a second later makes it exit \
-         without finishing its jobs.\n\nExit codes: 0 stopped by Ctrl-C or SIGTERM, 1 failure, 2 usage or \
-         configuration error, 5 removed from the cluster."
+    after_help = AFTER_HELP
 )]
 struct NodeCli {
     #[command(subcommand)]
@@ -75,7 +87,7 @@ enum NodeSubcommand {
     Ready(up::ReadinessCheckArguments),
     /// Create the secrets for a multi-machine cluster: one bundle per node and one for the operator
     #[command(
-        before_help = "Examples:\n  cloud-node init --out secrets           for the nodes in config/cluster.toml\n  cloud-node \
+        after_help = "Examples:\n  cloud-node init --out secrets           for the nodes in config/cluster.toml\n  cloud-node \
          init --out secrets --renew   renew the cluster's certificates\n  cloud-node init --out secrets --add \
          4=10.0.0.4:8001\n                                          create a bundle for a new node"
     )]
@@ -95,7 +107,7 @@ enum NodeSubcommand {
     },
     /// Delete the local data of one or all nodes; fails if the node is running
     #[command(
-        before_help = "Examples:\n  cloud-node reset 2             show what would be deleted\n  cloud-node reset 2 \
+        after_help = "Examples:\n  cloud-node reset 2             show what would be deleted\n  cloud-node reset 2 \
          --yes       delete the log, snapshots and vote\n  cloud-node reset all --yes     also delete the cluster \
          keys; encrypted images\n                                 can no longer be opened"
     )]
@@ -114,7 +126,7 @@ enum NodeSubcommand {
     Rescue(restore::RescueClusterArguments),
     /// Rotate, retire or list the cluster keys that encrypt images
     #[command(
-        before_help = "Examples:\n  cloud-node key list                      show each key's ID, state and date\n  cloud-node key \
+        after_help = "Examples:\n  cloud-node key list                      show each key's ID, state and date\n  cloud-node key \
          rotate                    add a new key; old images still open\n  cloud-node key retire \
          1a2b3c4d5e6f7081   images under this key no longer open\n  cloud-node key rotate --out secrets      update \
          the `cloud-node init` bundles"
@@ -241,7 +253,11 @@ fn print_output(text: &str) {
 }
 
 fn main() -> ExitCode {
-    let (arguments, matches): (NodeCli, _) = parse_with_command(env_args::command(NodeCli::command()));
+    let build_command = || with_generators(NodeCli::command());
+    if let Some(exit_code) = run_generator(build_command) {
+        return exit_code;
+    }
+    let (arguments, matches): (NodeCli, _) = parse_with_command(env_args::command(build_command()));
     // A node initializes logging itself, after loading the configured log level.
     if !matches!(arguments.command, None | Some(NodeSubcommand::Config(_))) {
         init_logging(None);
@@ -254,7 +270,7 @@ fn main() -> ExitCode {
         _ => return node_exit_code(run(arguments, &matches)),
     };
     ExitCode::from(result.unwrap_or_else(|error| {
-        eprintln!("cloud-node: {error}");
+        eprintln!("{}", format_error(&error));
         if error.is_usage_error() { 2 } else { 1 }
     }))
 }
@@ -263,7 +279,7 @@ fn node_exit_code(result: Result<(), NodeError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("cloud-node: {error}");
+            eprintln!("{}", format_error(&error));
             ExitCode::from(match () {
                 () if error.is_usage() => 2,
                 () if error.is_removal() => 5,

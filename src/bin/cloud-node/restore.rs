@@ -23,7 +23,7 @@ const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
 #[command(
-    before_help = "Examples:\n  cloud-node restore cluster.icb 1                  use secrets in data/cluster\n  cloud-node \
+    after_help = "Examples:\n  cloud-node restore cluster.icb 1                  use secrets in data/cluster\n  cloud-node \
      restore cluster.icb 1 --secrets kept   use a copy of the secrets\n  cloud-node restore cluster.icb \
      --check            only inspect the backup\n\nRestores everything saved by `client backup` to the given node, \
      which becomes the only member, and prints the commands to add the others. The cluster keeps its ID, users and \
@@ -49,7 +49,7 @@ pub struct RestoreBackupArguments {
 
 #[derive(clap::Args)]
 #[command(
-    before_help = "Examples:\n  cloud-node rescue 3            show what would be recovered\n  cloud-node rescue 3 \
+    after_help = "Examples:\n  cloud-node rescue 3            show what would be recovered\n  cloud-node rescue 3 \
      --yes      continue with node 3 as the only member\n\nUse this command when a majority of the nodes have \
      permanently lost their data. If several nodes remain, stop them and rescue the one with the most recent log. \
      Every entry in that log is treated as committed. The old data directory is renamed and kept. The command fails \

@@ -11,7 +11,7 @@ use crate::{NodeCli, node};
 
 #[derive(clap::Args)]
 #[command(
-    before_help = "Examples:\n  cloud-node config                      cluster-wide settings\n  cloud-node config 2 --workers \
+    after_help = "Examples:\n  cloud-node config                      cluster-wide settings\n  cloud-node config 2 --workers \
      3        settings of `cloud-node 2 --workers 3`\n  cloud-node config > all.toml           use with cloud-node 2 \
      --config all.toml\n  cloud-node config -o json | jq '.\"jobs.workers\".value'\n\nEach setting is followed by its \
      source: the default, the configuration file, a flag or an environment variable."

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use clap::value_parser;
 use futures::future::join_all;
+use image_cloud_base::cli::format_error;
 use image_cloud_base::config::env::NODE_ID;
 use image_cloud_base::config::secrets::{NodeCertificateError, SecretsError};
 use image_cloud_base::id::NodeId;
@@ -55,7 +56,7 @@ pub struct ClusterPathArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  cloud-node up                     start the nodes in config/cluster.toml\n  cloud-node up -n \
+    after_help = "Examples:\n  cloud-node up                     start the nodes in config/cluster.toml\n  cloud-node up -n \
      5                start a new five-node cluster\n  cloud-node up --detach            run in the background until \
      cloud-node down\n  cloud-node up --home              also serve the home network\n  cloud-node up --nodes \
      2,3         start only nodes 2 and 3\n\nNode output is merged into one log, prefixed by node; with --detach it \
@@ -86,7 +87,7 @@ pub struct StartNodesArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  cloud-node down         stop all nodes started here by `cloud-node up`\n  cloud-node down \
+    after_help = "Examples:\n  cloud-node down         stop all nodes started here by `cloud-node up`\n  cloud-node down \
      2       stop only node 2\n\nNodes transfer leadership, finish their jobs and exit. Their data is kept."
 )]
 pub struct StopNodesArguments {
@@ -99,7 +100,7 @@ pub struct StopNodesArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  cloud-node restart 2\n  cloud-node restart all      rolling restart, e.g. for a new release\n\n\
+    after_help = "Examples:\n  cloud-node restart 2\n  cloud-node restart all      rolling restart, e.g. for a new release\n\n\
      Each node is stopped only after the previous one is ready again, so the cluster stays available."
 )]
 pub struct RestartNodesArguments {
@@ -115,7 +116,7 @@ pub struct RestartNodesArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  cloud-node ready 1                    health check: exit code 0 or 4\n  cloud-node \
+    after_help = "Examples:\n  cloud-node ready 1                    health check: exit code 0 or 4\n  cloud-node \
      ready                      one line per node\n  cloud-node ready 1 --secrets node-1   for a node with a secrets \
      bundle\n\nA node is ready when it accepts requests."
 )]
@@ -186,7 +187,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         match arguments.home.home.as_ref().map(|addresses| lan_addresses(&selected.config, addresses)).transpose() {
             Ok(home) => home,
             Err(error) => {
-                eprintln!("cloud-node: {error}");
+                eprintln!("{}", format_error(&error));
                 return Ok(if error.is_usage() { EXIT_USAGE } else { EXIT_FAILED });
             }
         };

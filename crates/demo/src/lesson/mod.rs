@@ -26,6 +26,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
+use image_cloud_base::cli::format_error;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::web::dashboard::actions::DashboardButtonSet;
 use image_cloud_client::web::dashboard::lesson_panel::END_LABEL;
@@ -46,7 +47,7 @@ const EXIT_UNAVAILABLE: u8 = 4;
 /// Run five guided experiments with node failures and network partitions
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  demo lesson                  show a menu (or a list, without a terminal)\n  demo lesson \
+    after_help = "Examples:\n  demo lesson                  show a menu (or a list, without a terminal)\n  demo lesson \
      election         coordinator election and failover\n  demo lesson crash partition  run two lessons\n  demo \
      lesson all              run all five, in under a minute\n  demo lesson crash --page     follow along in a \
      browser, at your own pace\n  demo lesson inside           step through an election in a browser\n\nExit codes: 0 \
@@ -73,7 +74,7 @@ pub async fn run(arguments: LessonArguments) -> ExitCode {
     match run_lessons(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            eprintln!("demo lesson: {error:#}");
+            eprintln!("{}", format_error(format_args!("{error:#}")));
             ExitCode::from(if error.is::<LocalClusterError>() { EXIT_UNAVAILABLE } else { 1 })
         }
     }

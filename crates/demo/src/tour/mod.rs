@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
+use image_cloud_base::cli::format_error;
 use image_cloud_base::config::FailureConfig;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::Cluster;
@@ -28,7 +29,7 @@ const KEYS_DIRECTORY: &str = "keys";
 /// Walk through sharing an encrypted photo: three recipients, view quotas and a coordinator failure, with images
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  demo tour                    write the images and index.html to runs/TIME-ID\n  demo tour --out \
+    after_help = "Examples:\n  demo tour                    write the images and index.html to runs/TIME-ID\n  demo tour --out \
      /tmp/tour\n\nIn a terminal, the cluster then keeps running and serves Alice's gallery until you press Ctrl-C.\n\n\
      Exit codes: 0 all checks passed, 1 a check failed, 4 cluster unavailable, 130 (Ctrl-C) or 143 (SIGTERM) \
      interrupted."
@@ -47,7 +48,7 @@ pub async fn run(arguments: TourArgs) -> ExitCode {
     match run_tour(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            eprintln!("demo tour: {error:#}");
+            eprintln!("{}", format_error(format_args!("{error:#}")));
             ExitCode::from(if error.is::<LocalClusterError>() { EXIT_UNAVAILABLE } else { 1 })
         }
     }

@@ -66,7 +66,7 @@ impl KvReadArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client set color blue\n  client set color blue --node 3     Send to node 3, which forwards the \
+    after_help = "Examples:\n  client set color blue\n  client set color blue --node 3     Send to node 3, which forwards the \
      write\n  client set session/7 alice --expires 30s\n  client set photo - < cat.jpg       Read the value from \
      stdin\n  client set lock me --if-absent     Exit with code 1 if the key exists"
 )]
@@ -88,7 +88,7 @@ pub struct KvSetArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client get color\n  client get photo --raw > cat.jpg\n  client get color --stale -o json\n\nExits \
+    after_help = "Examples:\n  client get color\n  client get photo --raw > cat.jpg\n  client get color --stale -o json\n\nExits \
      with code 3 if the key does not exist."
 )]
 pub struct KvGetArguments {
@@ -102,7 +102,7 @@ pub struct KvGetArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "Examples:\n  client delete color\n\nExits with code 3 if the key does not exist.")]
+#[command(after_help = "Examples:\n  client delete color\n\nExits with code 3 if the key does not exist.")]
 pub struct KvDeleteArguments {
     /// Key to delete
     pub key: String,
@@ -112,7 +112,7 @@ pub struct KvDeleteArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client list\n  client list session/ -o json\n\nThe store's clock pauses while there is no \
+    after_help = "Examples:\n  client list\n  client list session/ -o json\n\nThe store's clock pauses while there is no \
      coordinator, which delays EXPIRES. JSON timestamps are Unix time in milliseconds."
 )]
 pub struct KvListArguments {
@@ -125,7 +125,7 @@ pub struct KvListArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client cas color blue red           Set to red if the value is blue\n  client cas color --revision \
+    after_help = "Examples:\n  client cas color blue red           Set to red if the value is blue\n  client cas color --revision \
      7 red   Set to red if last modified in revision 7\n\nExits with code 1 if the comparison fails."
 )]
 pub struct KvCasArguments {
@@ -146,7 +146,7 @@ pub struct KvCasArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client incr visits                 Add 1 (a missing key counts as 0)\n  client incr views -1 \
+    after_help = "Examples:\n  client incr visits                 Add 1 (a missing key counts as 0)\n  client incr views -1 \
      --floor 0     Subtract 1, or exit with code 1 if below 0"
 )]
 pub struct KvIncrementArguments {
@@ -164,7 +164,7 @@ pub struct KvIncrementArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client watch                    Stream all changes until Ctrl-C\n  client watch session/ -o \
+    after_help = "Examples:\n  client watch                    Stream all changes until Ctrl-C\n  client watch session/ -o \
      json\n  client watch --after 120        Replay from revision 120, then keep streaming\n\nEach node retains its \
      last 7,000 changes. Requesting an older revision exits with code 1. If a node fails, the watch resumes on \
      another node."

@@ -15,7 +15,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client backup cluster.icb\n  client backup cluster.icb --force -o json      Overwrite the previous \
+    after_help = "Examples:\n  client backup cluster.icb\n  client backup cluster.icb --force -o json      Overwrite the previous \
      backup\n  client backup - | ssh nas 'cat > cluster.icb'\n\nThe backup is a point-in-time snapshot of users, \
      permissions, view counts and the key-value store, taken while the cluster keeps running. Restore it with \
      `cloud-node restore`. It does not include the cluster secrets, so also keep a copy of data/cluster or of the \

@@ -16,7 +16,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client dashboard                 Print a URL to open in a browser\n  client dashboard \
+    after_help = "Examples:\n  client dashboard                 Print a URL to open in a browser\n  client dashboard \
      --control       Add buttons that inject faults\n  client dashboard runs/latest     Replay the last demo run\n\n\
      The dashboard runs until Ctrl-C and is accessible only from this machine, through the printed URL. Nodes are \
      polled only while the page is open. Exits with code 6 if the recorded run is corrupt."

@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client events                   Show recent events from all nodes\n  client events \
+    after_help = "Examples:\n  client events                   Show recent events from all nodes\n  client events \
      --follow          Stream new events until Ctrl-C\n  client events -o json | jq 'select(.kind == \"elected\")'"
 )]
 pub struct EventsArguments {
@@ -33,7 +33,7 @@ pub struct EventsArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client explain-election         Explain the latest election\n  client explain-election \
+    after_help = "Examples:\n  client explain-election         Explain the latest election\n  client explain-election \
      7       Explain the election of term 7\n  client explain-election -o json\n\nThe cluster retains its last 64 \
      elections. Exits with code 3 if the term is not among them."
 )]

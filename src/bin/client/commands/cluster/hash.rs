@@ -15,7 +15,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client hash\n  client hash -o json | jq .equal\n\nPolls each node for a hash of its applied state \
+    after_help = "Examples:\n  client hash\n  client hash -o json | jq .equal\n\nPolls each node for a hash of its applied state \
      until all reachable nodes have applied the same entries. A node that is partitioned from the majority receives \
      no new entries and is given one second to rejoin. Exits with code 0 if the hashes are equal, 6 if they differ, \
      and 4 if they cannot be compared because fewer than two nodes respond or a node is lagging."
@@ -30,7 +30,7 @@ pub struct StateHashArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
+#[command(after_help = "\
 Examples:
   client leader
   client leader -o json")]

@@ -12,7 +12,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client log                    the last 20 entries and which nodes have them\n  client log --last \
+    after_help = "Examples:\n  client log                    the last 20 entries and which nodes have them\n  client log --last \
      100\n  client log --node 2           only node 2's log\n  client log -o json | jq '.entries[].does'\n\nAll nodes \
      apply the same log entries in the same order. An entry is committed once a majority has stored it. An entry \
      stored only by a partitioned node is discarded when the partition heals. The output does not show who viewed or \

@@ -21,7 +21,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    before_help = "Examples:\n  client members                                  list the members\n  cloud-node 4 --listen \
+    after_help = "Examples:\n  client members                                  list the members\n  cloud-node 4 --listen \
          127.0.0.1:8004 --join     start a new node\n  client members add 4 127.0.0.1:8004             add it to the \
          cluster\n  cloud-node 2 --listen 127.0.0.1:8012 --data DIR --join\n  client members replace 2 \
          127.0.0.1:8012         replace the old node 2\n  client members remove 2\n\nA new member joins as a learner \

@@ -13,7 +13,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client shutdown 2\n  client shutdown coordinator        another node takes over\n  client restart \
+    after_help = "Examples:\n  client shutdown 2\n  client shutdown coordinator        another node takes over\n  client restart \
      2                   bring node 2 back\n\nThe node transfers leadership if it is the coordinator, finishes its \
      jobs and goes on standby: its process keeps running but does not participate in the cluster. To stop the \
      process, run `cloud-node down 2`."
@@ -32,7 +32,7 @@ pub struct ShutdownArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client restart 2                   after `client shutdown 2`\n\nThe node catches up with the \
+    after_help = "Examples:\n  client restart 2                   after `client shutdown 2`\n\nThe node catches up with the \
      cluster and then becomes Active. To restart the process itself, run `cloud-node restart 2`."
 )]
 pub struct RestartArguments {

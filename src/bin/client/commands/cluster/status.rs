@@ -19,7 +19,7 @@ const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client status\n  client status --watch\n  client status -o json | jq '.nodes[] | \
+    after_help = "Examples:\n  client status\n  client status --watch\n  client status -o json | jq '.nodes[] | \
      select(.answers)'\n\nLAG is the number of committed entries that a node has not applied yet. For an unreachable \
      node, STATE, LOAD and LAST SEEN are the last values observed by its peers. Cut, slow and lossy links are listed \
      below the table. Exits with code 4 if no node responds."

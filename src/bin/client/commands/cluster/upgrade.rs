@@ -12,7 +12,7 @@ use crate::support::target::ClusterConnectionArguments;
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    before_help = "Examples:\n  client upgrade                     show progress and the next step\n  client backup \
+    after_help = "Examples:\n  client upgrade                     show progress and the next step\n  client backup \
          before.icb\n  client upgrade finish\n\nInstall the new release one machine at a time: restart the node, then \
          wait for `cloud-node ready`. Until you finish the upgrade, the cluster keeps the old cluster version and any \
          node can be rolled back to the old binary. New features become available once you finish. Finishing requires \

@@ -14,7 +14,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client fail coordinator --for 5s\n  client fail 2 --for 500ms\n\nA failed node ignores all \
+    after_help = "Examples:\n  client fail coordinator --for 5s\n  client fail 2 --for 500ms\n\nA failed node ignores all \
      messages but keeps its connections open. It recovers automatically."
 )]
 pub struct FailNodeArguments {

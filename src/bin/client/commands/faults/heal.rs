@@ -7,7 +7,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client heal\n\nClears all partitions, delays and packet loss on every reachable node. Exits with \
+    after_help = "Examples:\n  client heal\n\nClears all partitions, delays and packet loss on every reachable node. Exits with \
      code 4 if a node could not be updated."
 )]
 pub struct HealNetworkArguments {

@@ -7,7 +7,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client partition 1,2/3          separate nodes 1 and 2 from node 3\n  client partition \
+    after_help = "Examples:\n  client partition 1,2/3          separate nodes 1 and 2 from node 3\n  client partition \
      1/2/3          isolate every node\n  client partition --only 1/2     cut the link 1-2; both still reach node \
      3\n  client partition --one-way 1/2  drop messages from 1 to 2, but not 2 to 1\n  client \
      heal                     restore all links\n\nA cut link drops traffic silently: existing connections stay open \

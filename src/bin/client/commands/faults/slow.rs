@@ -15,7 +15,7 @@ use crate::support::target::ClusterConnectionArguments;
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     group = clap::ArgGroup::new("fault").required(true).multiple(true).args(["delay", "loss"]),
-    before_help = "Examples:\n  client slow 1/2 --delay 50ms                     between 1 and 2, both ways\n  client slow \
+    after_help = "Examples:\n  client slow 1/2 --delay 50ms                     between 1 and 2, both ways\n  client slow \
          1/2/3 --delay 50ms --jitter 10ms     between all three nodes\n  client slow 1/2,3 --loss \
          5%                      between 1 and the other two\n  client \
          heal                                      restore all links\n\nMessages between nodes in different groups \

@@ -9,7 +9,7 @@ use crate::support::output::OutputFormat;
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "Examples:\n  client capacity cat.jpg\n\nSupported formats: PNG, JPEG and WebP.")]
+#[command(after_help = "Examples:\n  client capacity cat.jpg\n\nSupported formats: PNG, JPEG and WebP.")]
 pub struct LabelCapacityArguments {
     #[command(flatten)]
     pub pictures: InputImagesArgument,

@@ -24,7 +24,7 @@ use crate::support::target::ClusterConnectionArguments;
 const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "Examples:\n  client encrypt --input cat.jpg --owner alice --to \
+#[command(after_help = "Examples:\n  client encrypt --input cat.jpg --owner alice --to \
      bob=3,carol=1\n                                  3 views for bob, 1 for carol, any for alice\n  client encrypt \
      --input cat.jpg --owner alice --to bob=3 --expires 7d --local\n                                  Encrypt without \
      uploading the image\n  client encrypt --input cat.jpg  Encrypt with the cluster key only\n  client encrypt *.jpg \

@@ -16,7 +16,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client inspect locked.png\n  client inspect 3f9a1c -o json    Select an image encrypted here by \
+    after_help = "Examples:\n  client inspect locked.png\n  client inspect 3f9a1c -o json    Select an image encrypted here by \
      its ID"
 )]
 pub struct InspectImageArguments {

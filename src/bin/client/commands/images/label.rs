@@ -18,7 +18,7 @@ const DEFAULT_OUTPUT: &str = "labelled_image.png";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client label cat.jpg --to alice,bob --quota 5   writes labelled_image.png\n  client read-label \
+    after_help = "Examples:\n  client label cat.jpg --to alice,bob --quota 5   writes labelled_image.png\n  client read-label \
      labelled_image.png\n\nSupported formats: PNG, JPEG and WebP."
 )]
 pub struct EmbedLabelArguments {

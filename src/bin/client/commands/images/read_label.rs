@@ -8,7 +8,7 @@ use crate::support::files::{self, InputImagesArgument};
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
+#[command(after_help = "\
 Examples:
   client read-label labelled_image.png")]
 pub struct ReadLabelArguments {

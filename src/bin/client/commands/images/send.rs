@@ -18,7 +18,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client 1 5               send 5 requests as client 1, into results/client-1/\n  client send 2 100 \
+    after_help = "Examples:\n  client 1 5               send 5 requests as client 1, into results/client-1/\n  client send 2 100 \
      --out /tmp/sealed --form stored\n\nResults from an earlier run with the same client number are overwritten."
 )]
 pub struct SendTestImagesArguments {

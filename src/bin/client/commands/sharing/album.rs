@@ -40,7 +40,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client album Holiday *.jpg --to bob=3    Give bob three views of each image\n  client album \
+    after_help = "Examples:\n  client album Holiday *.jpg --to bob=3    Give bob three views of each image\n  client album \
      Holiday more.jpg            Add an image for all recipients\n  client album Holiday --link Grandma      Link to \
      all current and future images\n  client album Holiday --remove bob        Revoke bob's remaining views\n  client \
      album Holiday --remove rain.jpg   Remove an image\n  client album                             List your \

@@ -18,7 +18,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client fetch 8 --user bob             Download offer 8 from `client inbox`\n  client fetch all \
+    after_help = "Examples:\n  client fetch 8 --user bob             Download offer 8 from `client inbox`\n  client fetch all \
      --user bob -o photos/\n\nRun the same command again to resume an interrupted download. Open the downloaded image \
      with `client view`."
 )]

@@ -30,7 +30,7 @@ pub struct CommonInboxArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client request beach.png --views 5 --user carol\n  client request received/ --user \
+    after_help = "Examples:\n  client request beach.png --views 5 --user carol\n  client request received/ --user \
      carol         Request one view of each image\n\nAnyone who has an encrypted file can request views. The owner \
      does not need to be online: requests stay open for 30 days. Repeating a request does not create a duplicate."
 )]
@@ -46,7 +46,7 @@ pub struct RequestViewsArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client inbox --user alice             List pending requests and offers\n  client inbox --all \
+    after_help = "Examples:\n  client inbox --user alice             List pending requests and offers\n  client inbox --all \
      --user alice       Include closed requests and offers"
 )]
 pub struct InboxArguments {
@@ -59,7 +59,7 @@ pub struct InboxArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client approve 7 --user alice             Grant the requested views\n  client approve 7 --views 3 \
+    after_help = "Examples:\n  client approve 7 --user alice             Grant the requested views\n  client approve 7 --views 3 \
      --user alice\n  client approve 7 9 12-20 --user alice     List the range, then confirm"
 )]
 pub struct ApproveViewsArguments {

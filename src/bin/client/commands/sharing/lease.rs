@@ -22,7 +22,7 @@ use crate::support::target::ClusterConnectionArguments;
 #[derive(Clone, Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 #[command(
-    before_help = "Examples:\n  client lease locked.png --views 2 --for 24h --user bob\n  client lease received/ --views 1 --for \
+    after_help = "Examples:\n  client lease locked.png --views 2 --for 24h --user bob\n  client lease received/ --views 1 --for \
      7d --user bob    one view per image\n  client view --input locked.png --user bob --offline     use a leased \
      view\n  client lease return locked.png --views 1 --user bob     if the owner allows it\n\nThe cluster counts \
      leased views as spent immediately and does not refund them when the lease expires. Offline views are counted on \

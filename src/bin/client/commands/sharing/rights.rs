@@ -40,7 +40,7 @@ pub struct PermissionChangeArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client rights locked.png --user bob       bob's remaining views\n  client rights locked.png --user \
+    after_help = "Examples:\n  client rights locked.png --user bob       bob's remaining views\n  client rights locked.png --user \
      alice     as the owner: all recipients' views\n  client rights received/ --user bob        all images in a \
      directory\n\nThis command does not use up a view."
 )]
@@ -51,7 +51,7 @@ pub struct ListRightsArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client grant locked.png bob --views 2 --user alice\n  client grant *.png bob --views 2 --user \
+    after_help = "Examples:\n  client grant locked.png bob --views 2 --user alice\n  client grant *.png bob --views 2 --user \
      alice     the user comes last\n  client grant photo.jpg Grandma --views 2          add views to a share link"
 )]
 #[command(override_usage = "client grant [OPTIONS] --views <N> <IMAGE>... <USER>")]
@@ -67,7 +67,7 @@ pub struct GrantViewsArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client quota locked.png bob --views 1 --user alice      leave bob one view\n  client quota *.png \
+    after_help = "Examples:\n  client quota locked.png bob --views 1 --user alice      leave bob one view\n  client quota *.png \
      bob --views 1 --user alice           one view per image"
 )]
 #[command(override_usage = "client quota [OPTIONS] --views <N> <IMAGE>... <USER>")]
@@ -83,7 +83,7 @@ pub struct ViewQuotaArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client revoke locked.png carol --user alice\n  client revoke *.png carol --user alice     the user \
+    after_help = "Examples:\n  client revoke locked.png carol --user alice\n  client revoke *.png carol --user alice     the user \
      comes last\n\nRevocation applies to all future views. The recipient may have saved images that they already \
      opened."
 )]
@@ -97,7 +97,7 @@ pub struct RevokeArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client expire locked.png --in 7d --user alice\n  client expire locked.png --in 0s --user \
+    after_help = "Examples:\n  client expire locked.png --in 7d --user alice\n  client expire locked.png --in 0s --user \
      alice     only the owner can open it\n  client expire locked.png --never --user alice"
 )]
 #[command(group(clap::ArgGroup::new("when").required(true).args(["within", "never"])))]
@@ -116,7 +116,7 @@ pub struct ImageExpiryArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client returns locked.png --allow --user alice\n  client returns locked.png --forbid --user \
+    after_help = "Examples:\n  client returns locked.png --allow --user alice\n  client returns locked.png --forbid --user \
      alice\n\nControls whether recipients can return leased views. The cluster trusts the recipient's client to \
      report that they are unused."
 )]
@@ -135,7 +135,7 @@ pub struct LeaseReturnPolicyArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "Examples:\n  client burn locked.png --user bob     give up bob's remaining views")]
+#[command(after_help = "Examples:\n  client burn locked.png --user bob     give up bob's remaining views")]
 pub struct BurnViewsArguments {
     #[command(flatten)]
     pub images: EncryptedImagesArgument,

@@ -17,7 +17,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client serve --user alice             run until Ctrl-C\n  client serve --user bob --pictures \
+    after_help = "Examples:\n  client serve --user alice             run until Ctrl-C\n  client serve --user bob --pictures \
      ~/received\n\nPrints the URL of a gallery for a browser on this machine. The gallery shows view requests, \
      incoming offers, the encrypted images you can open, and who opened your images and when. Anyone who has the URL \
      can act as you.\n\nAlso serves the images you offered with `client share` to their recipients."

@@ -42,7 +42,7 @@ impl From<PreviewSharpnessArgument> for PreviewKind {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client share photo.jpg --to bob=3 --user alice\n  client share *.jpg --to bob=3,carol=1 --user \
+    after_help = "Examples:\n  client share photo.jpg --to bob=3 --user alice\n  client share *.jpg --to bob=3,carol=1 --user \
      alice\n  client share holiday.jpg --link Grandma=3 --expires 5d\n\nEncrypts each image on this machine, saves it \
      next to the original as locked_NAME.png, and offers it for 30 days. The cluster stores a copy that only the \
      recipients can open, so this machine can be offline when they fetch it. An image that you have already encrypted \

@@ -116,7 +116,7 @@ pub fn warn_if_unchanged(name: &str, rendition: &ShareLinkImageCopy) {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client links --user alice\n  client withdraw 9 --user alice     revoke link 9\n\nLists your active \
+    after_help = "Examples:\n  client links --user alice\n  client withdraw 9 --user alice     revoke link 9\n\nLists your active \
      share links. To create one, run `client share --link NAME`."
 )]
 pub struct ShareLinksArguments {

@@ -22,7 +22,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client view --input locked.png --user bob             use one view\n  client view --input \
+    after_help = "Examples:\n  client view --input locked.png --user bob             use one view\n  client view --input \
      locked.png --user bob -o cat.jpg\n  client view --input locked.png --user bob --offline   use a leased \
      view\n  client view received/ --user bob -o holiday/          keep the original names\n\nOnly the file's header \
      is sent to the cluster; with --offline, no node is contacted (see `client lease`). If you do not have \

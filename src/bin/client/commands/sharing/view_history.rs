@@ -22,7 +22,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client views locked.png --user alice\n  client views photo.jpg --user alice         all images \
+    after_help = "Examples:\n  client views locked.png --user alice\n  client views photo.jpg --user alice         all images \
      encrypted from it\n  client views locked/ --user alice           all images in a directory\n  client views \
      locked.png --user alice -o json\n\nShows who opened the image, when and through which node, and every permission \
      change. Only the owner can run this command."
@@ -46,7 +46,7 @@ pub struct ImageQueryArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client images --user alice\n  client revoke 3f9a1c bob --user alice     an ID prefix is enough\n\n\
+    after_help = "Examples:\n  client images --user alice\n  client revoke 3f9a1c bob --user alice     an ID prefix is enough\n\n\
      Lists the images you encrypted on this machine, plus those encrypted elsewhere that have been opened. ENTRIES is \
      the number of audit log entries; run `client views` to see them."
 )]
@@ -60,7 +60,7 @@ pub struct ListImagesArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client audit verify locked.png --user alice\n\nRecomputes the entire audit chain. Exits with code \
+    after_help = "Examples:\n  client audit verify locked.png --user alice\n\nRecomputes the entire audit chain. Exits with code \
      6 if verification fails."
 )]
 pub struct AuditArguments {
@@ -72,7 +72,7 @@ pub struct AuditArguments {
 pub enum AuditSubcommand {
     /// Verify that no entry was altered or omitted and that the view counts are consistent
     #[command(
-        before_help = "Examples:\n  client audit verify locked.png --user alice\n  client audit verify locked/ --user alice -o \
+        after_help = "Examples:\n  client audit verify locked.png --user alice\n  client audit verify locked/ --user alice -o \
          json    one line per image\n\nExits with code 6 if verification fails."
     )]
     Verify(ImageQueryArguments),

@@ -16,7 +16,7 @@ use crate::support::identity::{KeyUnlockArguments, fetch_cluster_identity};
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "Examples:\n  client join                    Prompt for the invitation code\n  client join \
+#[command(after_help = "Examples:\n  client join                    Prompt for the invitation code\n  client join \
      invitation.txt     Read it from a file that only you can read\n  client join --passphrase       Protect the new \
      keys with a passphrase\n\nThe invitation code contains the cluster's addresses and your user name. Your keys are \
      generated locally and never leave this machine. After you join, `client` finds the cluster automatically.")]

@@ -17,7 +17,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client keys rotate --user alice\n  client keys export --user alice -o alice.toml   Export for \
+    after_help = "Examples:\n  client keys rotate --user alice\n  client keys export --user alice -o alice.toml   Export for \
      another machine\n  client keys import alice.toml\n  client keys reset alice                         Recover from \
      lost keys\n\nAfter a rotation, requests signed with the old keys are rejected."
 )]

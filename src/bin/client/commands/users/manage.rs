@@ -23,7 +23,7 @@ use crate::support::target::ClusterConnectionArguments;
 const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
+#[command(after_help = "\
 Examples:
   client users
   client users -o json")]
@@ -37,7 +37,7 @@ pub struct ListUsersArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client invite bob                 print a code for bob to use with client join\n  client invite \
+    after_help = "Examples:\n  client invite bob                 print a code for bob to use with client join\n  client invite \
      bob --for 1d\n  (umask 077; client invite > invitation.txt)       a secret for any name\n  (umask 077; client \
      invite --read-only > look.token)    for Prometheus\n\nAn invitation code is single-use and valid only for the \
      named user. It includes the cluster's address, so the user needs nothing else. Without a name, anyone who has \
@@ -60,7 +60,7 @@ pub struct InviteArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client expel mallory\n\nAll further requests from the user are rejected, permanently. Requires the \
+    after_help = "Examples:\n  client expel mallory\n\nAll further requests from the user are rejected, permanently. Requires the \
      admin token."
 )]
 pub struct ExpelUserArguments {

@@ -16,7 +16,7 @@ use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  client register alice\n  client register alice --passphrase     protect the keys with a \
+    after_help = "Examples:\n  client register alice\n  client register alice --passphrase     protect the keys with a \
      passphrase\n  client register alice --invitation-file invitation.txt\n\nKeys are generated locally. Private keys \
      never leave this machine; the cluster receives only the public keys. Registering with a cluster on another \
      machine requires an invitation."

@@ -11,7 +11,7 @@ use crate::support::output::{OutputFormat, print_values};
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(before_help = "\
+#[command(after_help = "\
 Examples:
   client whoami
   client whoami --user alice -o json")]

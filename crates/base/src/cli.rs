@@ -1,0 +1,82 @@
+//! Conventions that all binaries share: the error format, shell completions and man pages.
+
+use std::fmt::Display;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Command, FromArgMatches, Subcommand};
+use clap_complete::aot::Shell;
+
+/// Separates a message from its next step. Messages stay on one line in logs and JSON.
+const HINT_SEPARATOR: &str = "; hint: ";
+
+/// Formats an error for the terminal: an `error:` line, then a `hint:` line for each next step in the message.
+pub fn format_error(message: impl Display) -> String {
+    format!("error: {}", split_hints(message))
+}
+
+/// Moves each hint in the message to its own line.
+pub fn split_hints(message: impl Display) -> String {
+    message.to_string().replace(HINT_SEPARATOR, "\nhint: ")
+}
+
+/// Subcommands that generate files from a binary's own argument definitions.
+#[derive(Subcommand)]
+enum GeneratorSubcommand {
+    /// Print a shell completion script
+    #[command(after_help = "Save the script where your shell looks for completions, or load it with `source`.")]
+    Completions {
+        /// Shell to generate the script for
+        shell: Shell,
+    },
+    /// Write man pages to a directory
+    #[command(hide = true)]
+    Manpages { directory: PathBuf },
+}
+
+/// Adds the `completions` and `manpages` subcommands, which [`run_generator`] runs.
+pub fn with_generators(command: Command) -> Command {
+    command.subcommands(GeneratorSubcommand::augment_subcommands(Command::default()).get_subcommands().cloned())
+}
+
+/// Runs `completions` or `manpages` if it is the first argument of this process. Call it before parsing the arguments.
+///
+/// `build_command` must return the binary's command [`with_generators`].
+pub fn run_generator(build_command: impl FnOnce() -> Command) -> Option<ExitCode> {
+    let name = std::env::args_os().nth(1)?;
+    if !GeneratorSubcommand::has_subcommand(name.to_str()?) {
+        return None;
+    }
+    let mut command = build_command();
+    let matches = command.clone().get_matches();
+    let result = match GeneratorSubcommand::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()) {
+        GeneratorSubcommand::Completions { shell } => {
+            // Buffered, because the generator panics on write errors.
+            let (name, mut script) = (command.get_name().to_owned(), Vec::new());
+            clap_complete::aot::generate(shell, &mut command, name, &mut script);
+            io::stdout().write_all(&script).map_err(|error| format!("cannot write to stdout: {error}"))
+        }
+        GeneratorSubcommand::Manpages { directory } => std::fs::create_dir_all(&directory)
+            .and_then(|()| clap_mangen::generate_to(command, &directory))
+            .map_err(|error| format!("cannot write man pages to {}: {error}", directory.display())),
+    };
+    Some(result.map_or_else(
+        |message| {
+            eprintln!("{}", format_error(message));
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_hint_gets_its_own_line() {
+        assert_eq!(format_error("disk is full"), "error: disk is full");
+        assert_eq!(format_error("no keys; hint: register; hint: retry"), "error: no keys\nhint: register\nhint: retry");
+    }
+}
