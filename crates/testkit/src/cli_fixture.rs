@@ -1,4 +1,4 @@
-//! A cluster with registered users, driven through the `run_client` binary.
+//! A cluster with registered users, driven through the `client` binary.
 
 use std::fs;
 use std::path::PathBuf;
@@ -59,19 +59,19 @@ impl SharingFixture {
         format!("{} --keys {}", arguments.replace('@', &prefix), self.path("keys").display())
     }
 
-    /// Runs `run_client`.
+    /// Runs `client`.
     pub async fn run_client(&self, arguments: &str) -> (i32, String, String) {
         self.cluster.run_client(&self.expand_args(arguments)).await
     }
 
-    /// Runs `run_client`, asserts that it succeeds, and returns stdout followed by stderr.
+    /// Runs `client`, asserts that it succeeds, and returns stdout followed by stderr.
     pub async fn run_ok(&self, arguments: &str) -> String {
         let (code, stdout, stderr) = self.run_client(arguments).await;
         assert_eq!(code, 0, "client {arguments}: {stderr}");
         stdout + stderr.as_str()
     }
 
-    /// Runs `run_client`, asserts that it exits with `code`, and returns stderr.
+    /// Runs `client`, asserts that it exits with `code`, and returns stderr.
     pub async fn run_expecting(&self, code: i32, arguments: &str) -> String {
         let (actual, stdout, stderr) = self.run_client(arguments).await;
         assert_eq!(actual, code, "client {arguments}: {stdout}{stderr}");

@@ -267,7 +267,7 @@ impl TestCluster {
         assert_eq!(response.status().as_u16(), 202);
     }
 
-    /// Returns a `run_client` command configured for this cluster.
+    /// Returns a `client` command configured for this cluster.
     pub fn client_command(&self, arguments: &str) -> tokio::process::Command {
         let mut command = tokio::process::Command::new(crate::paths::binary("client"));
         command.args(arguments.split_whitespace()).arg("--config").arg(self.directory.path().join("cluster.toml"));
@@ -275,14 +275,14 @@ impl TestCluster {
         command
     }
 
-    /// Runs the `run_client` binary and returns its exit code, stdout and stderr.
+    /// Runs the `client` binary and returns its exit code, stdout and stderr.
     pub async fn run_client(&self, arguments: &str) -> (i32, String, String) {
         let output = self.client_command(arguments).output().await.unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
     }
 
-    /// Runs the `run_client` binary and asserts that it succeeds.
+    /// Runs the `client` binary and asserts that it succeeds.
     pub async fn run_client_ok(&self, arguments: &str) {
         let (code, _, stderr) = self.run_client(arguments).await;
         assert_eq!(code, 0, "client {arguments}: {stderr}");

@@ -1,4 +1,4 @@
-//! Runs the `demo_command` binary in a temporary directory and checks that it cleans up after itself.
+//! Runs the `demo` binary in a temporary directory and checks that it cleans up after itself.
 
 use std::fs;
 use std::path::PathBuf;

@@ -33,12 +33,21 @@ impl CommandOutcome {
         self.stdout
     }
 
-    /// Asserts that the command exited with `code` and printed a one-line error containing `expected`.
+    /// Asserts that the command exited with `code` and printed exactly one error, which contains `expected`.
     #[track_caller]
     pub fn expect_failure(self, code: i32, expected: &str) {
         assert_eq!(self.code, Some(code), "{}", self.stderr);
-        assert!(self.stderr.contains(expected) && self.stderr.trim_end().lines().count() == 1, "{}", self.stderr);
+        assert!(self.stderr.contains(expected), "expected {expected:?} in: {}", self.stderr);
+        assert!(is_single_error(&self.stderr), "expected one `error:` line and optional hints: {}", self.stderr);
     }
+}
+
+/// Returns whether `stderr` is one `error:` line followed only by `hint:` lines.
+pub fn is_single_error(stderr: &str) -> bool {
+    let mut lines = stderr.trim_end().lines();
+    lines.next().is_some_and(|line| line.starts_with("error: "))
+        && lines.all(|line| line.starts_with("hint: "))
+        && !stderr.contains("; hint: ")
 }
 
 pub fn create_dir(parent: &Path, name: &str) -> PathBuf {

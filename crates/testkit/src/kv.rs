@@ -9,7 +9,7 @@ use image_cloud_client::{ClientError, ClientSettings, Cluster};
 
 use crate::TestCluster;
 
-/// Runs the `run_client` binary against the cluster.
+/// Runs the `client` binary against the cluster.
 pub fn run_client(cluster: &TestCluster, arguments: &[&str]) -> Output {
     let config = cluster.directory().join("cluster.toml");
     let mut command = Command::new(crate::paths::binary("client"));

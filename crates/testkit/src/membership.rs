@@ -128,12 +128,16 @@ pub async fn wait_until_responsive(cluster: &TestCluster, id: u16) {
     wait_for("the new node responds", async || cluster.status(id).await).await;
 }
 
+/// Phrases of the errors that guarantee that a membership change had no effect and can be retried.
+const TRANSIENT_REJECTIONS: [&str; 4] =
+    ["would lose the quorum", "nothing was done", "the request was not applied", "the membership is unchanged"];
+
 /// Runs a membership command and returns its stderr. Retries if the change is rejected without effect because a voter
 /// or a leadership transfer is briefly delayed.
 pub async fn change_membership(cluster: &TestCluster, arguments: &str) -> String {
     wait_for(arguments, async || {
         let (code, _, stderr) = cluster.run_client(arguments).await;
-        let is_transient = ["would lose the quorum", "nothing was done"].iter().any(|phrase| stderr.contains(phrase));
+        let is_transient = TRANSIENT_REJECTIONS.iter().any(|phrase| stderr.contains(phrase));
         assert!(code == 0 || is_transient, "client {arguments}: {stderr}");
         (code == 0).then_some(stderr)
     })
@@ -144,7 +148,7 @@ pub async fn change_membership(cluster: &TestCluster, arguments: &str) -> String
 pub async fn assert_exited_as_removed(cluster: &mut TestCluster, id: u16) {
     assert_eq!(cluster.wait_for_exit(id).await.code(), Some(5), "{}", cluster.log(id));
     let log = cluster.log(id);
-    let line = format!("cloud-node: node {} was removed from the cluster", cluster.node_id(id));
+    let line = format!("error: node {} stopped because it was removed from the cluster", cluster.node_id(id));
     assert_eq!(log.matches(&line).count(), 1, "{log}");
 }
 

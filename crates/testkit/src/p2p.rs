@@ -27,7 +27,7 @@ pub async fn serve(fixture: &SharingFixture, name: &str) -> Child {
     wait_for(&format!("{name} is online"), async || {
         let stderr = fs::read_to_string(&log).unwrap();
         assert!(child.try_wait().unwrap().is_none(), "client serve exited: {stderr}");
-        stderr.contains("is here").then_some(())
+        stderr.contains(&format!("serving {name}'s images on ")).then_some(())
     })
     .await;
     child

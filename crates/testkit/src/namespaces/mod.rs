@@ -247,7 +247,7 @@ impl NetworkNamespaceCluster {
         self.path(&format!("node-{node}.log"))
     }
 
-    /// Runs the `run_client` binary on the control host against the given nodes.
+    /// Runs the `client` binary on the control host against the given nodes.
     pub fn run_client(&self, nodes: &[u16], arguments: &[&str]) -> Output {
         let operator = self.path("secrets/operator");
         let mut client = Command::new(crate::paths::binary("client"));
@@ -264,7 +264,7 @@ impl NetworkNamespaceCluster {
         home
     }
 
-    /// Runs the `run_client` binary in the user's home directory against one node.
+    /// Runs the `client` binary in the user's home directory against one node.
     pub fn run_client_as(&self, name: &str, node: u16, arguments: &str) -> Output {
         let home = self.path(name);
         let mut client = Command::new(crate::paths::binary("client"));
