@@ -13,11 +13,11 @@ async fn album_access_is_granted_and_revoked_for_all_images() {
     }
     fixture.run_ok("album Holiday @one.png @two.png --to bob=3 --preview --user alice").await;
     let output = fixture.run_ok("album Holiday --link Grandma=2 --user alice").await;
-    assert!(output.contains("Grandma, 2 views"), "{output}");
+    assert!(output.contains("Share link for Grandma (2 views"), "{output}");
     // New recipients get the existing images, and existing recipients get new images.
     fixture.run_ok("album holiday --to carol=1 --user alice").await;
     let output = fixture.run_ok("album Holiday @three.png --user alice").await;
-    assert!(output.contains("the link for Grandma has 1 more picture"), "{output}");
+    assert!(output.contains("updated the share link for Grandma: added 1 image"), "{output}");
     let links = fixture.run_ok("links --user alice").await;
     assert!(links.contains("one.jpg and 2 others"), "{links}");
 
@@ -34,11 +34,11 @@ async fn album_access_is_granted_and_revoked_for_all_images() {
     assert_eq!(rights.matches("\"left\":2").count(), 1, "{rights}");
     // A mistyped name has no effect.
     let stderr = fixture.run_expecting(3, "album Holiday --to erin=1 --user alice").await;
-    assert!(stderr.contains("no user erin"), "{stderr}");
+    assert!(stderr.contains("user erin not found"), "{stderr}");
     let stderr = fixture.run_expecting(2, "album Holiday --to alice=1 --user alice").await;
-    assert!(stderr.contains("the pictures are yours"), "{stderr}");
+    assert!(stderr.contains("cannot share with yourself"), "{stderr}");
     let stderr = fixture.run_expecting(3, "album Garden party @one.png --user alice").await;
-    assert!(stderr.contains("no file party") && stderr.contains("use quotes"), "{stderr}");
+    assert!(stderr.contains("file not found: party") && stderr.contains("put the name in quotes"), "{stderr}");
 
     let listing = fixture.run_ok("album Holiday --user alice").await;
     assert!(!listing.contains("erin") && !listing.contains("alice:"), "{listing}");
@@ -53,10 +53,10 @@ async fn album_access_is_granted_and_revoked_for_all_images() {
     assert_eq!(rights.matches("\"left\":0").count(), 2, "Bob keeps the image that is in another album: {rights}");
     fixture.run_ok("album Trips --delete --user alice").await;
     assert!(!fixture.run_ok("album --user alice").await.contains("Trips"));
-    assert!(fixture.run_ok("links --user alice").await.contains("there is none"));
+    assert!(fixture.run_ok("links --user alice").await.contains("No share links"));
     assert!(fixture.run_ok("inbox --user carol").await.contains("alice offers three.png"), "Carol keeps her access");
     let stderr = fixture.run_expecting(3, "album Holiday --remove bob --user alice").await;
-    assert!(stderr.contains("bob is neither among those who may see Holiday"), "{stderr}");
+    assert!(stderr.contains("bob is not a recipient or an image of album Holiday"), "{stderr}");
     let stderr = fixture.run_expecting(3, "album Christmas --user alice").await;
-    assert!(stderr.contains("there is no album Christmas"), "{stderr}");
+    assert!(stderr.contains("album Christmas not found"), "{stderr}");
 }

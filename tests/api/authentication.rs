@@ -136,13 +136,13 @@ async fn non_members_are_rejected_with_distinct_log_messages() {
     let mut plaintext_stream = TcpStream::connect(cluster.peer_address(1)).await.unwrap();
     plaintext_stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let _ = plaintext_stream.read_to_end(&mut Vec::new()).await;
-    wait_for_log(&cluster, 1, "it does not speak TLS (its first bytes are \"GET \")").await;
+    wait_for_log(&cluster, 1, "peer is not using TLS (first bytes: \"GET \")").await;
 
     // A node of another cluster detects the mismatch on its own side.
     let foreign_ca = CertificateAuthority::generate(CertificateValidity::for_ca(now)).unwrap();
     let error = expect_dial_error(&node_2_tls(&foreign_ca, CertificateValidity::for_node(now)), &cluster).await;
-    assert!(error.contains("a node of another cluster") && error.contains(foreign_ca.cluster()), "{error}");
-    wait_for_log(&cluster, 1, "it refuses this node's certificate").await;
+    assert!(error.contains("peer belongs to another cluster") && error.contains(foreign_ca.cluster()), "{error}");
+    wait_for_log(&cluster, 1, "peer rejected this node's certificate").await;
 
     // An expired certificate from this cluster's CA.
     let cluster_ca = CertificateAuthority::open(&cluster.directory().join("data/cluster")).unwrap();
@@ -151,8 +151,8 @@ async fn non_members_are_rejected_with_distinct_log_messages() {
         &cluster,
     )
     .await;
-    assert!(error.contains("refuses this node's certificate (CertificateExpired)"), "{error}");
-    wait_for_log(&cluster, 1, "its certificate has expired").await;
+    assert!(error.contains("rejected this node's certificate (CertificateExpired)"), "{error}");
+    wait_for_log(&cluster, 1, "peer certificate has expired").await;
 
     // A member that impersonates another member.
     let member = MemberId { node: NodeId(3), incarnation: Incarnation(1) };
@@ -168,7 +168,7 @@ async fn non_members_are_rejected_with_distinct_log_messages() {
     )
     .await;
     let error = result.expect_err("the connection should be rejected").to_string();
-    assert!(error.contains("node 3 showed the certificate of node 2"), "{error}");
+    assert!(error.contains("node 3 presented the certificate of node 2"), "{error}");
 
     // The same member is accepted under its own ID.
     let member = MemberId { node: NodeId(2), incarnation: Incarnation(1) };
@@ -193,9 +193,9 @@ async fn nodes_of_different_clusters_reject_each_other() {
     wait_for_log(&cluster, 1, "http://127.0.0.1").await;
     // Same configuration, but a different data directory gives the node different secrets.
     cluster.spawn_with_args(2, &["--data", path_str(&other_data_dir)]);
-    wait_for_log(&cluster, 2, "no heartbeat connection to node 1").await;
-    wait_for_log(&cluster, 2, "it is a node of another cluster").await;
-    wait_for_log(&cluster, 1, "it is a node of another cluster").await;
+    wait_for_log(&cluster, 2, "cannot open heartbeat connection to node 1").await;
+    wait_for_log(&cluster, 2, "peer belongs to another cluster").await;
+    wait_for_log(&cluster, 1, "peer belongs to another cluster").await;
     assert!(cluster.wait_for_status(1).await.peers.iter().all(|peer| peer.last_seen_ms.is_none()));
 }
 
@@ -323,7 +323,7 @@ async fn bundles_enable_tls_and_require_token_on_all_interfaces() {
     let foreign_ca = init(&cluster, "other").join("operator/ca.pem");
     let output = run_client(&[&["status"], &isolated_args[..], &["--ca", path_str(&foreign_ca)]].concat());
     assert_eq!(output.status.code(), Some(4));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("is --ca the ca.pem of that cluster?"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("check that --ca is this cluster's ca.pem"));
     let ca_copy = root.join("ca.pem");
     fs::copy(&ca, &ca_copy).unwrap();
     let output =
@@ -453,7 +453,7 @@ async fn handshake_timeout_covers_tls() {
         .await
         .expect("the node should close the connection");
     assert!(matches!(read_result, Ok(0) | Err(_)));
-    wait_for_log(&cluster, 1, "it did not say who it is within").await;
+    wait_for_log(&cluster, 1, "peer did not complete the handshake within").await;
     cluster.wait_for_status(1).await;
 }
 
@@ -469,6 +469,6 @@ async fn foreign_service_at_peer_address_is_logged() {
         }
     });
     cluster.spawn(1);
-    wait_for_log(&cluster, 1, "no heartbeat connection to node 2").await;
-    wait_for_log(&cluster, 1, "is no TLS").await;
+    wait_for_log(&cluster, 1, "cannot open heartbeat connection to node 2").await;
+    wait_for_log(&cluster, 1, "is not TLS").await;
 }

@@ -51,20 +51,20 @@ async fn cluster_starts_from_env_vars_alone() {
 #[test]
 fn node_id_argument_and_flags_override_env_vars() {
     let cluster = TestCluster::without_config_file(3);
-    let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("PORT", "no port")], ""));
+    let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("PORT", "invalid")], ""));
     assert!(code == 2 && stderr.contains("<NODE>") && stderr.contains("Usage"), "{stderr}");
-    let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("PORT", "no port"), ("PEERS_JSON", "{")], ""));
-    assert!(code == 2 && stderr.contains("PEERS_JSON is set, but not NODE_ID"), "{stderr}");
+    let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("PORT", "invalid"), ("PEERS_JSON", "{")], ""));
+    assert!(code == 2 && stderr.contains("PEERS_JSON is set but NODE_ID is not"), "{stderr}");
     let (code, config, _) = run(&mut cloud_node(&cluster, &[("CLOUD_WORKERS", "")], "config"));
     assert!(code == 0 && config.contains("workers = 0 "), "an empty variable should be treated as unset: {config}");
 
     let node_2_env = [("NODE_ID", "2"), ("PORT", "21102"), ("HEARTBEAT_MS", "90")];
     let (code, config, stderr) = run(&mut cloud_node(&cluster, &node_2_env, "config 1 --workers 3"));
-    assert!(code == 0 && stderr.contains("NODE_ID=2, PORT=21102: not used"), "{stderr}");
+    assert!(code == 0 && stderr.contains("NODE_ID=2, PORT=21102: the command line specifies node 1"), "{stderr}");
     assert!(config.contains("raft_heartbeat_ms = 400 ") && !config.contains("21102"), "{config}");
 
     let (code, config, stderr) = run(&mut cloud_node(&cluster, &node_2_env, "config --listen 127.0.0.1:21103 -o json"));
-    assert!(code == 0 && stderr.contains("PORT=21102: not used, since --listen says 127.0.0.1:21103"), "{stderr}");
+    assert!(code == 0 && stderr.contains("ignoring PORT=21102: --listen specifies 127.0.0.1:21103"), "{stderr}");
     let config: Value = serde_json::from_str(&config).unwrap();
     let node = json!({"value": {"id": 2, "http": "127.0.0.1:21103"}, "origin": "--listen"});
     assert_eq!(config["nodes.2"], node);
@@ -72,5 +72,5 @@ fn node_id_argument_and_flags_override_env_vars() {
     assert_eq!(config["secrets"], json!({"value": null, "origin": "default"}));
 
     let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("NODE_ID", "1"), ("PEERS_JSON", "{2:x}")], ""));
-    assert!(code == 2 && stderr.starts_with("cloud-node: PEERS_JSON: "), "{stderr}");
+    assert!(code == 2 && stderr.starts_with("error: PEERS_JSON: "), "{stderr}");
 }

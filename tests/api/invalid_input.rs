@@ -70,7 +70,7 @@ fn config_next_to_bundle_is_loaded() {
         node.args(["1", "--secrets", "node-1", "--workers", "99999"]).current_dir(temp_dir.path());
         node.env_remove("CLOUD_CONFIG").env_remove("RUST_LOG").stdin(Stdio::null()).output().unwrap()
     };
-    assert_exit(&start(), 2, &["there is no configuration", "cluster.toml", "--config", "99999"]);
+    assert_exit(&start(), 2, &["no configuration lists the nodes", "cluster.toml", "--config", "99999"]);
     fs::write(temp_dir.path().join("cluster.toml"), "[jobs]\nworker = 3\n").unwrap();
     assert_exit(&start(), 2, &["cluster.toml", "line 2", "worker"]);
 }
@@ -94,7 +94,7 @@ async fn reset_requires_confirmation_and_stopped_node() {
         |extra_args: &[&str]| cloud_node(&[&["reset", "1", "--config", config.to_str().unwrap()], extra_args].concat());
     assert_exit(&reset(&["--yes"]), 1, &["data/node-1", "in use by process"]);
     cluster.stop(1).await;
-    assert_exit(&reset(&[]), 2, &["would delete", "data/node-1", "--yes"]);
+    assert_exit(&reset(&[]), 2, &["would permanently delete", "data/node-1", "--yes"]);
     assert!(cluster.directory().join("data/node-1/raft/log").is_dir());
     let output = reset(&["--yes"]);
     assert_exit(&output, 0, &[]);
@@ -373,7 +373,9 @@ async fn idle_connections_do_not_starve_requests() {
 /// A cluster may have one node or an even number of nodes. At startup it logs how many node failures it tolerates.
 #[tokio::test(flavor = "multi_thread")]
 async fn small_cluster_logs_its_fault_tolerance() {
-    for (nodes, expected) in [(1, "survives no loss"), (2, "2 voters survive no loss")] {
+    for (nodes, expected) in
+        [(1, "a single voter tolerates no failures"), (2, "2 voters have a failure tolerance of 0")]
+    {
         let cluster = TestCluster::start(nodes, "").await;
         assert!(cluster.log(1).contains(expected), "{}", cluster.log(1));
     }

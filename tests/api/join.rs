@@ -32,11 +32,11 @@ async fn invalid_invitation_fails_with_actionable_error() {
 
     assert_eq!(run_as_admin(CLIENT, "invite b/b").code, Some(2), "an invalid user name must be rejected");
     let bobs_code = invite("bob");
-    join("Hi Bob!").expect_failure(2, "begins with \"imagecloud\"");
-    join(&bobs_code[..100]).expect_failure(2, "a part of the invitation is missing");
+    join("Hi Bob!").expect_failure(2, "starts with \"imagecloud\"");
+    join(&bobs_code[..100]).expect_failure(2, "invitation code is incomplete");
     run_in_home(Command::new(CLIENT), &bob_home, &format!("join {bobs_code}"), "")
-        .expect_failure(2, "type `client join` alone");
-    run_in_home(Command::new(CLIENT), &bob_home, "join bob", "").expect_failure(3, "there is no file bob");
+        .expect_failure(2, "saved in your shell history\nhint: run `client join` without arguments");
+    run_in_home(Command::new(CLIENT), &bob_home, "join bob", "").expect_failure(3, "file not found: bob");
 
     let invitation: InvitationCode = bobs_code.parse().unwrap();
     let other_ca = bob_home.join("other.pem");
@@ -47,10 +47,10 @@ async fn invalid_invitation_fails_with_actionable_error() {
     .unwrap();
     let authority = CertificateFingerprint::from_certificate(&read_certificates(&other_ca).unwrap()[0]);
     join(&InvitationCode { authority, ..invitation.clone() }.to_string())
-        .expect_failure(4, "another cluster than that of the invitation");
+        .expect_failure(4, "a different cluster than the invitation");
     join(&InvitationCode { nodes: vec!["127.0.0.2:1".parse().unwrap()], ..invitation.clone() }.to_string())
-        .expect_failure(4, "The invitation stays good");
-    join(&invite("bob --for 1ms")).expect_failure(5, "the invitation for bob ended on");
+        .expect_failure(4, "the invitation is still valid");
+    join(&invite("bob --for 1ms")).expect_failure(5, "the invitation for bob expired on");
     join(&InvitationCode { name: "mallory".to_owned(), ..invitation.clone() }.to_string()).expect_failure(5, "mallory");
     assert!(!run_as_admin(CLIENT, "users").expect_success().contains("mallory"));
 
@@ -66,8 +66,8 @@ async fn invalid_invitation_fails_with_actionable_error() {
     join(&bobs_code).expect_success();
     let second_home = create_dir(&cluster.directory(), "again");
     let join_from_second_home = |input: &str| run_in_home(Command::new(CLIENT), &second_home, "join", input);
-    join_from_second_home(&bobs_code).expect_failure(5, "bob has joined already");
-    run_as_admin(CLIENT, "invite Bob").expect_failure(1, "this name is taken");
+    join_from_second_home(&bobs_code).expect_failure(5, "bob has already joined");
+    run_as_admin(CLIENT, "invite Bob").expect_failure(1, "name is already taken");
 
     // A machine that has joined needs only the node address. Exported keys include everything that another machine
     // needs.

@@ -42,7 +42,7 @@ async fn rotated_key_still_decrypts_and_retired_key_is_rejected() {
     assert_eq!(code, 0, "{stderr}");
     let new_key_id = seal_to_file(&cluster, "new.png").await;
     assert_ne!(old_key_id, new_key_id);
-    assert!(stdout.contains(&format!("Made the cluster key {new_key_id}")), "{stdout}");
+    assert!(stdout.contains(&format!("Created cluster key {new_key_id}")), "{stdout}");
     for name in ["old.png", "new.png"] {
         let (code, _, stderr) = decrypt(&cluster, name);
         assert_eq!(code, 0, "{stderr}");
@@ -51,14 +51,14 @@ async fn rotated_key_still_decrypts_and_retired_key_is_rejected() {
 
     let (code, _, stderr) = run_key_command(&cluster, &["retire", &new_key_id]);
     assert_eq!(code, 2, "{stderr}");
-    assert!(stderr.contains(&format!("{new_key_id} is the current cluster key")), "{stderr}");
+    assert!(stderr.contains(&format!("cannot retire {new_key_id} because it is the current cluster key")), "{stderr}");
     let (code, stdout, stderr) = run_key_command(&cluster, &["retire", &old_key_id]);
     assert_eq!(code, 0, "{stderr}");
-    assert!(stdout.contains(&format!("Retired the cluster key {old_key_id}")), "{stdout}");
+    assert!(stdout.contains(&format!("Retired cluster key {old_key_id}")), "{stdout}");
     let (code, _, stderr) = decrypt(&cluster, "old.png");
     assert_eq!(code, 5, "{stderr}");
     assert!(
-        stderr.contains(&format!("this image is locked under the cluster key {old_key_id}, which was retired")),
+        stderr.contains(&format!("image was encrypted with cluster key {old_key_id}, which was retired")),
         "{stderr}"
     );
     assert_eq!(decrypt(&cluster, "new.png").0, 0);

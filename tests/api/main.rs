@@ -6,6 +6,7 @@
 mod albums;
 mod authentication;
 mod client;
+mod completions;
 mod env;
 mod events;
 mod http_conformance;

@@ -48,74 +48,74 @@ async fn read_only_token_is_limited_to_monitoring() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_include_timestamp_and_actor() {
-    let story = SharingFixture::start_with_nodes(3, &["bob"], "").await;
-    let leader = story.cluster.wait_until_stable().await.node.0;
+    let fixture = SharingFixture::start_with_nodes(3, &["bob"], "").await;
+    let leader = fixture.cluster.wait_until_stable().await.node.0;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
-    story.cluster.run_client_ok("expel bob").await;
-    story.cluster.signal(follower, Signal::STOP);
+    fixture.cluster.run_client_ok("expel bob").await;
+    fixture.cluster.signal(follower, Signal::STOP);
     wait_for("the coordinator reports the node as unreachable", async || {
-        let events = story.cluster.events(leader).await;
+        let events = fixture.cluster.events(leader).await;
         let is_unreachable_event =
             |kind: &NodeEventKind| matches!(kind, NodeEventKind::PeerSilent { peer, .. } if peer.0 == follower);
         events.iter().any(|event| is_unreachable_event(&event.what)).then_some(())
     })
     .await;
-    story.cluster.signal(follower, Signal::CONT);
+    fixture.cluster.signal(follower, Signal::CONT);
     wait_for("the coordinator reports the node as reachable again", async || {
-        let events = story.cluster.events(leader).await;
+        let events = fixture.cluster.events(leader).await;
         events.iter().any(|event| matches!(event.what, NodeEventKind::PeerBack { .. })).then_some(())
     })
     .await;
-    let events = story.cluster.run_client("events").await.1;
-    let expel_event = events.lines().find(|line| line.contains("was expelled, by the admin token, from 127.0.0.1"));
+    let events = fixture.cluster.run_client("events").await.1;
+    let expel_event = events.lines().find(|line| line.contains("removed by admin (127.0.0.1)"));
     assert!(expel_event.is_some_and(|line| line.starts_with("20")), "{events}");
 }
 
 /// A node warns as its ledger fills up, and images can still be viewed once it is full.
 #[tokio::test(flavor = "multi_thread")]
 async fn full_ledger_warns_and_still_allows_views() {
-    let story = SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nledger_mib = 1\n").await;
-    story.run_ok("encrypt @photo.png --owner alice --to bob=5 -o @locked.png").await;
+    let fixture = SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nledger_mib = 1\n").await;
+    fixture.run_ok("encrypt @photo.png --owner alice --to bob=5 -o @locked.png").await;
     let value = "x".repeat(90_000);
     let http = reqwest::Client::new();
     for number in 0..40 {
-        let url = format!("{}/api/v1/kv/large/{number}", story.cluster.url(1));
+        let url = format!("{}/api/v1/kv/large/{number}", fixture.cluster.url(1));
         if !http.put(url).body(value.clone()).send().await.unwrap().status().is_success() {
             break;
         }
     }
     wait_for("the node reports a ledger size warning", async || {
-        let warnings = story.cluster.status(1).await?.warnings;
+        let warnings = fixture.cluster.status(1).await?.warnings;
         warnings.iter().any(|warning| warning.about == ResourceWarningKind::Ledger).then_some(())
     })
     .await;
-    let status = story.cluster.run_client("status").await.1;
-    assert!(status.contains(" since 20") && status.contains("% of its 1.0 MiB: delete keys"), "{status}");
-    story.run_ok("view @locked.png --user bob -o @seen.png").await;
+    let status = fixture.cluster.run_client("status").await.1;
+    assert!(status.contains(" since 20") && status.contains("% of its 1.0 MiB limit: delete unused keys"), "{status}");
+    fixture.run_ok("view @locked.png --user bob -o @seen.png").await;
 }
 
 /// After a key reset, a user who lost their keys regains all rights, and anyone who shares with them is warned about
 /// the new keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_can_reset_lost_keys() {
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    story.run_ok("encrypt @photo.png --owner alice --to bob=5 -o @locked.png").await;
-    fs::rename(story.path("keys"), story.path("lost")).unwrap();
-    assert_ne!(story.run_client("register alice").await.0, 0, "a registered name must not be taken over");
-    story.cluster.run_client_ok("keys reset alice").await;
-    story.run_ok("register alice").await;
-    story.run_ok("revoke @locked.png bob --user alice").await;
-    assert_ne!(story.run_client("register bob").await.0, 0, "the reset must not affect other users");
-    story.run_ok("register carol").await;
-    let stderr = story.run_ok("encrypt @photo.png --owner carol --to alice=1 -o @hers.png").await;
-    assert!(stderr.contains("alice has new keys since 20"), "{stderr}");
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("encrypt @photo.png --owner alice --to bob=5 -o @locked.png").await;
+    fs::rename(fixture.path("keys"), fixture.path("lost")).unwrap();
+    assert_ne!(fixture.run_client("register alice").await.0, 0, "a registered name must not be taken over");
+    fixture.cluster.run_client_ok("keys reset alice").await;
+    fixture.run_ok("register alice").await;
+    fixture.run_ok("revoke @locked.png bob --user alice").await;
+    assert_ne!(fixture.run_client("register bob").await.0, 0, "the reset must not affect other users");
+    fixture.run_ok("register carol").await;
+    let stderr = fixture.run_ok("encrypt @photo.png --owner carol --to alice=1 -o @hers.png").await;
+    assert!(stderr.contains("alice's keys were reset on 20"), "{stderr}");
     // The old keys are rejected.
-    let (code, _, stderr) = story
+    let (code, _, stderr) = fixture
         .cluster
         .run_client(&format!(
             "rights {} --user alice --keys {}",
-            story.path("locked.png").display(),
-            story.path("lost").display()
+            fixture.path("locked.png").display(),
+            fixture.path("lost").display()
         ))
         .await;
     assert_eq!(code, 5, "{stderr}");

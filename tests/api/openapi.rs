@@ -186,7 +186,7 @@ async fn responses_match_openapi_document() {
     contract.check(job::ANNOUNCEMENTS, post(job::ANNOUNCEMENTS, announcement(300)), 413).await;
     contract.check(job::ANNOUNCEMENTS, post(job::ANNOUNCEMENTS, b"[]".to_vec()), 400).await;
     contract.check(job::SEAL, post(job::SEAL, test_png(1)), 200).await;
-    contract.check(job::SEAL, post(job::SEAL, b"no image".to_vec()), 422).await;
+    contract.check(job::SEAL, post(job::SEAL, b"not an image".to_vec()), 422).await;
     contract.check(job::SEAL, post(job::SEAL, vec![0; (1 << 20) + 1]), 413).await;
     let label = format!("{}?to=alice,bob&quota=5", job::LABEL);
     contract.check(job::LABEL, post(&label, test_png(1)), 200).await;

@@ -12,11 +12,11 @@ use tokio::net::{TcpListener, TcpStream};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn local_web_routes_require_access_code() {
-    let story = SharingFixture::start(&["alice"]).await;
-    let gallery = story.cluster.client_command(&story.expand_args("serve --user alice --page-port 0 --pictures @"));
+    let fixture = SharingFixture::start(&["alice"]).await;
+    let gallery = fixture.cluster.client_command(&fixture.expand_args("serve --user alice --page-port 0 --pictures @"));
     let gallery = PageServerProcess::start(gallery).await;
     assert_routes_require_code(&gallery.address, include_str!("../../crates/client/src/web/gallery/mod.rs")).await;
-    let dashboard = PageServerProcess::start(story.cluster.client_command("dashboard --control --port 0")).await;
+    let dashboard = PageServerProcess::start(fixture.cluster.client_command("dashboard --control --port 0")).await;
     assert_routes_require_code(&dashboard.address, include_str!("../../crates/client/src/web/dashboard/mod.rs")).await;
 }
 
@@ -40,7 +40,7 @@ async fn path_variants_do_not_bypass_authentication() {
 
     cluster.run_client_ok("shutdown 1 --yes").await;
     wait_for("the node is in standby", async || {
-        cluster.run_client("status").await.1.contains("stands by").then_some(())
+        cluster.run_client("status").await.1.contains("is on standby").then_some(())
     })
     .await;
     for (method, path) in [("GET", "/api/v1/status"), ("GET", "/api/v1/events"), ("POST", "/api/v1/node/restart")] {
@@ -100,9 +100,9 @@ fn has_image(bytes: &[u8]) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn sharing_sends_no_plaintext_to_the_cluster() {
     const UPLOAD_REQUEST: &str = "PUT /api/v1/kept";
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    let recorder = RecordingProxy::start(story.cluster.http_address(1)).await;
-    fs::write(story.path("canary.png"), test_png(30)).unwrap();
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    let recorder = RecordingProxy::start(fixture.cluster.http_address(1)).await;
+    fs::write(fixture.path("canary.png"), test_png(30)).unwrap();
     let via_recorder = |command: &str| format!("{command} --user alice --nodes {}", recorder.address);
     for (seed, (command, request)) in (1..).zip([
         ("share IMAGE --to bob=1", UPLOAD_REQUEST),
@@ -116,13 +116,13 @@ async fn sharing_sends_no_plaintext_to_the_cluster() {
         ("encrypt IMAGE --to bob=1 --local -o @local.png", "POST /api/v1/"),
         ("view @locked_1.png -o @viewed.png", "POST /api/v1/"),
     ]) {
-        fs::write(story.path(&format!("{seed}.png")), test_png(seed)).unwrap();
-        story.run_ok(&via_recorder(&command.replace("IMAGE", &format!("@{seed}.png")))).await;
+        fs::write(fixture.path(&format!("{seed}.png")), test_png(seed)).unwrap();
+        fixture.run_ok(&via_recorder(&command.replace("IMAGE", &format!("@{seed}.png")))).await;
         assert!(!recorder.saw_image(request), "{command}");
     }
 
-    let serve_args = story.expand_args(&via_recorder("serve --page-port 0 --pictures @"));
-    let gallery = PageServerProcess::start(story.cluster.client_command(&serve_args)).await;
+    let serve_args = fixture.expand_args(&via_recorder("serve --page-port 0 --pictures @"));
+    let gallery = PageServerProcess::start(fixture.cluster.client_command(&serve_args)).await;
     gallery.post("lock?name=dropped.png&to=bob=1&preview=sharp", test_png(20)).await;
     assert!(!recorder.saw_image(UPLOAD_REQUEST), "gallery upload");
     let rendition_id: u64 = gallery.post("copy?name=linked.png", test_png(21)).await.json().await.unwrap();
@@ -131,10 +131,10 @@ async fn sharing_sends_no_plaintext_to_the_cluster() {
     assert!(!recorder.saw_image(UPLOAD_REQUEST), "gallery link");
 
     // The documented exception, which also shows that the recorder detects plaintext.
-    story.run_ok(&via_recorder("encrypt @photo.png -o @job.png")).await;
+    fixture.run_ok(&via_recorder("encrypt @photo.png -o @job.png")).await;
     assert!(recorder.saw_image("POST /api/v1/"));
     for directory in ["data/kept", "data/node-1/raft/log"] {
-        for file in fs::read_dir(story.cluster.directory().join(directory)).unwrap() {
+        for file in fs::read_dir(fixture.cluster.directory().join(directory)).unwrap() {
             let path = file.unwrap().path();
             // Log segments are preallocated, and this test writes only to the beginning.
             let content = fs::read(&path).unwrap();
@@ -142,24 +142,24 @@ async fn sharing_sends_no_plaintext_to_the_cluster() {
         }
     }
     // The cluster key unseals any sealed PNG, including one written by `share`.
-    let key = story.cluster.directory().join("data/cluster/cluster.key");
-    story.run_ok(&format!("decrypt @locked_1.png --cluster-key {} -o @opened.png", key.display())).await;
-    assert!(story.read("opened.png") == test_png(1));
+    let key = fixture.cluster.directory().join("data/cluster/cluster.key");
+    fixture.run_ok(&format!("decrypt @locked_1.png --cluster-key {} -o @opened.png", key.display())).await;
+    assert!(fixture.read("opened.png") == test_png(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sender_file_names_are_sanitized() {
-    let story = SharingFixture::start(&["alice", "bob"]).await;
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
     let names = [".bash_aliases", "-rf", "photo\u{202e}gnp.exe", "a:b.png"];
     for name in names {
-        fs::write(story.path(name), format!("GIF89a {name}")).unwrap();
+        fs::write(fixture.path(name), format!("GIF89a {name}")).unwrap();
     }
-    story.run_ok(&format!("share {} --to bob=1 --user alice", names.map(|name| format!("@{name}")).join(" "))).await;
-    assert!(!story.run_ok("inbox --user bob").await.contains('\u{202e}'));
-    story.run_ok("fetch all --user bob -o @fetched/").await;
-    story.run_ok("view @fetched --user bob -o @opened/").await;
+    fixture.run_ok(&format!("share {} --to bob=1 --user alice", names.map(|name| format!("@{name}")).join(" "))).await;
+    assert!(!fixture.run_ok("inbox --user bob").await.contains('\u{202e}'));
+    fixture.run_ok("fetch all --user bob -o @fetched/").await;
+    fixture.run_ok("view @fetched --user bob -o @opened/").await;
     let list_files = |directory| {
-        let entries = fs::read_dir(story.path(directory)).unwrap();
+        let entries = fs::read_dir(fixture.path(directory)).unwrap();
         let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names

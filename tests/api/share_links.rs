@@ -39,10 +39,10 @@ async fn link_quota_is_managed_by_recipient_name() {
     // With a second link for the same recipient, the name is ambiguous.
     fixture.run_ok("share @photo.png --link Grandma=1 --user alice").await;
     let stderr = fixture.run_expecting(2, "grant @photo.png Grandma --views 1 --user alice").await;
-    assert!(stderr.contains("say 1 or 3 instead of the name"), "{stderr}");
+    assert!(stderr.contains("use the link number (1 or 3) instead of the name"), "{stderr}");
     fixture.run_ok("grant @photo.png 3 --views 1 --user alice").await;
     let stderr = fixture.run_expecting(3, "grant @photo.png Nobody --views 1 --user alice").await;
-    assert!(stderr.contains("no user Nobody"), "{stderr}");
+    assert!(stderr.contains("user Nobody not found"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -85,7 +85,7 @@ async fn image_removed_from_album_stays_removed_from_link() {
 async fn link_expires_and_link_port_does_not_expose_api() {
     let fixture = SharingFixture::start(&["alice"]).await;
     let stderr = fixture.run_expecting(1, "share @photo.png --link Grandma --expires 400d --user alice").await;
-    assert!(stderr.contains("at most a year"), "{stderr}");
+    assert!(stderr.contains("cannot be valid for more than a year"), "{stderr}");
     let url = fixture.run_client("share @photo.png --link Grandma --expires 3s --user alice").await.1;
     let status = reqwest::get(format!("{}api/v1/status", url.split_once('#').unwrap().0)).await.unwrap();
     assert!(status.text().await.unwrap().starts_with("<!doctype html>"));

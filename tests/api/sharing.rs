@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -13,79 +13,89 @@ use image_cloud_image::{ImageSizeLimits, read_header};
 use rustix::process::Signal;
 use testkit::{SharingFixture, TestCluster, WAIT_TIMEOUT, test_png};
 
-fn journal_path(story: &SharingFixture, name: &str) -> PathBuf {
-    let image = image_id(story);
-    let cluster = fs::read_dir(story.path("keys")).unwrap().next().unwrap().unwrap().path();
+fn journal_path(fixture: &SharingFixture, name: &str) -> PathBuf {
+    let image = image_id(fixture);
+    let cluster = fs::read_dir(fixture.path("keys")).unwrap().next().unwrap().unwrap().path();
     cluster.join(name).join("journal").join(image.to_string())
 }
 
 /// Returns the ID of the request that spent the image's first view.
-async fn first_view_request_id(story: &SharingFixture) -> RequestId {
-    let views = story.run_ok("views @sealed.png --user alice -o json").await;
+async fn first_view_request_id(fixture: &SharingFixture) -> RequestId {
+    let views = fixture.run_ok("views @sealed.png --user alice -o json").await;
     let views: serde_json::Value = serde_json::from_str(views.lines().next().unwrap()).unwrap();
     views[0]["id"].as_str().unwrap().parse().unwrap()
 }
 
 /// Recreates the journal entry for `view`, as if the client had been killed after the response but before writing the
 /// image.
-fn simulate_interrupted_view(story: &SharingFixture, name: &str, view: RequestId) {
-    fs::write(journal_path(story, name), format!("{{\"id\":\"{view}\",\"action\":\"view\"}}\n")).unwrap();
-    fs::set_permissions(journal_path(story, name), PermissionsExt::from_mode(0o600)).unwrap();
+fn simulate_interrupted_view(fixture: &SharingFixture, name: &str, view: RequestId) {
+    fs::write(journal_path(fixture, name), format!("{{\"id\":\"{view}\",\"action\":\"view\"}}\n")).unwrap();
+    fs::set_permissions(journal_path(fixture, name), PermissionsExt::from_mode(0o600)).unwrap();
 }
 
-fn image_id(story: &SharingFixture) -> ImageId {
-    let header = read_header(&story.read("sealed.png"), &ImageSizeLimits::default()).unwrap();
+fn image_id(fixture: &SharingFixture) -> ImageId {
+    let header = read_header(&fixture.read("sealed.png"), &ImageSizeLimits::default()).unwrap();
     ImageId(*blake3::hash(header.as_bytes()).as_bytes())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn view_quota_is_enforced() {
-    let story = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
-    story.run_ok("encrypt --input @photo.png --owner alice --to bob=2 -o @sealed.png").await;
-    let output = story.run_ok("view --input @sealed.png --user bob -o @a.png").await;
+    let fixture = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
+    fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=2 -o @sealed.png").await;
+    let output = fixture.run_ok("view --input @sealed.png --user bob -o @a.png").await;
     assert!(output.contains("1 of 2 views left"), "{output}");
-    story.run_ok("view --input @sealed.png --user bob -o @b.png").await;
+    fixture.run_ok("view --input @sealed.png --user bob -o @b.png").await;
     assert!(
-        story.read("a.png") == story.original && story.read("b.png") == story.original,
+        fixture.read("a.png") == fixture.original && fixture.read("b.png") == fixture.original,
         "the output should be identical to the original"
     );
-    story.run_expecting(5, "view --input @sealed.png --user bob -o @c.jpg").await;
-    assert_eq!(story.read("c.png"), story.read("sealed.png"), "the Access Denied cover should be written as a .png");
-    assert!(!story.path("c.jpg").exists());
-    assert!(!journal_path(&story, "bob").exists(), "a denied view should leave no journal entry");
-    story.run_expecting(5, "view --input @sealed.png --user bob -o @denied.png").await;
-    assert_eq!(story.read("denied.png"), story.read("sealed.png"), "the cover should be written to the requested path");
+    fixture.run_expecting(5, "view --input @sealed.png --user bob -o @c.jpg").await;
+    assert_eq!(
+        fixture.read("c.png"),
+        fixture.read("sealed.png"),
+        "the Access Denied cover should be written as a .png"
+    );
+    assert!(!fixture.path("c.jpg").exists());
+    assert!(!journal_path(&fixture, "bob").exists(), "a denied view should leave no journal entry");
+    fixture.run_expecting(5, "view --input @sealed.png --user bob -o @denied.png").await;
+    assert_eq!(
+        fixture.read("denied.png"),
+        fixture.read("sealed.png"),
+        "the cover should be written to the requested path"
+    );
 
-    story.run_ok("grant @sealed.png bob --views 1 --user alice").await;
-    story.run_expecting(1, "view --input @sealed.png --user bob -o @a.png").await;
-    let rights = story.run_ok("rights @sealed.png --user bob").await;
+    fixture.run_ok("grant @sealed.png bob --views 1 --user alice").await;
+    fixture.run_expecting(1, "view --input @sealed.png --user bob -o @a.png").await;
+    let rights = fixture.run_ok("rights @sealed.png --user bob").await;
     assert!(rights.contains("bob") && rights.contains("alice"), "{rights}");
-    story.run_ok("view --input @sealed.png --user bob -o @d.png").await;
-    assert_eq!(story.read("d.png"), story.original, "a failed write must not spend a view");
+    fixture.run_ok("view --input @sealed.png --user bob -o @d.png").await;
+    assert_eq!(fixture.read("d.png"), fixture.original, "a failed write must not spend a view");
 
-    story.run_ok("grant @sealed.png bob --views 5 --user alice").await;
-    story.run_expecting(5, "grant @sealed.png bob --views 5 --user bob").await;
-    story.run_ok("revoke @sealed.png bob --user alice").await;
-    story.run_expecting(5, "view --input @sealed.png --user bob -o @e.png").await;
-    story.run_ok("view --input @sealed.png --user alice -o @f.png").await;
-    assert_eq!(story.read("f.png"), story.original, "the owner's views should not be counted");
+    fixture.run_ok("grant @sealed.png bob --views 5 --user alice").await;
+    fixture.run_expecting(5, "grant @sealed.png bob --views 5 --user bob").await;
+    fixture.run_ok("revoke @sealed.png bob --user alice").await;
+    fixture.run_expecting(5, "view --input @sealed.png --user bob -o @e.png").await;
+    fixture.run_ok("view --input @sealed.png --user alice -o @f.png").await;
+    assert_eq!(fixture.read("f.png"), fixture.original, "the owner's views should not be counted");
 
-    let views = story.run_ok("views @sealed.png --user alice").await;
+    let views = fixture.run_ok("views @sealed.png --user alice").await;
     assert_eq!(views.matches("viewed").count(), 3, "{views}");
-    assert!(story.run_ok("images --user alice").await.contains(&image_id(&story).to_string()));
-    let audit = story.run_ok("audit verify @sealed.png --user alice").await;
-    assert!(audit.contains("the chain is whole: 6 entries"), "{audit}");
-    story.run_expecting(5, "audit verify @sealed.png --user bob").await;
+    assert!(fixture.run_ok("images --user alice").await.contains(&image_id(&fixture).to_string()));
+    let audit = fixture.run_ok("audit verify @sealed.png --user alice").await;
+    assert!(audit.contains("audit chain is intact: 6 entries"), "{audit}");
+    fixture.run_expecting(5, "audit verify @sealed.png --user bob").await;
 }
 
 /// The examples in README.md and docs/sharing.md run verbatim. Blocks that need several machines are tagged `bash`
 /// instead of `sh` and are skipped.
 #[tokio::test(flavor = "multi_thread")]
 async fn documented_examples_run_verbatim() {
-    let readme = include_str!("../../README.md").split("\n## Share a picture\n").nth(1).unwrap();
-    run_doc_examples(readme.split("\n## Limits\n").next().unwrap()).await;
+    let read = |path: &str| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap();
+    let readme = read("README.md");
+    let (_, examples) = readme.split_once("\n## Share an image\n").expect("the sharing section is missing");
+    run_doc_examples(examples.split_once("\n## Limits\n").expect("the limits section is missing").0).await;
     // The examples after this heading use the cluster key file, which has a different path in tests.
-    let page = include_str!("../../docs/sharing.md");
+    let page = read("docs/sharing.md");
     run_doc_examples(page.split("\n## Without an owner\n").next().unwrap()).await;
 }
 
@@ -124,85 +134,89 @@ async fn run_doc_examples(page: &str) {
 /// request ID.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_response_does_not_spend_second_view() {
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    story.run_ok("encrypt --input @photo.png --owner alice --to bob=2 -o @sealed.png").await;
-    story.run_ok("view --input @sealed.png --user bob -o @a.png").await;
-    assert!(!journal_path(&story, "bob").exists(), "a completed view should leave no journal entry");
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=2 -o @sealed.png").await;
+    fixture.run_ok("view --input @sealed.png --user bob -o @a.png").await;
+    assert!(!journal_path(&fixture, "bob").exists(), "a completed view should leave no journal entry");
 
-    let first_request_id = first_view_request_id(&story).await;
-    simulate_interrupted_view(&story, "bob", first_request_id);
-    let output = story.run_ok("view --input @sealed.png --user bob -o @b.png").await;
+    let first_request_id = first_view_request_id(&fixture).await;
+    simulate_interrupted_view(&fixture, "bob", first_request_id);
+    let output = fixture.run_ok("view --input @sealed.png --user bob -o @b.png").await;
     assert!(output.contains("1 of 2 views left"), "{output}");
-    assert_eq!(story.read("b.png"), story.original);
-    let output = story.run_ok("view --input @sealed.png --user bob -o @c.png").await;
+    assert_eq!(fixture.read("b.png"), fixture.original);
+    let output = fixture.run_ok("view --input @sealed.png --user bob -o @c.png").await;
     assert!(output.contains("0 of 2 views left"), "{output}");
 }
 
 /// A retry gets the ledger's cached result, so the key release needs its own revocation check.
 #[tokio::test(flavor = "multi_thread")]
 async fn replayed_view_is_denied_after_revocation() {
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    story.run_ok("encrypt --input @photo.png --owner alice --to bob=5 -o @sealed.png").await;
-    story.run_ok("view --input @sealed.png --user bob -o @a.png").await;
-    let first_request_id = first_view_request_id(&story).await;
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=5 -o @sealed.png").await;
+    fixture.run_ok("view --input @sealed.png --user bob -o @a.png").await;
+    let first_request_id = first_view_request_id(&fixture).await;
 
-    story.run_ok("revoke @sealed.png bob --user alice").await;
-    simulate_interrupted_view(&story, "bob", first_request_id);
-    let output = story.run_expecting(5, "view --input @sealed.png --user bob -o @b.png").await;
-    assert!(output.contains("taken the right to open this image back"), "{output}");
+    fixture.run_ok("revoke @sealed.png bob --user alice").await;
+    simulate_interrupted_view(&fixture, "bob", first_request_id);
+    let output = fixture.run_expecting(5, "view --input @sealed.png --user bob -o @b.png").await;
+    assert!(output.contains("revoked permission to open this image"), "{output}");
 
-    story.run_ok("grant @sealed.png bob --views 5 --user alice").await;
-    simulate_interrupted_view(&story, "bob", first_request_id);
-    story.run_ok("view --input @sealed.png --user bob -o @c.png").await;
-    assert_eq!(story.read("c.png"), story.original, "a new grant should restore access");
+    fixture.run_ok("grant @sealed.png bob --views 5 --user alice").await;
+    simulate_interrupted_view(&fixture, "bob", first_request_id);
+    fixture.run_ok("view --input @sealed.png --user bob -o @c.png").await;
+    assert_eq!(fixture.read("c.png"), fixture.original, "a new grant should restore access");
 
-    story.cluster.run_client_ok("expel alice").await;
-    let output = story.run_expecting(5, "view --input @sealed.png --user bob -o @d.png").await;
-    assert!(output.contains("expelled"), "{output}");
+    fixture.cluster.run_client_ok("expel alice").await;
+    let output = fixture.run_expecting(5, "view --input @sealed.png --user bob -o @d.png").await;
+    assert!(output.contains("its owner was removed from the cluster"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_accept_multiple_images() {
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    fs::write(story.path("hill.png"), test_png(8)).unwrap();
-    story.run_ok("encrypt @photo.png @hill.png --owner alice --to bob=2 -o @got/").await;
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fs::write(fixture.path("hill.png"), test_png(8)).unwrap();
+    fixture.run_ok("encrypt @photo.png @hill.png --owner alice --to bob=2 -o @got/").await;
     let sealed_files = "@got/locked_photo.png @got/locked_hill.png";
-    let output = story.run_expecting(1, &format!("encrypt {sealed_files} --owner alice --to bob=1 -o @twice/")).await;
-    assert_eq!(output.matches("is locked already").count(), 2, "{output}");
-    story.run_ok(&format!("view {sealed_files} --user bob -o @opened/")).await;
-    assert!(story.read("opened/photo.png") == story.original && story.read("opened/hill.png") == test_png(8));
-    let output = story.run_expecting(1, &format!("view {sealed_files} @photo.png --user bob -o @opened/")).await;
+    let output = fixture.run_expecting(1, &format!("encrypt {sealed_files} --owner alice --to bob=1 -o @twice/")).await;
+    assert_eq!(output.matches("is already encrypted").count(), 2, "{output}");
+    fixture.run_ok(&format!("view {sealed_files} --user bob -o @opened/")).await;
+    assert!(fixture.read("opened/photo.png") == fixture.original && fixture.read("opened/hill.png") == test_png(8));
+    let output = fixture.run_expecting(1, &format!("view {sealed_files} @photo.png --user bob -o @opened/")).await;
     assert!(
-        output.contains("opened 2 of 3 pictures") && output.contains("photo.png: this picture is not locked"),
+        output.contains("opened 2 of 3 images") && output.contains("photo.png: image is not encrypted"),
         "{output}"
     );
-    assert!(story.read("opened/photo-2.png") == story.original);
-    story.run_expecting(5, &format!("view {sealed_files} --user bob -o @opened/")).await;
-    assert_eq!(fs::read_dir(story.path("opened")).unwrap().count(), 4, "a denied view should not write a file");
-    story.run_expecting(2, &format!("view {sealed_files} --user bob -o @one.png")).await;
+    assert!(fixture.read("opened/photo-2.png") == fixture.original);
+    fixture.run_expecting(5, &format!("view {sealed_files} --user bob -o @opened/")).await;
+    assert_eq!(fs::read_dir(fixture.path("opened")).unwrap().count(), 4, "a denied view should not write a file");
+    fixture.run_expecting(2, &format!("view {sealed_files} --user bob -o @one.png")).await;
 
     // A directory expands to its images. The last positional argument is the user, regardless of flag order.
-    story.run_ok("grant @got/ --views 1 bob --user alice").await;
-    fs::write(story.path("other.png"), test_png(77)).unwrap();
-    let output = story.run_expecting(1, "grant @got/ @other.png bob --views 1 --user alice").await;
-    assert!(output.contains("changed the rights to 2 of 3 pictures") && output.contains("other.png: this"), "{output}");
-    let missing_user_error = story.run_expecting(2, &format!("revoke {sealed_files} --user alice")).await;
-    assert!(missing_user_error.contains("locked_hill.png is a picture: name the user"), "{missing_user_error}");
-    let rights = story.run_client("rights @got/ --user bob -o json").await.1;
+    fixture.run_ok("grant @got/ --views 1 bob --user alice").await;
+    fs::write(fixture.path("other.png"), test_png(77)).unwrap();
+    let output = fixture.run_expecting(1, "grant @got/ @other.png bob --views 1 --user alice").await;
+    assert!(
+        output.contains("changed permissions for 2 of 3 images")
+            && output.contains("other.png: image is not encrypted"),
+        "{output}"
+    );
+    let missing_user_error = fixture.run_expecting(2, &format!("revoke {sealed_files} --user alice")).await;
+    assert!(missing_user_error.contains("locked_hill.png is an image, not a user"), "{missing_user_error}");
+    let rights = fixture.run_client("rights @got/ --user bob -o json").await.1;
     for (line, name) in rights.lines().zip(["locked_hill.png", "locked_photo.png"]) {
         let line: serde_json::Value = serde_json::from_str(line).unwrap();
         assert!(line["file"].as_str().unwrap().ends_with(name) && line["right"]["left"] == 2, "{line}");
     }
 
     // A range, unlike explicit numbers, is listed for confirmation first.
-    story.run_ok("request @got/ --user bob").await;
-    let confirmation = story.run_expecting(1, "refuse 1-9 --user alice").await;
+    fixture.run_ok("request @got/ --user bob").await;
+    let confirmation = fixture.run_expecting(1, "refuse 1-9 --user alice").await;
     assert!(
-        confirmation.contains("2     bob asks for 1 view of") && confirmation.contains("add --yes"),
+        confirmation.contains("2     bob requests 1 view of") && confirmation.contains("pass --yes"),
         "{confirmation}"
     );
-    story.run_ok("approve 1 --user alice").await;
-    let output = story.run_expecting(1, "refuse 1 2 --user alice").await;
+    fixture.run_ok("approve 1 --user alice").await;
+    let output = fixture.run_expecting(1, "refuse 1 2 --user alice").await;
     assert!(output.contains("refused 1 of 2 requests and offers") && output.contains("1: "), "{output}");
 }
 
@@ -211,13 +225,13 @@ async fn commands_accept_multiple_images() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_killed_mid_request_does_not_spend_second_view() {
     const VIEWS: u64 = 12;
-    let story = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
-    story.run_ok(&format!("encrypt --input @photo.png --owner alice --to bob={VIEWS} -o @sealed.png")).await;
+    let fixture = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
+    fixture.run_ok(&format!("encrypt --input @photo.png --owner alice --to bob={VIEWS} -o @sealed.png")).await;
     let (mut killed_in_flight, mut free_views) = (0, 0);
-    let coordinator = story.cluster.wait_until_stable().await.node;
+    let coordinator = fixture.cluster.wait_until_stable().await.node;
     let signal_followers = |signal| {
-        for id in story.cluster.running().into_iter().filter(|id| *id != coordinator.0) {
-            story.cluster.signal(id, signal);
+        for id in fixture.cluster.running().into_iter().filter(|id| *id != coordinator.0) {
+            fixture.cluster.signal(id, signal);
         }
     };
     for index in 0..VIEWS {
@@ -227,11 +241,11 @@ async fn client_killed_mid_request_does_not_spend_second_view() {
         if index == 0 {
             signal_followers(Signal::STOP);
         }
-        let mut client = story.cluster.client_command(&story.expand_args(&view));
+        let mut client = fixture.cluster.client_command(&fixture.expand_args(&view));
         let mut client = client.stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
         // The whole operation takes a few milliseconds, so poll faster than `wait_for`.
         let deadline = now() + WAIT_TIMEOUT;
-        while !journal_path(&story, "bob").exists() && client.try_wait().unwrap().is_none() {
+        while !journal_path(&fixture, "bob").exists() && client.try_wait().unwrap().is_none() {
             assert!(now() < deadline, "view {index}: the client neither sent its request nor exited");
             tokio::task::yield_now().await;
         }
@@ -239,142 +253,146 @@ async fn client_killed_mid_request_does_not_spend_second_view() {
         client.kill().await.unwrap();
         if index == 0 {
             signal_followers(Signal::CONT);
-            story.cluster.wait_until_stable().await;
+            fixture.cluster.wait_until_stable().await;
         }
         let (has_entry, has_image) =
-            (journal_path(&story, "bob").exists(), story.path(&format!("{index}.png")).exists());
+            (journal_path(&fixture, "bob").exists(), fixture.path(&format!("{index}.png")).exists());
         killed_in_flight += u64::from(has_entry && !has_image);
         // The journal entry is deleted last. If the client is killed after writing the image but before that deletion,
         // the next run reuses the same view. There is no next run after the last iteration.
         free_views += u64::from(has_entry && has_image && index + 1 < VIEWS);
         if !has_image {
-            story.run_ok(&view).await;
+            fixture.run_ok(&view).await;
         }
-        assert!(story.read(&format!("{index}.png")) == story.original, "view {index}");
+        assert!(fixture.read(&format!("{index}.png")) == fixture.original, "view {index}");
     }
     println!("{killed_in_flight} of {VIEWS} clients were killed mid-request");
     assert!(killed_in_flight > 0, "no client was killed mid-request");
-    let rights = story.run_ok("rights @sealed.png --user bob -o json").await;
+    let rights = fixture.run_ok("rights @sealed.png --user bob -o json").await;
     let rights: serde_json::Value = serde_json::from_str(rights.lines().next().unwrap()).unwrap();
     assert_eq!(rights["right"]["spent"], VIEWS - free_views, "{rights}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_file_is_reported_without_spending_view() {
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    story.run_ok("encrypt --input @photo.png --owner alice --to bob=1 --form stored -o @sealed.png").await;
-    let mut damaged = story.read("sealed.png");
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=1 --form stored -o @sealed.png").await;
+    let mut damaged = fixture.read("sealed.png");
     let offset = damaged.len() - 2000;
     damaged[offset] ^= 1;
-    fs::write(story.path("damaged.png"), damaged).unwrap();
-    story.run_expecting(6, "view --input @damaged.png --user bob -o @a.png").await;
-    assert!(!story.path("a.png").exists());
-    let rights = story.run_ok("rights @sealed.png --user bob -o json").await;
+    fs::write(fixture.path("damaged.png"), damaged).unwrap();
+    fixture.run_expecting(6, "view --input @damaged.png --user bob -o @a.png").await;
+    assert!(!fixture.path("a.png").exists());
+    let rights = fixture.run_ok("rights @sealed.png --user bob -o json").await;
     assert!(rights.contains(r#""left":1"#), "{rights}");
-    story.run_ok("view --input @sealed.png --user bob -o @a.png").await;
-    assert_eq!(story.read("a.png"), story.original);
-    story.run_expecting(5, "view --input @sealed.png --user bob -o @b.png").await;
+    fixture.run_ok("view --input @sealed.png --user bob -o @a.png").await;
+    assert_eq!(fixture.read("a.png"), fixture.original);
+    fixture.run_expecting(5, "view --input @sealed.png --user bob -o @b.png").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leased_views_work_offline_and_are_returnable_if_allowed() {
-    let mut story = SharingFixture::start(&["alice", "bob"]).await;
-    story.run_ok("encrypt --input @photo.png --owner alice --to bob=3 --local -o @sealed.png").await;
-    story.run_expecting(1, "lease @sealed.png --views 4 --for 1h --user bob").await;
-    story.run_ok("lease @sealed.png --views 3 --for 1h --user bob").await;
-    story.run_expecting(5, "view --input @sealed.png --user bob -o @no.png").await;
-    story.run_expecting(1, "lease return @sealed.png --views 1 --user bob").await;
-    story.run_ok("returns @sealed.png --allow --user alice").await;
-    story.run_ok("lease return @sealed.png --views 1 --user bob").await;
-    let output = story.run_ok("view --input @sealed.png --user bob -o @a.png").await;
+    let mut fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=3 --local -o @sealed.png").await;
+    fixture.run_expecting(1, "lease @sealed.png --views 4 --for 1h --user bob").await;
+    fixture.run_ok("lease @sealed.png --views 3 --for 1h --user bob").await;
+    fixture.run_expecting(5, "view --input @sealed.png --user bob -o @no.png").await;
+    fixture.run_expecting(1, "lease return @sealed.png --views 1 --user bob").await;
+    fixture.run_ok("returns @sealed.png --allow --user alice").await;
+    fixture.run_ok("lease return @sealed.png --views 1 --user bob").await;
+    let output = fixture.run_ok("view --input @sealed.png --user bob -o @a.png").await;
     assert!(output.contains("0 of 3 views left"), "{output}");
-    story.run_ok("audit verify @sealed.png --user alice").await;
+    fixture.run_ok("audit verify @sealed.png --user alice").await;
 
     // Alice can also allow lease returns at seal time, whether she seals on a node or locally.
     for (local_flag, file_name) in [("", "returned-1.png"), ("--local", "returned-2.png")] {
         let seal = format!(
             "encrypt --input @photo.png --owner alice --to bob=1 --leases-returnable {local_flag} -o @{file_name}"
         );
-        story.run_ok(&seal).await;
-        story.run_ok(&format!("lease @{file_name} --views 1 --for 1h --user bob")).await;
-        story.run_ok(&format!("lease return @{file_name} --views 1 --user bob")).await;
-        story.run_ok(&format!("returns @{file_name} --user alice --forbid")).await;
-        story.run_ok(&format!("audit verify @{file_name} --user alice")).await;
-        story.run_ok(&format!("view --input @{file_name} --user bob -o @back-{file_name}")).await;
+        fixture.run_ok(&seal).await;
+        fixture.run_ok(&format!("lease @{file_name} --views 1 --for 1h --user bob")).await;
+        fixture.run_ok(&format!("lease return @{file_name} --views 1 --user bob")).await;
+        fixture.run_ok(&format!("returns @{file_name} --user alice --forbid")).await;
+        fixture.run_ok(&format!("audit verify @{file_name} --user alice")).await;
+        fixture.run_ok(&format!("view --input @{file_name} --user bob -o @back-{file_name}")).await;
     }
-    story.run_expecting(2, "encrypt --input @photo.png --leases-returnable -o @no.png").await;
-    for node in story.cluster.running() {
-        story.cluster.kill(node);
+    fixture.run_expecting(2, "encrypt --input @photo.png --leases-returnable -o @no.png").await;
+    for node in fixture.cluster.running() {
+        fixture.cluster.kill(node);
     }
-    let output = story.run_ok("view --input @sealed.png --user bob --offline -o @b.png").await;
+    let output = fixture.run_ok("view --input @sealed.png --user bob --offline -o @b.png").await;
     assert!(output.contains("1 leased view left"), "{output}");
-    story.run_ok("view --input @sealed.png --user bob --offline -o @c.png").await;
-    assert!([story.read("a.png"), story.read("b.png"), story.read("c.png")].iter().all(|file| *file == story.original));
-    story.run_expecting(5, "view --input @sealed.png --user bob --offline -o @d.png").await;
+    fixture.run_ok("view --input @sealed.png --user bob --offline -o @c.png").await;
+    assert!(
+        [fixture.read("a.png"), fixture.read("b.png"), fixture.read("c.png")]
+            .iter()
+            .all(|file| *file == fixture.original)
+    );
+    fixture.run_expecting(5, "view --input @sealed.png --user bob --offline -o @d.png").await;
 }
 
 /// An owner can refer to an image by an ID prefix immediately after sealing, even if the file has been deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn image_can_be_referenced_by_id_prefix() {
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    story.run_ok("encrypt --input @photo.png --owner alice --to bob=1 -o @sealed.png").await;
-    let id = image_id(&story).to_string();
-    let images = story.run_ok("images --user alice").await;
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=1 -o @sealed.png").await;
+    let id = image_id(&fixture).to_string();
+    let images = fixture.run_ok("images --user alice").await;
     assert!(images.contains(&id) && images.contains("photo.png") && images.contains("bob: 1 of 1"), "{images}");
     let id_prefix = &id[..12];
-    assert!(story.run_ok(&format!("inspect {id_prefix}")).await.contains("payload bytes"));
-    story.run_ok(&format!("view {id_prefix} --user alice -o @a.png")).await;
-    assert_eq!(story.read("a.png"), story.original);
+    assert!(fixture.run_ok(&format!("inspect {id_prefix}")).await.contains("payload bytes"));
+    fixture.run_ok(&format!("view {id_prefix} --user alice -o @a.png")).await;
+    assert_eq!(fixture.read("a.png"), fixture.original);
 
-    fs::remove_file(story.path("sealed.png")).unwrap();
-    let missing_file_error = story.run_expecting(3, &format!("view {id_prefix} --user alice -o @b.png")).await;
-    assert!(missing_file_error.contains("sealed.png, and is not there any more"), "{missing_file_error}");
-    story.run_ok(&format!("revoke {id_prefix} bob --user alice")).await;
-    assert!(story.run_ok(&format!("rights {id_prefix} --user alice")).await.contains("revoked"));
-    story.run_expecting(3, "rights 0123456789abcdef --user alice").await;
+    fs::remove_file(fixture.path("sealed.png")).unwrap();
+    let missing_file_error = fixture.run_expecting(3, &format!("view {id_prefix} --user alice -o @b.png")).await;
+    assert!(missing_file_error.contains("sealed.png and is no longer there"), "{missing_file_error}");
+    fixture.run_ok(&format!("revoke {id_prefix} bob --user alice")).await;
+    assert!(fixture.run_ok(&format!("rights {id_prefix} --user alice")).await.contains("revoked"));
+    fixture.run_expecting(3, "rights 0123456789abcdef --user alice").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn key_rotation_preserves_access_and_names_are_unique() {
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    story.run_ok("encrypt --input @photo.png --owner alice --to bob=2 -o @sealed.png").await;
-    story.run_ok("keys export --user bob -o @old.toml").await;
-    story.run_ok("keys rotate --user bob").await;
-    story.run_ok("view --input @sealed.png --user bob -o @a.png").await;
-    assert_eq!(story.read("a.png"), story.original);
-    let whoami = story.run_ok("whoami --user bob -o json").await;
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=2 -o @sealed.png").await;
+    fixture.run_ok("keys export --user bob -o @old.toml").await;
+    fixture.run_ok("keys rotate --user bob").await;
+    fixture.run_ok("view --input @sealed.png --user bob -o @a.png").await;
+    assert_eq!(fixture.read("a.png"), fixture.original);
+    let whoami = fixture.run_ok("whoami --user bob -o json").await;
     assert!(whoami.contains("\"key_is_current\":true"), "{whoami}");
 
     // The old keys are no longer valid.
-    let old_keys_dir = story.path("elsewhere");
-    story
+    let old_keys_dir = fixture.path("elsewhere");
+    fixture
         .cluster
-        .run_client_ok(&format!("keys import {} --keys {}", story.path("old.toml").display(), old_keys_dir.display()))
+        .run_client_ok(&format!("keys import {} --keys {}", fixture.path("old.toml").display(), old_keys_dir.display()))
         .await;
     let view =
-        format!("view --input {} --user bob --keys {}", story.path("sealed.png").display(), old_keys_dir.display());
-    let (code, _, stderr) = story.cluster.run_client(&format!("{view} -o {}", story.path("b.png").display())).await;
+        format!("view --input {} --user bob --keys {}", fixture.path("sealed.png").display(), old_keys_dir.display());
+    let (code, _, stderr) = fixture.cluster.run_client(&format!("{view} -o {}", fixture.path("b.png").display())).await;
     assert!(code == 5 && stderr.contains("replaced"), "{code}: {stderr}");
 
-    let register_args = format!("register Bob --keys {}", story.path("third").display());
-    let (code, _, stderr) = story.cluster.run_client(&register_args).await;
-    assert!(code == 1 && stderr.contains("this name is taken"), "{code}: {stderr}");
-    let duplicate_error = story.run_expecting(1, "register Alice").await;
-    assert!(duplicate_error.contains("alice is registered already, with keys on this machine"), "{duplicate_error}");
+    let register_args = format!("register Bob --keys {}", fixture.path("third").display());
+    let (code, _, stderr) = fixture.cluster.run_client(&register_args).await;
+    assert!(code == 1 && stderr.contains("name is already taken"), "{code}: {stderr}");
+    let duplicate_error = fixture.run_expecting(1, "register Alice").await;
+    assert!(duplicate_error.contains("alice is already registered with keys on this machine"), "{duplicate_error}");
     let unknown_user_error =
-        story.run_expecting(3, "encrypt --input @photo.png --owner alice --to dave=1 -o @other.png").await;
+        fixture.run_expecting(3, "encrypt --input @photo.png --owner alice --to dave=1 -o @other.png").await;
     assert!(unknown_user_error.contains("client register dave"), "{unknown_user_error}");
-    let users = story.cluster.run_client("users").await.1;
+    let users = fixture.cluster.run_client("users").await.1;
     assert!(users.contains("alice") && users.contains("bob"), "{users}");
-    story.cluster.run_client_ok("expel bob").await;
-    story.run_expecting(5, "view --input @sealed.png --user bob -o @c.png").await;
+    fixture.cluster.run_client_ok("expel bob").await;
+    fixture.run_expecting(5, "view --input @sealed.png --user bob -o @c.png").await;
     for command in ["grant @sealed.png bob --views 1", "encrypt --input @photo.png --to bob=1 -o @other.png"] {
         let command = if command.starts_with("grant") {
             format!("{command} --user alice")
         } else {
             format!("{command} --owner alice")
         };
-        let error = story.run_expecting(3, &command).await;
+        let error = fixture.run_expecting(3, &command).await;
         assert!(error.contains("bob was expelled") && !error.contains("register"), "{error}");
     }
 }
@@ -383,59 +401,62 @@ async fn key_rotation_preserves_access_and_names_are_unique() {
 /// than requested.
 #[tokio::test(flavor = "multi_thread")]
 async fn holder_of_sealed_image_can_request_views() {
-    let story = SharingFixture::start(&["alice", "carol", "dave"]).await;
-    story.run_ok("encrypt --input @photo.png --owner alice --to dave=1 -o @sealed.png").await;
-    let carol_view_error = async || story.run_expecting(5, "view --input @sealed.png --user carol -o -").await;
+    let fixture = SharingFixture::start(&["alice", "carol", "dave"]).await;
+    fixture.run_ok("encrypt --input @photo.png --owner alice --to dave=1 -o @sealed.png").await;
+    let carol_view_error = async || fixture.run_expecting(5, "view --input @sealed.png --user carol -o -").await;
     let initial_error = carol_view_error().await;
-    let request_output = story.run_ok("request @sealed.png --views 5 --user carol").await;
+    let request_output = fixture.run_ok("request @sealed.png --views 5 --user carol").await;
     assert!(
-        request_output.contains("request 1 waits") && !request_output.contains("alice"),
+        request_output.contains("request 1 is waiting") && !request_output.contains("alice"),
         "the owner must not be revealed to a requester: {request_output}"
     );
     // Carol's error does not reveal that another user has viewed the image.
-    story.run_ok("view --input @sealed.png --user dave -o @dave.png").await;
+    fixture.run_ok("view --input @sealed.png --user dave -o @dave.png").await;
     assert_eq!(carol_view_error().await, initial_error);
-    assert_eq!(story.run_ok("request @sealed.png --views 5 --user carol").await, request_output);
-    let carol_inbox = story.run_ok("inbox --user carol").await;
+    assert_eq!(fixture.run_ok("request @sealed.png --views 5 --user carol").await, request_output);
+    let carol_inbox = fixture.run_ok("inbox --user carol").await;
     assert!(
-        carol_inbox.contains("5 views of sealed.png: no answer yet"),
+        carol_inbox.contains("5 views of sealed.png: pending"),
         "the inbox should use the requester's file name: {carol_inbox}"
     );
 
-    let inbox = story.run_ok("inbox --user alice").await;
+    let inbox = fixture.run_ok("inbox --user alice").await;
     assert!(
-        inbox.contains("1     carol asks for 5 views of photo.png\n") && inbox.contains("client approve"),
+        inbox.contains("1     carol requests 5 views of photo.png\n") && inbox.contains("client approve"),
         "{inbox}"
     );
-    story.run_expecting(3, "approve 1 --user dave").await;
-    story.run_expecting(3, "approve 2 --user alice").await;
+    fixture.run_expecting(3, "approve 1 --user dave").await;
+    fixture.run_expecting(3, "approve 2 --user alice").await;
     // With the default output name, a second image does not overwrite the first.
     for name in ["viewable_image.png", "viewable_image-2.png"] {
-        let output = story.run_ok("view --input @sealed.png --user alice -o @opened/").await;
+        let output = fixture.run_ok("view --input @sealed.png --user alice -o @opened/").await;
         assert!(output.contains(name), "{output}");
     }
-    let approval = story.run_ok("approve 1 --views 3 --user alice").await;
-    assert!(approval.contains("gave carol 3 views of photo.png"), "{approval}");
-    let second_approval = story.run_expecting(1, "approve 1 --user alice").await;
-    assert!(second_approval.contains("approved before: 3 views"), "{second_approval}");
-    let output = story.run_ok("view --input @sealed.png --user carol -o @carol.png").await;
-    assert!(output.contains("2 of 3 views left") && story.read("carol.png") == story.original, "{output}");
-    let inbox_after_approval = story.run_ok("inbox --all --user carol").await;
+    let approval = fixture.run_ok("approve 1 --views 3 --user alice").await;
+    assert!(approval.contains("granted carol 3 views of photo.png"), "{approval}");
+    let second_approval = fixture.run_expecting(1, "approve 1 --user alice").await;
+    assert!(second_approval.contains("already approved for 3 views"), "{second_approval}");
+    let output = fixture.run_ok("view --input @sealed.png --user carol -o @carol.png").await;
+    assert!(output.contains("2 of 3 views left") && fixture.read("carol.png") == fixture.original, "{output}");
+    let inbox_after_approval = fixture.run_ok("inbox --all --user carol").await;
     assert!(
         inbox_after_approval.contains("you asked alice for 5 views")
             && inbox_after_approval.contains("approved, 3 views"),
         "{inbox_after_approval}"
     );
 
-    story.run_ok("request @sealed.png --user dave").await;
+    fixture.run_ok("request @sealed.png --user dave").await;
     // Using the wrong command with this number must not permanently reject Dave's request.
-    story.run_expecting(5, "withdraw 2 --user alice").await;
-    story.run_expecting(5, "refuse 2 --user dave").await;
-    story.run_ok("refuse 2 --user alice").await;
-    story.run_ok("request @sealed.png --user dave").await;
-    let replacement = story.run_ok("request @sealed.png --views 2 --user dave").await;
-    assert!(replacement.contains("request 4 waits") && replacement.contains("in place of request 3"), "{replacement}");
-    story.run_ok("withdraw 4 --user dave").await;
-    assert!(story.run_ok("inbox --user alice").await.contains("nothing waits"));
-    story.run_expecting(1, "request @sealed.png --user alice").await;
+    fixture.run_expecting(5, "withdraw 2 --user alice").await;
+    fixture.run_expecting(5, "refuse 2 --user dave").await;
+    fixture.run_ok("refuse 2 --user alice").await;
+    fixture.run_ok("request @sealed.png --user dave").await;
+    let replacement = fixture.run_ok("request @sealed.png --views 2 --user dave").await;
+    assert!(
+        replacement.contains("request 4 is waiting") && replacement.contains("replaces request 3"),
+        "{replacement}"
+    );
+    fixture.run_ok("withdraw 4 --user dave").await;
+    assert!(fixture.run_ok("inbox --user alice").await.contains("No pending requests or offers"));
+    fixture.run_expecting(1, "request @sealed.png --user alice").await;
 }

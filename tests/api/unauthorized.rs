@@ -91,7 +91,7 @@ async fn impersonation_is_rejected() {
     assert_rejected(
         mallory.send::<ImageRightsActionResponse>(&fixture.url(), &request).await,
         ProblemCode::SignatureRefused,
-        "does not fit",
+        "invalid signature",
     );
 
     let unregistered = TestUser { secret: UserPrivateKeys::from_bytes(&[9; 64]), ..mallory.clone() };
@@ -106,7 +106,7 @@ async fn impersonation_is_rejected() {
     let unsigned = unsigned.body(serde_json::to_vec(&body).unwrap()).send().await.unwrap();
     assert_eq!(unsigned.status(), 401);
 
-    assert_rejected(fixture.view(mallory, &fixture.header).await, ProblemCode::Denied, "no right");
+    assert_rejected(fixture.view(mallory, &fixture.header).await, ProblemCode::Denied, "do not have permission");
     assert_eq!(fixture.remaining_views().await, 2, "no view should have been spent");
 }
 
@@ -166,7 +166,7 @@ async fn signature_is_bound_to_request_and_timestamp() {
     assert_rejected(
         fixture.view(&other_cluster_user, &fixture.header).await,
         ProblemCode::SignatureRefused,
-        "another cluster",
+        "different request or cluster",
     );
     assert_eq!(fixture.remaining_views().await, 1);
 }
@@ -250,11 +250,7 @@ async fn forged_header_does_not_reach_ledger() {
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_and_ownerless_images_cannot_be_viewed() {
     let (fixture, other) = (AuthorizationFixture::new().await, AuthorizationFixture::new().await);
-    assert_rejected(
-        fixture.view(&fixture.bob, &other.header).await,
-        ProblemCode::WrongCluster,
-        "belongs to the cluster",
-    );
+    assert_rejected(fixture.view(&fixture.bob, &other.header).await, ProblemCode::WrongCluster, "belongs to cluster");
     let unowned = reqwest::Client::new().post(format!("{}/api/v1/images/seal", fixture.url())).body(test_png(1));
     let unowned = unowned.send().await.unwrap().bytes().await.unwrap();
     assert_rejected(fixture.view(&fixture.bob, &read_header(&unowned)).await, ProblemCode::Denied, "no owner");
@@ -297,8 +293,12 @@ async fn invalid_rights_and_user_names_are_rejected() {
         );
         alice.send_for_bytes(&fixture.url(), &request).await
     };
-    assert_rejected(seal("&to=bob%3D18446744073709551615").await, ProblemCode::BadRequest, "needs 1 to 1000000 views");
-    assert_rejected(seal("&to=bob%3D0").await, ProblemCode::BadRequest, "needs 1 to 1000000 views");
+    assert_rejected(
+        seal("&to=bob%3D18446744073709551615").await,
+        ProblemCode::BadRequest,
+        "expected 1 to 1000000 views",
+    );
+    assert_rejected(seal("&to=bob%3D0").await, ProblemCode::BadRequest, "expected 1 to 1000000 views");
     assert_rejected(seal("&to=eve%3D1").await, ProblemCode::NotFound, "client register eve");
     let recipients: Vec<String> = (0..65).map(|index| format!("user{index}%3D1")).collect();
     assert_rejected(seal(&format!("&to={}", recipients.join(","))).await, ProblemCode::BadRequest, "at most 64");
@@ -391,7 +391,7 @@ async fn client_cannot_choose_nonce_when_sealing_locally() {
     assert_rejected(
         alice.send::<SealedImageHeaderResponse>(&fixture.url(), &request).await,
         ProblemCode::BadRequest,
-        "does not open",
+        "cannot decrypt data_key",
     );
 }
 
@@ -404,7 +404,7 @@ async fn cross_origin_request_spends_no_view() {
     assert_rejected(
         fixture.bob.send::<ImageRightsActionResponse>(&fixture.url(), &request).await,
         ProblemCode::Forbidden,
-        "pages of",
+        "cross-origin writes",
     );
     assert_eq!(fixture.remaining_views().await, 2);
 }

@@ -31,7 +31,7 @@ const SEED: u64 = 42;
 fn job(number: u128) -> Job {
     Job {
         id: RequestId(number.to_be_bytes()),
-        image: Bytes::from_static(b"a picture"),
+        image: Bytes::from_static(b"any image"),
         name: "cat.png".into(),
         work: JobSpec::Seal(SealedImageEncoding::Compact),
     }
@@ -106,7 +106,7 @@ async fn coordinator_placement_overrides_lowest_load() {
     for number in 0..10 {
         let output = cluster.run(job(number)).await.unwrap();
         assert_eq!(output.node, NodeId(3));
-        assert_eq!(output.image, fake_output(b"a picture"));
+        assert_eq!(output.image, fake_output(b"any image"));
         assert_eq!(output.job_time, Duration::from_micros(1500));
         assert_eq!(output.attempts[0].placed_by, JobPlacementSource::Coordinator);
         assert_eq!(attempt_outcomes(&output), ["ok"]);
@@ -212,7 +212,7 @@ async fn malformed_and_unreachable_nodes_are_skipped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_is_retried_with_same_id_after_retry_delay() {
     let nodes: [FakeNode; 1] = start_nodes();
-    let busy = ProblemDetails { retry_after_ms: Some(60), ..ProblemDetails::new(ProblemCode::Busy, "32 jobs wait") };
+    let busy = ProblemDetails { retry_after_ms: Some(60), ..ProblemDetails::new(ProblemCode::Busy, "32 jobs are queued") };
     let busy = FakeUploadBehavior::Reject(Box::new(busy));
     nodes[0].configure(|script| script.uploads = [busy.clone(), busy].into());
     let start = now();
@@ -261,7 +261,7 @@ async fn attempt_timeout_adapts_to_slow_jobs() {
 async fn non_retryable_error_fails_immediately() {
     let nodes: [FakeNode; 2] = start_nodes();
     for node in &nodes {
-        let problem = ProblemDetails::new(ProblemCode::BadImage, "not an image that can be read");
+        let problem = ProblemDetails::new(ProblemCode::BadImage, "unsupported image format");
         node.configure(|script| script.uploads = [FakeUploadBehavior::Reject(Box::new(problem))].into());
     }
     let error = connect(&nodes).run(job(1)).await.unwrap_err();
@@ -399,7 +399,7 @@ async fn redirect_to_different_scheme_is_not_followed() {
     let nodes = vec![start_canned_node(Some(redirect_response("https://127.0.0.1:1"))).await.0];
     let cluster = Cluster::new(ClientSettings::new(nodes, SEED)).unwrap();
     let error = cluster.get_key("color", ReadConsistency::Linearizable).await.unwrap_err().to_string();
-    assert!(error.contains("https://127.0.0.1:1, which is not http: that is not followed"), "{error}");
+    assert!(error.contains("not following the redirect to https://127.0.0.1:1, which does not use http"), "{error}");
 }
 
 /// A no-quorum error only proves that this attempt had no effect. An earlier attempt may have been disconnected after
@@ -477,7 +477,7 @@ fn http_response(status: &str, body: &str) -> String {
 fn redirect_response(leader: &str) -> String {
     let problem = ProblemDetails {
         leader: Some(leader.to_owned()),
-        ..ProblemDetails::new(ProblemCode::NotLeader, "node 2 leads")
+        ..ProblemDetails::new(ProblemCode::NotLeader, "node 2 is the leader")
     };
     http_response("307 Temporary Redirect", &serde_json::to_string(&problem).unwrap())
 }
@@ -504,7 +504,7 @@ async fn retries_always_back_off() {
     let error_response = |code| {
         http_response("503 Service Unavailable", &serde_json::to_string(&ProblemDetails::new(code, "?")).unwrap())
     };
-    let starting_up = ProblemDetails::new(ProblemCode::NoQuorum, "no quorum: waits for node 3").retry_after(50);
+    let starting_up = ProblemDetails::new(ProblemCode::NoQuorum, "no quorum: waiting for node 3").retry_after(50);
     let responses = [
         error_response(ProblemCode::NoClusterId),
         error_response(ProblemCode::NoLeader),
@@ -535,7 +535,7 @@ async fn timed_out_write_reports_unknown_outcome() {
     let id = RequestId([7; 16]);
     let error = Cluster::new(settings).unwrap().write(id, &KvAtomicBatch { operations: Vec::new() }).await.unwrap_err();
     assert_eq!(error.problem_code(), Some(ProblemCode::OutcomeUnknown), "{error}");
-    assert!(error.to_string().contains(&format!("repeat it with --request-id {id}")), "{error}");
+    assert!(error.to_string().contains(&format!("retry with --request-id {id}")), "{error}");
 }
 
 /// Serves `text` as an event stream for one request, then closes the connection. The thread returns the request line.
