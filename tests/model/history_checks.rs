@@ -356,7 +356,7 @@ fn mass_timeout_histories(seed: u64) -> (Vec<RecordedKvCall>, Vec<RecordedKvCall
         calls
     };
     let phantom_write =
-        KvOperation::Put { key: Bytes::from("k0"), value: Bytes::from("nobody's"), expires_in_ms: None };
+        KvOperation::Put { key: Bytes::from("k0"), value: Bytes::from("never written"), expires_in_ms: None };
     (history(None), history(Some(vec![phantom_write])))
 }
 

@@ -199,9 +199,9 @@ impl SimFileSystem {
             }
             FileSystemEvent::CreateDirectory(name) => drop(self.unsynced_directories.insert(name.clone())),
             FileSystemEvent::Write { name, offset, bytes } => {
-                self.change(name, FileWriteOp::Write { offset: *offset, bytes: bytes.clone() });
+                self.push_data_op(name, FileWriteOp::Write { offset: *offset, bytes: bytes.clone() });
             }
-            FileSystemEvent::Truncate { name, length } => self.change(name, FileWriteOp::Truncate(*length)),
+            FileSystemEvent::Truncate { name, length } => self.push_data_op(name, FileWriteOp::Truncate(*length)),
             FileSystemEvent::Rename(from, to) => {
                 self.push_namespace_op(DirectoryEntryOp::Rename(from.clone(), to.clone()))
             }
@@ -231,9 +231,9 @@ impl SimFileSystem {
         self.pending_namespace_ops.push(op);
     }
 
-    fn change(&mut self, name: &str, change: FileWriteOp) {
+    fn push_data_op(&mut self, name: &str, op: FileWriteOp) {
         let file = self.names[name];
-        self.files[file].pending.push(change);
+        self.files[file].pending.push(op);
     }
 
     /// Returns the files as seen through the page cache, which survives a process crash.

@@ -50,7 +50,7 @@ enum AtomicLogStep {
 pub enum RaftStorageOp {
     Vote(u64),
     Append(Vec<LogEntryId>),
-    TruncateBehind(Option<LogEntryId>),
+    TruncateAfter(Option<LogEntryId>),
     Commit(LogEntryId),
     Purge(LogEntryId),
     /// Saves a snapshot up to this index.
@@ -61,11 +61,11 @@ pub enum RaftStorageOp {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkloadProgressMarker {
     /// The state recovered at startup.
-    Found { log: ModelRaftLog, snapshot: Option<u64> },
+    Recovered { log: ModelRaftLog, snapshot: Option<u64> },
     /// The operation is about to start.
-    Begin { number: usize, operation: RaftStorageOp },
+    Started { sequence: usize, operation: RaftStorageOp },
     /// The operation was acknowledged.
-    Done { number: usize },
+    Acknowledged { sequence: usize },
 }
 
 /// The states that recovery may produce at a given point in a recording.
@@ -83,7 +83,7 @@ impl AllowedRecoveryStates {
 
     /// Returns the states allowed after `marks`, for a process that started from one of the states in `previous`.
     pub fn from_marks(previous: &AllowedRecoveryStates, marks: &[WorkloadProgressMarker]) -> AllowedRecoveryStates {
-        let Some(WorkloadProgressMarker::Found { log, snapshot }) = marks.first() else { return previous.clone() };
+        let Some(WorkloadProgressMarker::Recovered { log, snapshot }) = marks.first() else { return previous.clone() };
         let mut steps = Vec::new();
         let mut step_ends = Vec::new();
         let mut durable_steps = 0;
@@ -91,12 +91,12 @@ impl AllowedRecoveryStates {
         let mut snapshot_indexes = Vec::new();
         for mark in &marks[1..] {
             match mark {
-                WorkloadProgressMarker::Begin { number, operation } => {
-                    assert_eq!(*number, step_ends.len());
+                WorkloadProgressMarker::Started { sequence, operation } => {
+                    assert_eq!(*sequence, step_ends.len());
                     match operation {
                         RaftStorageOp::Vote(term) => steps.push(AtomicLogStep::Vote(*term)),
                         RaftStorageOp::Append(ids) => steps.extend(ids.iter().copied().map(AtomicLogStep::Append)),
-                        RaftStorageOp::TruncateBehind(last) => steps.push(AtomicLogStep::TruncateAfter(*last)),
+                        RaftStorageOp::TruncateAfter(last) => steps.push(AtomicLogStep::TruncateAfter(*last)),
                         RaftStorageOp::Commit(id) => steps.push(AtomicLogStep::Commit(*id)),
                         RaftStorageOp::Purge(up_to) => steps.push(AtomicLogStep::Purge(*up_to)),
                         RaftStorageOp::Snapshot(index) => max_snapshot = Some(*index),
@@ -108,12 +108,12 @@ impl AllowedRecoveryStates {
                     });
                     step_ends.push(steps.len());
                 }
-                WorkloadProgressMarker::Done { number } => match snapshot_indexes[*number] {
+                WorkloadProgressMarker::Acknowledged { sequence } => match snapshot_indexes[*sequence] {
                     Some(index) => min_snapshot = Some(index),
                     // The log is sequential: if an operation is durable, so are all earlier ones.
-                    None => durable_steps = durable_steps.max(step_ends[*number]),
+                    None => durable_steps = durable_steps.max(step_ends[*sequence]),
                 },
-                WorkloadProgressMarker::Found { .. } => panic!("duplicate startup mark"),
+                WorkloadProgressMarker::Recovered { .. } => panic!("duplicate startup mark"),
             }
         }
         let mut log = log.clone();

@@ -110,7 +110,7 @@ impl ProgressMarkerWriter {
         self.0.lock().unwrap().write_all(format!("{line}\n").as_bytes()).unwrap();
     }
 
-    fn mark(&self, mark: &WorkloadProgressMarker) {
+    fn write_mark(&self, mark: &WorkloadProgressMarker) {
         self.write_line(&serde_json::to_string(mark).unwrap());
     }
 }
@@ -130,7 +130,7 @@ struct RaftLogWorkload {
 pub async fn run(root: &Path, seed: u64, operations: usize) {
     let (store, snapshots, log, snapshot) = open(root).await.unwrap();
     let marks = ProgressMarkerWriter::new(root);
-    marks.mark(&WorkloadProgressMarker::Found { log: log.clone(), snapshot });
+    marks.write_mark(&WorkloadProgressMarker::Recovered { log: log.clone(), snapshot });
     let term = log.vote.max(log.last().map(|id| id.0)).unwrap_or(0) + 1;
     let rng = SmallRng::seed_from_u64(seed);
     let mut workload = RaftLogWorkload { rng, marks, store, snapshots, log, snapshot, term, next_sequence: 0 };
@@ -140,14 +140,14 @@ pub async fn run(root: &Path, seed: u64, operations: usize) {
 }
 
 impl RaftLogWorkload {
-    fn mark_start(&mut self, operation: RaftStorageOp) -> usize {
-        self.marks.mark(&WorkloadProgressMarker::Begin { number: self.next_sequence, operation });
+    fn mark_started(&mut self, operation: RaftStorageOp) -> usize {
+        self.marks.write_mark(&WorkloadProgressMarker::Started { sequence: self.next_sequence, operation });
         self.next_sequence += 1;
         self.next_sequence - 1
     }
 
-    fn mark_done(&self, sequence: usize) {
-        self.marks.mark(&WorkloadProgressMarker::Done { number: sequence });
+    fn mark_acknowledged(&self, sequence: usize) {
+        self.marks.write_mark(&WorkloadProgressMarker::Acknowledged { sequence });
     }
 
     async fn step(&mut self) {
@@ -155,12 +155,12 @@ impl RaftLogWorkload {
         match self.rng.random_range(0..100) {
             0..10 => {
                 self.term += 1;
-                let sequence = self.mark_start(RaftStorageOp::Vote(self.term));
+                let sequence = self.mark_started(RaftStorageOp::Vote(self.term));
                 // A vote for another member takes a different write path.
                 let leader = if self.rng.random() { member() } else { other_member() };
                 self.store.save_vote(&Vote::new(self.term, leader)).await.unwrap();
                 self.log.vote = Some(self.term);
-                self.mark_done(sequence);
+                self.mark_acknowledged(sequence);
             }
             10..60 => self.append().await,
             60..75 => {
@@ -168,7 +168,7 @@ impl RaftLogWorkload {
                 let first_uncommitted = self.log.entries.iter().position(|id| Some(*id) > committed);
                 if let Some(first_uncommitted) = first_uncommitted {
                     let id = self.log.entries[self.rng.random_range(first_uncommitted..self.log.entries.len())];
-                    self.mark_start(RaftStorageOp::Commit(id));
+                    self.mark_started(RaftStorageOp::Commit(id));
                     self.store.save_committed(Some(log_id(id))).await.unwrap();
                     self.log.committed = Some(id);
                 }
@@ -179,11 +179,11 @@ impl RaftLogWorkload {
                     let retained = self.log.entries.len() - self.rng.random_range(1..=uncommitted);
                     let last_retained =
                         retained.checked_sub(1).map(|position| self.log.entries[position]).or(self.log.purged);
-                    let sequence = self.mark_start(RaftStorageOp::TruncateBehind(last_retained));
+                    let sequence = self.mark_started(RaftStorageOp::TruncateAfter(last_retained));
                     self.store.truncate_after(last_retained.map(log_id)).await.unwrap();
                     self.log.entries.truncate(retained);
                     self.term += 1;
-                    self.mark_done(sequence);
+                    self.mark_acknowledged(sequence);
                 }
             }
             82..90 => {
@@ -222,25 +222,25 @@ impl RaftLogWorkload {
             self.next_sequence += 1;
         }
         let append = async |sequence: usize, ids: Vec<LogEntryId>| {
-            self.marks.mark(&WorkloadProgressMarker::Begin {
-                number: sequence,
+            self.marks.write_mark(&WorkloadProgressMarker::Started {
+                sequence,
                 operation: RaftStorageOp::Append(ids.clone()),
             });
             self.store.clone().blocking_append(ids.into_iter().map(entry)).await.unwrap();
-            self.mark_done(sequence);
+            self.mark_acknowledged(sequence);
         };
         join_all(appends.into_iter().map(|(sequence, ids)| append(sequence, ids))).await;
     }
 
     fn save_snapshot(&mut self, index: u64) {
-        let sequence = self.mark_start(RaftStorageOp::Snapshot(index));
+        let sequence = self.mark_started(RaftStorageOp::Snapshot(index));
         self.snapshots.save(&index.to_be_bytes(), &snapshot_data(index)).unwrap();
         self.snapshot = Some(index);
-        self.mark_done(sequence);
+        self.mark_acknowledged(sequence);
     }
 
     async fn purge(&mut self, up_to: LogEntryId) {
-        self.mark_start(RaftStorageOp::Purge(up_to));
+        self.mark_started(RaftStorageOp::Purge(up_to));
         self.store.purge(log_id(up_to)).await.unwrap();
         self.log.entries.retain(|id| id.1 > up_to.1);
         self.log.purged = Some(up_to);

@@ -22,9 +22,9 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Scenarios that plain `cargo test` skips.
 const SLOW_SCENARIOS: [&str; 3] = [
-    "the coordinator is heard and hears nobody",
-    "anybody crashes and restarts",
-    "nobody confirms the coordinator's entries",
+    "coordinator can send but not receive",
+    "any node crashes and restarts",
+    "coordinator's entries are not acknowledged",
 ];
 
 /// A scenario in which the coordinator (node 1) is dead, nodes 2 and 3 have the given numbers of clock steps, and Raft
@@ -70,9 +70,9 @@ const ELECTION_GOALS: &[ModelCoverageGoal] =
 fn short_scenarios() -> Vec<ModelCheckScenario> {
     const TOO_LARGE: [&str; 4] = [
         "a load changes",
-        "a message comes twice and a load changes",
+        "a message is duplicated and a load changes",
         "two false suspicions",
-        "anybody crashes while the coordinator hands over",
+        "any node crashes while the coordinator transfers leadership",
     ];
     let reduce = |scenario: ModelCheckScenario| ModelCheckScenario {
         steps: scenario.steps.map(|steps| steps.min(1)),
@@ -97,16 +97,16 @@ fn full_scenarios() -> Vec<ModelCheckScenario> {
         ModelCheckScenario {
             duplicates: 1,
             load_changes: 1,
-            ..coordinator_dead("a message comes twice and a load changes", [1, 1])
+            ..coordinator_dead("a message is duplicated and a load changes", [1, 1])
         },
         ModelCheckScenario {
             logs: [6, 5, 6],
             goals: &[ModelCoverageGoal::Confirmed],
-            ..coordinator_dead("the least-loaded is behind", [2, 2])
+            ..coordinator_dead("least loaded node lags", [2, 2])
         },
         ModelCheckScenario {
             view_delivery: RaftUpdateDelivery::DelayedAndReordered,
-            ..coordinator_dead("Raft's word comes late", [1, 1])
+            ..coordinator_dead("Raft updates are delayed", [1, 1])
         },
         ModelCheckScenario {
             coordinator: CoordinatorLiveness::Alive,
@@ -124,7 +124,7 @@ fn full_scenarios() -> Vec<ModelCheckScenario> {
         ModelCheckScenario {
             coordinator: CoordinatorLiveness::Alive,
             crashes: 1,
-            ..coordinator_dead("anybody crashes", [1, 1])
+            ..coordinator_dead("any node crashes", [1, 1])
         },
         ModelCheckScenario {
             coordinator: CoordinatorLiveness::SendOnly,
@@ -132,27 +132,27 @@ fn full_scenarios() -> Vec<ModelCheckScenario> {
             campaigns: 1,
             appends: 0,
             goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::HeartbeatsResumed],
-            ..coordinator_dead("the coordinator is heard and hears nobody", [0, 0])
+            ..coordinator_dead("coordinator can send but not receive", [0, 0])
         },
-        ModelCheckScenario { crashes: 1, restarts: 1, ..coordinator_dead("anybody crashes and restarts", [0, 0]) },
+        ModelCheckScenario { crashes: 1, restarts: 1, ..coordinator_dead("any node crashes and restarts", [0, 0]) },
         ModelCheckScenario {
             loads: [10, 10, 20],
             logs: [6, 5, 5],
             coordinator: CoordinatorLiveness::Unacknowledged,
             appends: 0,
             goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::LeadershipTransferred],
-            ..coordinator_overloaded("nobody confirms the coordinator's entries")
+            ..coordinator_overloaded("coordinator's entries are not acknowledged")
         },
         ModelCheckScenario {
             logs: [6, 5, 6],
             goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::LeadershipTransferred],
-            ..coordinator_overloaded("a live coordinator hands over, the least-loaded is behind")
+            ..coordinator_overloaded("a live coordinator transfers leadership, least loaded node lags")
         },
         ModelCheckScenario {
             crashes: 1,
             steps: [1, 0, 0],
             campaigns: 1,
-            ..coordinator_overloaded("anybody crashes while the coordinator hands over")
+            ..coordinator_overloaded("any node crashes while the coordinator transfers leadership")
         },
     ]
 }
@@ -160,18 +160,18 @@ fn full_scenarios() -> Vec<ModelCheckScenario> {
 /// Scenarios that take minutes to check.
 fn large_scenarios() -> Vec<ModelCheckScenario> {
     vec![
-        ModelCheckScenario { goals: ELECTION_GOALS, ..coordinator_dead("more time", [3, 3]) },
+        ModelCheckScenario { goals: ELECTION_GOALS, ..coordinator_dead("more clock steps", [3, 3]) },
         ModelCheckScenario {
             coordinator: CoordinatorLiveness::SendOnly,
             steps: [1, 1, 1],
             goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::HeartbeatsResumed],
-            ..coordinator_dead("the coordinator is heard and hears nobody, with time", [1, 1])
+            ..coordinator_dead("coordinator can send but not receive, more clock steps", [1, 1])
         },
         ModelCheckScenario {
             coordinator: CoordinatorLiveness::Alive,
             crashes: 1,
             restarts: 1,
-            ..coordinator_dead("anybody crashes and restarts, with time", [1, 0])
+            ..coordinator_dead("any node crashes and restarts, more clock steps", [1, 0])
         },
     ]
 }
