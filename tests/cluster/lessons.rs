@@ -10,7 +10,8 @@ fn inside_lesson_writes_self_contained_page() {
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let stdout = String::from_utf8(output.stdout).unwrap();
     let page = std::fs::read_to_string(stdout.lines().last().unwrap()).unwrap();
-    assert!(page.contains("Do I get your vote in term 2?") && !page.contains("src="), "{stdout}");
+    assert!(page.contains("RequestVote: term 2") && !page.contains("src="), "{stdout}");
+    assert!(page.contains("at least as up to date") && !page.contains("shorter log"), "wrong voting rule");
 }
 
 /// Without a terminal, the command lists the lessons instead of prompting, and starts no nodes.
@@ -23,5 +24,7 @@ fn lessons_are_listed_without_terminal() {
     for lesson in ["election", "log", "crash", "partition", "integration", "all", "inside"] {
         assert!(stdout.contains(&format!("demo lesson {lesson} ")), "{lesson} not found in\n{stdout}");
     }
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(stderr.starts_with("error: ") && stderr.contains("\nhint: "), "{stderr}");
     assert!(!sandbox.output_dir().exists());
 }

@@ -1,7 +1,9 @@
 //! Writes results to stdout, with color if stdout is a terminal.
 
+use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 
+use image_cloud_base::cli::split_hints;
 use image_cloud_base::terminal::terminal_width;
 
 /// Whether to emit ANSI color escape sequences.
@@ -57,4 +59,24 @@ pub fn detect_color_mode() -> ColorMode {
 pub fn print(text: &str) -> bool {
     let mut out = std::io::stdout().lock();
     out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_ok()
+}
+
+/// Returns only the reason from an expected error, for quoting in a tour or lesson. The reader has no use for the
+/// node's address or the hints.
+pub(crate) fn error_reason(error: impl Display) -> String {
+    let message = split_hints(error);
+    let line = message.lines().next().unwrap_or_default();
+    let after_address = line.strip_prefix("node at ").and_then(|rest| rest.split_once(": "));
+    after_address.map_or(line, |(_, reason)| reason).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reason_omits_node_address_and_hints() {
+        assert_eq!(error_reason("node at http://127.0.0.1:8001: no views left; hint: ask for more"), "no views left");
+        assert_eq!(error_reason("compare failed: key does not exist"), "compare failed: key does not exist");
+    }
 }

@@ -20,24 +20,56 @@ pub enum ConsensusProtocol {
     Raft,
 }
 
+/// The type of a displayed message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MessageKind {
+    LoadQuery,
+    LoadResponse,
+    Nomination,
+    NominationAccepted,
+    Coordinator,
+    HandingOver,
+    PreVote,
+    PreVoteResponse,
+    RequestVote,
+    VoteGranted,
+    VoteRejected,
+    AppendEntries,
+    AppendEntriesResponse,
+    TransferLeader,
+}
+
+impl MessageKind {
+    pub const fn protocol(self) -> ConsensusProtocol {
+        use MessageKind::*;
+        match self {
+            LoadQuery | LoadResponse | Nomination | NominationAccepted | Coordinator | HandingOver => {
+                ConsensusProtocol::Bully
+            }
+            PreVote
+            | PreVoteResponse
+            | RequestVote
+            | VoteGranted
+            | VoteRejected
+            | AppendEntries
+            | AppendEntriesResponse
+            | TransferLeader => ConsensusProtocol::Raft,
+        }
+    }
+
+    fn describe(self, text: impl Into<String>, explanation: impl Into<String>) -> Option<MessageDescription> {
+        Some(MessageDescription { kind: self, text: text.into(), explanation: explanation.into() })
+    }
+}
+
 /// Display text for a message.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MessageDescription {
-    pub layer: ConsensusProtocol,
+    pub kind: MessageKind,
     /// A one-line summary.
     pub text: String,
     /// Why the message is sent, or what it means.
     pub explanation: String,
-}
-
-impl MessageDescription {
-    fn bully(text: impl Into<String>, explanation: impl Into<String>) -> Option<MessageDescription> {
-        Some(MessageDescription { layer: ConsensusProtocol::Bully, text: text.into(), explanation: explanation.into() })
-    }
-
-    fn raft(text: impl Into<String>, explanation: impl Into<String>) -> Option<MessageDescription> {
-        Some(MessageDescription { layer: ConsensusProtocol::Raft, text: text.into(), explanation: explanation.into() })
-    }
 }
 
 /// Describes a message, or returns `None` for heartbeats and other background traffic that would clutter the trace.
@@ -61,11 +93,28 @@ pub fn describe_message(
     }
 }
 
-fn format_log_length(last: Option<&LogId>) -> String {
-    match last.map_or(0, |last| last.index() + 1) {
-        1 => "1 entry".to_owned(),
-        count => format!("{count} entries"),
-    }
+/// Describes where a log ends. Indexes start at 1, as in the Raft paper.
+fn describe_log_end(last: Option<&LogId>) -> String {
+    last.map_or_else(
+        || "is empty".to_owned(),
+        |last| {
+            format!("ends with an entry from term {} at index {}", last.committed_leader_id().term, last.index() + 1)
+        },
+    )
+}
+
+/// Explains why the voter's log is more up to date than the candidate's (Raft paper, section 5.4.1).
+fn explain_stale_log(voter: Option<&LogId>, candidate: Option<&LogId>) -> String {
+    let term = |last: Option<&LogId>| last.map(|last| last.committed_leader_id().term);
+    let rule = match term(voter) == term(candidate) {
+        true => "The last terms are equal, so the longer log is more up to date.",
+        false => "The log with the later last term is more up to date, regardless of length.",
+    };
+    format!(
+        "The voter's log {}, and the candidate's log {}. {rule}",
+        describe_log_end(voter),
+        describe_log_end(candidate)
+    )
 }
 
 fn describe_raft_request(request: &RaftRpcRequest) -> Option<MessageDescription> {
@@ -73,16 +122,17 @@ fn describe_raft_request(request: &RaftRpcRequest) -> Option<MessageDescription>
         RaftRpcRequest::Vote(vote_request) => {
             let term = vote_request.vote.leader_id().term;
             let explanation = format!(
-                "The request includes the candidate's log length: {}. Nodes do not vote for a candidate with a \
-                 shorter log, which could be missing entries.",
-                format_log_length(vote_request.last_log.as_ref())
+                "The candidate has started term {term} and voted for itself. Its log {}. A node grants its vote only \
+                 if that log is at least as up to date as its own: it compares the terms of the last entries first, \
+                 and the log lengths only if those terms are equal.",
+                describe_log_end(vote_request.last_log.as_ref())
             );
-            MessageDescription::raft(format!("RequestVote: term {term}"), explanation)
+            MessageKind::RequestVote.describe(format!("RequestVote: term {term}"), explanation)
         }
-        RaftRpcRequest::PreVote(vote_request) => MessageDescription::raft(
+        RaftRpcRequest::PreVote(vote_request) => MessageKind::PreVote.describe(
             format!("PreVote: term {}", vote_request.vote.leader_id().term),
-            "This is a trial vote. The term starts only if a majority would grant its vote, so a node that cannot \
-             win does not disrupt the cluster.",
+            "This is a trial vote. The sender becomes a candidate and starts the term only if a majority would vote \
+             for it, so a node that cannot win does not disrupt the cluster.",
         ),
         RaftRpcRequest::Append(AppendRequest { entries, .. }) if !entries.is_empty() => {
             let last = entries.last()?;
@@ -90,12 +140,17 @@ fn describe_raft_request(request: &RaftRpcRequest) -> Option<MessageDescription>
                 1 => format!("entry {}", last.log_id.index() + 1),
                 _ => format!("entries {} to {}", entries.first()?.log_id.index() + 1, last.log_id.index() + 1),
             };
-            MessageDescription::raft(
+            MessageKind::AppendEntries.describe(
                 format!("AppendEntries: {range}"),
-                "An entry is committed once a majority, including the leader, has it on disk.",
+                "The leader replicates its log to a follower. An entry from the leader's own term is committed once a \
+                 majority has it on disk, which also commits all earlier entries. A new leader therefore starts its \
+                 term by appending a no-op entry.",
             )
         }
-        RaftRpcRequest::Transfer(_) => MessageDescription::raft("TransferLeader", "A planned leadership transfer."),
+        RaftRpcRequest::Transfer(_) => MessageKind::TransferLeader.describe(
+            "TransferLeader",
+            "The leader asks its successor to start an election immediately (TimeoutNow in the Raft dissertation).",
+        ),
         _ => None,
     }
 }
@@ -108,19 +163,20 @@ fn describe_raft_response(
 ) -> Option<MessageDescription> {
     match (request, response) {
         (RaftRpcRequest::PreVote(_), RaftRpcResponse::Vote(RequestVoteResponse { is_granted: true, .. })) => {
-            MessageDescription::raft(
+            MessageKind::PreVoteResponse.describe(
                 "Pre-vote granted",
-                "The voter has no contact with a leader, and its log is not longer than the candidate's. This is not \
-                 a binding vote.",
+                "The voter has no contact with a leader, and the nominee's log is at least as up to date as its own. \
+                 This is not a binding vote.",
             )
         }
         (RaftRpcRequest::Vote(_), RaftRpcResponse::Vote(RequestVoteResponse { is_granted: true, vote, .. })) => {
             let term = vote.leader_id().term;
             let explanation = format!(
-                "The voter had not voted in term {term}, and its log is not longer than the candidate's. The vote is \
-                 now on disk, so it cannot vote again in this term."
+                "The voter had not voted in term {term}, and the candidate's log is at least as up to date as its \
+                 own. The vote is now on disk, so the voter cannot vote for another candidate in this term, even \
+                 after a crash."
             );
-            MessageDescription::raft(format!("Vote granted: term {term}"), explanation)
+            MessageKind::VoteGranted.describe(format!("Vote granted: term {term}"), explanation)
         }
         (
             RaftRpcRequest::Vote(vote_request) | RaftRpcRequest::PreVote(vote_request),
@@ -128,7 +184,7 @@ fn describe_raft_response(
         ) => {
             let (term, voted_for) = (vote.leader_id().term, vote.leader_id().voted_for.node.0);
             let explanation = if term > vote_request.vote.leader_id().term {
-                format!("Term {term} has already started.")
+                format!("The request is stale: the voter is already in term {term}.")
             } else if term == vote_request.vote.leader_id().term && voted_for == voter {
                 format!("The voter has already voted for itself in term {term}. Each node has one vote per term.")
             } else if term == vote_request.vote.leader_id().term && voted_for != candidate {
@@ -136,28 +192,29 @@ fn describe_raft_response(
                     "The voter has already voted for node {voted_for} in term {term}. Each node has one vote per term."
                 )
             } else if *last_log > vote_request.last_log {
-                format!("The voter's log is longer, with {}.", format_log_length(last_log.as_ref()))
+                explain_stale_log(last_log.as_ref(), vote_request.last_log.as_ref())
             } else {
                 "The voter was recently in contact with a leader.".to_owned()
             };
-            MessageDescription::raft("Vote rejected", explanation)
+            match request {
+                RaftRpcRequest::PreVote(_) => MessageKind::PreVoteResponse.describe("Pre-vote rejected", explanation),
+                _ => MessageKind::VoteRejected.describe("Vote rejected", explanation),
+            }
         }
         (RaftRpcRequest::Append(append), RaftRpcResponse::Append(append_response)) => match append_response {
-            AppendResponse::HigherVote(vote) => {
-                let term = vote.leader_id().term;
-                MessageDescription::raft(
-                    format!("Append rejected: higher term {term}"),
-                    "Any node that sees a higher term adopts it, including a former leader.",
-                )
-            }
-            AppendResponse::Conflict => MessageDescription::raft(
-                "Append rejected: log conflict",
-                "The leader backtracks to the last entry on which both logs agree, and the follower truncates \
-                 everything after it.",
+            AppendResponse::HigherVote(vote) => MessageKind::AppendEntriesResponse.describe(
+                format!("AppendEntries rejected: later term {}", vote.leader_id().term),
+                "A node that sees a later term adopts it and becomes a follower, even if it was the leader.",
+            ),
+            AppendResponse::Conflict => MessageKind::AppendEntriesResponse.describe(
+                "AppendEntries rejected: log mismatch",
+                "The follower has no entry with the index and term that precede the new entries. The leader retries \
+                 from an earlier index until the logs match. The follower then deletes any conflicting entries and \
+                 appends the leader's.",
             ),
             _ if append.entries.is_empty() => None,
-            _ => MessageDescription::raft(
-                "Append succeeded",
+            _ => MessageKind::AppendEntriesResponse.describe(
+                "AppendEntries succeeded",
                 "The entries are on the follower's disk and will survive a crash.",
             ),
         },
@@ -167,17 +224,18 @@ fn describe_raft_response(
 
 fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: bool) -> Option<MessageDescription> {
     match message {
-        ElectionMessage::LoadQuery { vacancy: Some(vacancy), cause, .. } => MessageDescription::bully(
-            format!("LoadQuery: your load, and is node {} down?", vacancy.node),
+        ElectionMessage::LoadQuery { vacancy: Some(vacancy), cause, .. } => MessageKind::LoadQuery.describe(
+            format!("LoadQuery: node {} suspected", vacancy.node),
             format!(
-                "The sender calls an election because of node {}: {cause}. Each receiver checks that node \
-                 independently.",
+                "The sender starts an election because it suspects that node {} has failed ({cause}). Each receiver \
+                 checks that node independently and reports its own load.",
                 vacancy.node
             ),
         ),
-        ElectionMessage::LoadQuery { cause, .. } => {
-            MessageDescription::bully("LoadQuery: your load?", format!("The sender calls an election: {cause}."))
-        }
+        ElectionMessage::LoadQuery { cause, .. } => MessageKind::LoadQuery.describe(
+            "LoadQuery",
+            format!("The sender starts an election ({cause}). Each receiver reports its own load."),
+        ),
         ElectionMessage::LoadResponse { standing, .. } => {
             let verdict = match standing.finding {
                 ProbeVerdict::Alive => "leader reachable",
@@ -185,7 +243,7 @@ fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: 
                 ProbeVerdict::RaftSilent => "leader's Raft unresponsive",
                 ProbeVerdict::Unknown => "leader status unknown",
             };
-            MessageDescription::bully(
+            MessageKind::LoadResponse.describe(
                 format!("LoadResponse: load {}, {verdict}", standing.load),
                 match freezes_loads {
                     true => {
@@ -212,9 +270,9 @@ fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: 
                 true => format!("The least-loaded node is nominated: {}. {failure_note}", format_list(loads)),
                 false => "The first nominee did not win within one second, so the next node is nominated.".to_owned(),
             };
-            MessageDescription::bully("Election: you are nominated", explanation)
+            MessageKind::Nomination.describe(format!("Election: node {to} nominated"), explanation)
         }
-        ElectionMessage::Ok { .. } => MessageDescription::bully(
+        ElectionMessage::Ok { .. } => MessageKind::NominationAccepted.describe(
             "OK: nomination accepted",
             "The nominee has checked the load responses included in the nomination.",
         ),
@@ -229,10 +287,24 @@ fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: 
                     )
                 }
             };
-            MessageDescription::bully(format!("Coordinator: elected in term {}", leadership.term), explanation)
+            MessageKind::Coordinator.describe(format!("Coordinator: elected in term {}", leadership.term), explanation)
         }
         ElectionMessage::HandingOver { cause, .. } => {
-            MessageDescription::bully("HandingOver: transferring leadership", format!("{cause}."))
+            MessageKind::HandingOver.describe("HandingOver: transferring leadership", format!("Reason: {cause}."))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stale_log_is_explained_by_last_term_before_length() {
+        let entry = |term, index: u64| LogId::new_term_index(term, index - 1);
+        let shorter_but_newer = explain_stale_log(Some(&entry(2, 3)), Some(&entry(1, 5)));
+        assert!(shorter_but_newer.contains("voter's log ends with an entry from term 2 at index 3"));
+        assert!(shorter_but_newer.contains("later last term") && !shorter_but_newer.contains("longer"));
+        assert!(explain_stale_log(Some(&entry(2, 5)), Some(&entry(2, 3))).contains("equal, so the longer log"));
     }
 }

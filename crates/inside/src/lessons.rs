@@ -2,7 +2,8 @@
 
 use serde::Serialize;
 
-use crate::playback::{RecordedSimulation, TraceStepKind};
+use crate::describe::MessageKind;
+use crate::playback::{RecordedSimulation, TraceStepKind, TraceSubject};
 use crate::script::{SimulationAction, SimulationScript, VERSION};
 
 /// A lesson and its recorded run.
@@ -59,11 +60,19 @@ fn default_script(ms: u64, actions: &[SimulationAction]) -> SimulationScript {
     }
 }
 
-/// Returns the index of the first step of `kind` that contains `text`. Runs are deterministic and the tests build every
-/// lesson, so the step always exists.
-fn find_step(run: &RecordedSimulation, kind: TraceStepKind, text: &str) -> usize {
-    let position = run.steps.iter().position(|step| step.kind == kind && step.text.contains(text));
-    position.unwrap_or_else(|| panic!("no {kind:?} {text:?} in {:#?}", run.steps))
+/// Returns the index of the first matching step. Runs are deterministic and the tests build every lesson, so the step
+/// always exists.
+fn find_step(run: &RecordedSimulation, kind: TraceStepKind, subject: TraceSubject) -> usize {
+    let position = run.steps.iter().position(|step| step.kind == kind && step.subject == subject);
+    position.unwrap_or_else(|| panic!("no {kind:?} {subject:?} in {:#?}", run.steps))
+}
+
+fn find_action(run: &RecordedSimulation, action: SimulationAction) -> usize {
+    find_step(run, TraceStepKind::Act, TraceSubject::Action(action))
+}
+
+fn find_arrival(run: &RecordedSimulation, message: MessageKind) -> usize {
+    find_step(run, TraceStepKind::Arrived, TraceSubject::Message(message))
 }
 
 fn simulate_lesson(script: SimulationScript) -> RecordedSimulation {
@@ -78,44 +87,35 @@ pub fn all() -> Vec<Lesson> {
 fn election_lesson() -> Lesson {
     let kill = SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS };
     let run = simulate_lesson(default_script(60, &[kill]));
-    let vote = find_step(&run, TraceStepKind::Sent, "Yes, you get my vote");
+    let vote = find_arrival(&run, MessageKind::VoteGranted);
     let vote_message = run.steps[vote].message.map_or(0, |(_, number)| number);
-    let question = |kind, text: &str, question, answers, right, then| QuizQuestion {
-        at: find_step(&run, kind, text),
-        text: question,
-        answers,
-        right,
-        then,
-    };
     let questions = vec![
-        question(
-            TraceStepKind::Act,
-            "You kill node 1",
-            "Node 2 has a load of 0.50 and node 3 has a load of 0.90. Which node will become the leader?",
-            &["Node 2", "Node 3", "The first to call an election"],
-            0,
-            "The least-loaded node is nominated. Watch the two nodes exchange their loads.",
-        ),
-        question(
-            TraceStepKind::Arrived,
-            "You should lead",
-            "Node 2 is nominated. Is it the leader now?",
-            &["Yes", "No, it needs votes"],
-            1,
-            "A nomination is only advisory. A leader needs a majority of votes: two of these three nodes.",
-        ),
-        question(
-            TraceStepKind::Arrived,
-            "Do I get your vote",
-            "Can node 3 vote for node 2 even though it called an election itself?",
-            &["Yes", "No"],
-            0,
-            "Node 3 has not voted in term 2. Each node has one vote per term, so if it had voted for itself, it \
-             would have to reject the request.",
-        ),
+        QuizQuestion {
+            at: find_action(&run, kill),
+            text: "Node 2 has a load of 0.50 and node 3 has a load of 0.90. Which node will become the leader?",
+            answers: &["Node 2", "Node 3", "The first to start an election"],
+            right: 0,
+            then: "The least-loaded node is nominated. Watch the two followers exchange LoadQuery and LoadResponse.",
+        },
+        QuizQuestion {
+            at: find_arrival(&run, MessageKind::Nomination),
+            text: "Node 2 is nominated. Is it the leader now?",
+            answers: &["Yes", "No, it needs votes"],
+            right: 1,
+            then: "A nomination is only advisory. The nominee becomes a candidate, and a candidate needs a majority \
+                   of the votes: two of these three nodes.",
+        },
+        QuizQuestion {
+            at: find_arrival(&run, MessageKind::RequestVote),
+            text: "Can node 3 vote for node 2 even though it sent a LoadQuery itself?",
+            answers: &["Yes", "No"],
+            right: 0,
+            then: "Sending a LoadQuery does not make node 3 a candidate, so it has not voted in term 2. A candidate \
+                   votes for itself and would have to reject the request, because each node has one vote per term.",
+        },
     ];
     let tries = vec![LessonExperiment {
-        at: find_step(&run, TraceStepKind::Arrived, "Yes, you get my vote"),
+        at: vote,
         button: "Drop this vote",
         name: "The vote is dropped",
         about: "Node 2 waits for a vote that never arrives, and its nomination times out after one second. Both nodes \
@@ -134,15 +134,13 @@ fn election_lesson() -> Lesson {
 }
 
 fn voting_lesson() -> Lesson {
-    let actions = [
-        SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS },
-        SimulationAction::Load { node: 2, load: 1.5, at: KILL_TIME_MICROS + 1_500 },
-    ];
+    let load_spike = SimulationAction::Load { node: 2, load: 1.5, at: KILL_TIME_MICROS + 1_500 };
+    let actions = [SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS }, load_spike];
     let without_votes =
         simulate_lesson(SimulationScript { votes: false, same_loads: false, ..default_script(26, &actions) });
     let last_step = without_votes.steps.len() - 1;
     let questions = vec![QuizQuestion {
-        at: find_step(&without_votes, TraceStepKind::Act, "a load of 1.50"),
+        at: find_action(&without_votes, load_spike),
         text: "Node 2's load rises now, between two load queries. Can both nodes be nominated?",
         answers: &["Yes", "No"],
         right: 0,
@@ -152,8 +150,8 @@ fn voting_lesson() -> Lesson {
         at: last_step,
         button: "Enable voting",
         name: "Same run with voting",
-        about: "Two nodes are nominated again. Each casts its only vote for itself, so neither gets a majority of two. \
-             In the next term, one node gets both votes.",
+        about: "Two nodes are nominated again. Both become candidates and vote for themselves, so neither gets a \
+             majority: a split vote. In the next term, one candidate gets both votes.",
         run: simulate_lesson(SimulationScript { same_loads: false, ..default_script(1500, &actions) }),
     }];
     Lesson {
@@ -169,34 +167,38 @@ fn voting_lesson() -> Lesson {
 }
 
 fn log_lesson() -> Lesson {
+    let stale_write = SimulationAction::Write { node: 1, at: 15_000 };
+    let heal = SimulationAction::Heal { at: 260_000 };
     let actions = [
         SimulationAction::CutOff { node: 1, at: 10_000 },
-        SimulationAction::Write { node: 1, at: 15_000 },
+        stale_write,
         SimulationAction::Write { node: 2, at: 230_000 },
-        SimulationAction::Heal { at: 260_000 },
+        heal,
     ];
     let run = simulate_lesson(default_script(1500, &actions));
     let questions = vec![
         QuizQuestion {
-            at: find_step(&run, TraceStepKind::Act, "You ask node 1 to write"),
+            at: find_action(&run, stale_write),
             text: "Node 1 is partitioned but still acts as the leader. Does it acknowledge the write?",
             answers: &["Yes, the entry is in its log", "No, it waits for a majority"],
             right: 1,
-            then: "An entry is committed once a majority has stored it. Only node 1 will have this entry, shown in a \
-                 dashed box.",
+            then: "An entry is committed once the leader that created it has replicated it to a majority. Only node 1 \
+                 will have this entry, shown in a dashed box.",
         },
         QuizQuestion {
-            at: find_step(&run, TraceStepKind::Act, "You heal all links"),
+            at: find_action(&run, heal),
             text: "Node 1 has an entry from term 1 that was never replicated. What happens to it?",
             answers: &["It is replicated to the others", "It is discarded"],
             right: 1,
-            then: "The higher term wins. The write was never acknowledged, so no committed data is lost.",
+            then: "The new leader has an entry from term 2 at the same index. A follower deletes entries that conflict \
+                 with the leader's log. The write was never committed or acknowledged, so no client relies on it.",
         },
     ];
     Lesson {
         id: "log",
         title: "An unreplicated log entry",
-        about: "Every node stores a log and applies its entries. What if one node has an entry that the others lack?",
+        about: "Every node stores a log and applies its committed entries. What if one node has an entry that the \
+                others lack?",
         name: "Partitioned with an uncommitted entry",
         run,
         questions,
@@ -211,7 +213,10 @@ mod tests {
     fn generated_lessons_page_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/demo/src/lesson/inside.html");
         let is_current = std::fs::read_to_string(path).unwrap() == crate::page::render_standalone().unwrap();
-        assert!(is_current, "write it anew: cargo run -p inside -- --write crates/demo/src/lesson/inside.html");
+        assert!(
+            is_current,
+            "the page is stale; hint: run cargo run -p inside -- --write crates/demo/src/lesson/inside.html"
+        );
     }
 
     use super::*;
@@ -220,9 +225,9 @@ mod tests {
     #[test]
     fn least_loaded_node_wins_and_lost_vote_delays_election() {
         let Lesson { run, questions, tries, .. } = election_lesson();
-        assert!(run.outcome.text.starts_with("Node 2 leads after"), "{}", run.outcome.text);
+        assert!(run.outcome.text.starts_with("Node 2 elected after"), "{}", run.outcome.text);
         assert_eq!(questions.len(), 3);
-        assert!(tries[0].run.outcome.text.contains("leads only after 1"), "{}", tries[0].run.outcome.text);
+        assert!(tries[0].run.outcome.text.contains("elected only after 1"), "{}", tries[0].run.outcome.text);
     }
 
     #[test]
@@ -230,9 +235,9 @@ mod tests {
         let Lesson { run, tries, .. } = voting_lesson();
         assert_eq!(run.outcome.text, "Two leaders in term 2");
         let with_votes = &tries[0].run;
-        assert!(with_votes.outcome.text.contains("leads only after"), "{}", with_votes.outcome.text);
+        assert!(with_votes.outcome.text.contains("elected only after"), "{}", with_votes.outcome.text);
         assert!(
-            with_votes.steps.iter().any(|step| step.why.contains("already: for itself")),
+            with_votes.steps.iter().any(|step| step.why.contains("already voted for itself")),
             "each nominee should have voted for itself"
         );
     }

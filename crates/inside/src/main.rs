@@ -18,12 +18,11 @@ use image_cloud_base::cli::format_error;
 
 /// Step through a simulated election in a browser, message by message
 #[derive(Parser)]
-#[command(
-    name = "inside",
-    version,
-    after_help = "Examples:\n  cargo run -p inside\n  cargo run -p inside -- --write lessons.html     export a standalone \
-         HTML file"
-)]
+#[command(name = "inside", version)]
+#[command(after_help = "\
+Examples:
+  cargo run -p inside                            serve the lessons
+  cargo run -p inside -- --write lessons.html    export a standalone HTML file")]
 struct ElectionViewerArgs {
     /// Port to listen on; if it is in use, the next free port is chosen
     #[arg(long, default_value_t = 7020)]

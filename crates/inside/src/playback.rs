@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::ElectionMessage;
+use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage};
 use image_cloud_core::election::{self, ElectionRule};
 use image_cloud_core::failure_detector;
 use image_cloud_node::actor::node_core::NodeCoreEffect;
@@ -17,7 +17,7 @@ use sim::disk::FsyncMode;
 use sim::node_cluster::{SimCluster, now};
 use sim::raft_cluster::{NetworkModel, SimMessage, SimWorld};
 
-use crate::describe::{self, ConsensusProtocol, MessageDescription};
+use crate::describe::{self, ConsensusProtocol, MessageDescription, MessageKind};
 use crate::script::{NODES, SimulationAction, SimulationScript};
 
 const MAX_STEPS: usize = 400;
@@ -45,6 +45,9 @@ pub struct TraceStep {
     /// Microseconds since the start of the run.
     pub at: u64,
     pub kind: TraceStepKind,
+    /// Lets lessons find a step without matching its text.
+    #[serde(skip)]
+    pub subject: TraceSubject,
     /// The node on which the event occurred.
     pub node: u16,
     /// For message events, the peer node and the message number.
@@ -58,6 +61,14 @@ pub struct TraceStep {
     /// Node states after this step. Empty if unchanged.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<SimulatedNodeState>,
+}
+
+/// What a step is about.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum TraceSubject {
+    Message(MessageKind),
+    Action(SimulationAction),
+    LocalEvent,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -123,7 +134,7 @@ impl SimulationRecorder {
         kind: TraceStepKind,
         node: u16,
         message: Option<(u16, u64)>,
-        part: Option<ConsensusProtocol>,
+        subject: TraceSubject,
         text: String,
         explanation: String,
     ) {
@@ -136,9 +147,14 @@ impl SimulationRecorder {
         if !nodes.is_empty() {
             trace.last_snapshots.clone_from(&nodes);
         }
+        let part = match subject {
+            TraceSubject::Message(message_kind) => Some(message_kind.protocol()),
+            TraceSubject::Action(_) | TraceSubject::LocalEvent => None,
+        };
         trace.steps.push(TraceStep {
             at: now().0 - start_micros,
             kind,
+            subject,
             node,
             message,
             part,
@@ -149,7 +165,7 @@ impl SimulationRecorder {
     }
 
     fn record_local_event(&self, index: usize, text: String, explanation: String) {
-        self.record_step(TraceStepKind::Did, index as u16 + 1, None, None, text, explanation);
+        self.record_step(TraceStepKind::Did, index as u16 + 1, None, TraceSubject::LocalEvent, text, explanation);
     }
 
     fn is_first_peer(node_id: u16, peer: NodeId) -> bool {
@@ -165,9 +181,18 @@ impl SimulationRecorder {
                 format!("suspects that node {node} has failed"),
                 format!("Detected by its own failure detector: {cause}."),
             ),
+            NodeCoreEffect::Election(Election::Campaign { campaign: CampaignKind::PreVote, .. })
+                if self.script.votes =>
+            {
+                (
+                    "starts a pre-vote".to_owned(),
+                    "Before it becomes a candidate and starts a new term, it checks whether a majority would vote for it."
+                        .to_owned(),
+                )
+            }
             NodeCoreEffect::Election(Election::Campaign { .. }) if self.script.votes => (
-                "requests votes".to_owned(),
-                "It ranks first by the load responses. The nomination is only advisory: a leader must win a vote."
+                "becomes a candidate".to_owned(),
+                "It is the nominee, but a nomination is only advisory: a candidate needs a majority of the votes."
                     .to_owned(),
             ),
             NodeCoreEffect::Election(Election::Campaign { .. }) => (
@@ -215,7 +240,8 @@ impl NetworkModel for SimulationRecorder {
         let is_receiver_up = self.cluster.get().is_some_and(|cluster| cluster.inspect(message.to, |_| ()).is_some());
         let description = describe::describe_message(&message.body, from, to, self.script.same_loads);
         // There is no connection to a crashed node, so nothing is sent.
-        let Some(MessageDescription { layer: part, text, explanation }) = description.filter(|_| is_receiver_up) else {
+        let Some(MessageDescription { kind: message_kind, text, explanation }) = description.filter(|_| is_receiver_up)
+        else {
             return Some(latency);
         };
         let number = {
@@ -227,13 +253,14 @@ impl NetworkModel for SimulationRecorder {
             trace.message_numbers.insert(message.number, number);
             number
         };
+        let subject = TraceSubject::Message(message_kind);
         let is_lost = self.script.acts.contains(&SimulationAction::Lose { message: number });
         if is_lost || message.is_cut {
             let explanation = if is_lost { "You dropped this message." } else { "The network link is down." };
-            self.record_step(TraceStepKind::Lost, from, Some((to, number)), Some(part), text, explanation.to_owned());
+            self.record_step(TraceStepKind::Lost, from, Some((to, number)), subject, text, explanation.to_owned());
             return None;
         }
-        self.record_step(TraceStepKind::Sent, from, Some((to, number)), Some(part), text, explanation);
+        self.record_step(TraceStepKind::Sent, from, Some((to, number)), subject, text, explanation);
         let extra_delays = self.script.acts.iter().map(|action| match action {
             SimulationAction::Delay { message, by_ms } if *message == number => *by_ms,
             _ => 0,
@@ -244,7 +271,7 @@ impl NetworkModel for SimulationRecorder {
     fn on_arrival(&self, message: &SimMessage, is_received: bool) {
         let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
         let Some(number) = self.trace().message_numbers.get(&message.number).copied() else { return };
-        let Some(MessageDescription { layer: part, text, explanation }) =
+        let Some(MessageDescription { kind: message_kind, text, explanation }) =
             describe::describe_message(&message.body, from, to, self.script.same_loads)
         else {
             return;
@@ -254,7 +281,7 @@ impl NetworkModel for SimulationRecorder {
         } else {
             (TraceStepKind::Nobody, format!("Node {to} is down."))
         };
-        self.record_step(kind, to, Some((from, number)), Some(part), text, explanation);
+        self.record_step(kind, to, Some((from, number)), TraceSubject::Message(message_kind), text, explanation);
     }
 }
 
@@ -349,7 +376,7 @@ async fn run_script(recorder: &SimulationRecorder, cluster: &SimCluster) {
     if recorder.script.votes
         && let Some(leader) = cluster.coordinator()
     {
-        let explanation = "Entries stored on a majority are committed. Only heartbeats are exchanged now.";
+        let explanation = "The cluster is idle again. Only heartbeats are exchanged.";
         recorder.record_local_event(
             usize::from(leader.node.0) - 1,
             format!("is still the leader in term {}", leader.term),
@@ -391,7 +418,7 @@ async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, actio
         }
         SimulationAction::Lose { .. } | SimulationAction::Delay { .. } => return,
     };
-    recorder.record_step(TraceStepKind::Act, node, None, None, text, String::new());
+    recorder.record_step(TraceStepKind::Act, node, None, TraceSubject::Action(action), text, String::new());
 }
 
 /// Pairs each step with the node states in effect after it.

@@ -131,17 +131,20 @@ mod tests {
     #[test]
     fn invalid_script_is_rejected_with_clear_message() {
         let parse_error = |text: &str| SimulationScript::parse(text).unwrap_err();
-        assert_eq!(parse_error("{\"version\":1,\"se"), "This is not a whole run: copy the line again, to its end.");
-        assert_eq!(parse_error("{\"version\":2}"), "This run is from another version of this page: make it anew here.");
+        assert_eq!(parse_error("{\"version\":1,\"se"), "This run is incomplete. Copy the entire line again.");
+        assert_eq!(
+            parse_error("{\"version\":2}"),
+            "This run is from a different version of this page. Recreate it here."
+        );
         let script_json = |ms: u64, acts: &str| {
             format!(
                 r#"{{"version":1,"seed":1,"loads":[0.1,0.5,0.9],"ms":{ms},"votes":true,"same_loads":true,"acts":[{acts}]}}"#
             )
         };
         assert!(SimulationScript::parse(&script_json(100, r#"{"kill":{"node":1,"at":20000}}"#)).is_ok());
-        assert_eq!(parse_error(&script_json(1_000_000, "")), "This run lasts 1000000 ms: 3000 ms are the most.");
-        assert!(parse_error(&script_json(100, r#"{"kill":{"node":9,"at":1}}"#)).contains("cannot be done"));
+        assert_eq!(parse_error(&script_json(1_000_000, "")), "This run lasts 1000000 ms, but the maximum is 3000 ms.");
+        assert!(parse_error(&script_json(100, r#"{"kill":{"node":9,"at":1}}"#)).contains("invalid action"));
         let too_many_actions = vec![r#"{"heal":{"at":1}}"#; 41].join(",");
-        assert!(parse_error(&script_json(100, &too_many_actions)).contains("40 are the most"));
+        assert!(parse_error(&script_json(100, &too_many_actions)).contains("maximum is 40"));
     }
 }

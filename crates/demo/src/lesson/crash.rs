@@ -63,9 +63,9 @@ async fn kill_coordinator(
     notes.start_step(LessonStep {
         title: "Kill the coordinator too",
         done: format!(
-            "The experiment is repeated with node {}, which orders all writes. In-flight writes get no response, so \
-             the client retries them, and the new coordinator uses their request IDs to detect the ones that were \
-             already applied. Three of five nodes remain: the smallest possible majority.",
+            "The experiment is repeated with node {}, the coordinator, which orders all writes. In-flight writes get \
+             no response, so the client retries them, and the new coordinator uses their request IDs to detect the \
+             ones that were already applied. Three of five nodes remain: the smallest possible majority.",
             first.node
         ),
         watch_for: "another node becomes coordinator, and all writes are acknowledged",
@@ -95,10 +95,11 @@ async fn verify_survivors(
         .start_step(LessonStep {
             title: "Check for data loss",
             done:
-                "Every acknowledged write was stored on at least three disks, and only two nodes are down, so at least \
-             one survivor has it. A node never votes for a candidate whose log is behind its own, so the new \
-             coordinator has every acknowledged write and replicates it to the others. Each surviving node is now \
-             queried in turn."
+                "Every acknowledged write was stored on at least three of the five nodes, so every majority includes a \
+                 node that has it. A node votes only for a candidate whose log is at least as up to date as its own: \
+                 the log whose last entry has the later term is more up to date, and length only breaks a tie. The new \
+                 coordinator therefore has every committed entry (Raft's Leader Completeness property) and replicates \
+                 it to its followers. Each surviving node is now queried in turn."
                     .to_owned(),
             watch_for: "every surviving node has every acknowledged write",
             by_hand: survivors.iter().map(|node| format!("client list {PREFIX} --node {node}")).collect(),

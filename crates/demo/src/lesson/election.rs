@@ -34,10 +34,12 @@ async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonTranscr
     notes
         .start_step(LessonStep {
             title: "The first election",
-            done: "The nodes have just started and elected a coordinator. They first compared their loads: the least \
-             loaded node becomes the candidate, and the lowest node ID breaks ties. (In plain Raft, the candidate is \
-             chosen at random.) The candidate becomes coordinator once a majority has voted for it. Each election \
-             starts a new numbered period, called a term."
+            done: "The nodes have just started and elected a coordinator. They first exchanged their loads (LoadQuery \
+                   and LoadResponse) and nominated the least-loaded node; the lowest node ID breaks ties. This is a \
+                   variant of the Bully algorithm. (In plain Raft, the first follower whose randomized election \
+                   timeout expires starts the election.) The nominee becomes a candidate: it starts a new numbered \
+                   period, called a term, votes for itself and sends RequestVote to the other nodes. With a majority \
+                   of the votes, it becomes the coordinator."
                 .to_owned(),
             watch_for: "all nodes report the same coordinator and term",
             by_hand: vec!["client status".to_owned(), "client explain-election".to_owned()],
@@ -81,10 +83,10 @@ async fn fail_coordinator(
         .start_step(LessonStep {
             title: "Fail the coordinator",
             done: format!(
-                "Node {} simulates a hang by ignoring all messages. The other nodes stop receiving its heartbeats \
-             (periodic messages that show it is alive) and hold an election without it. A healthy coordinator is not \
-             challenged by mistake: a majority must first confirm that it has failed, or agree to vote for another \
-             node (pre-vote).",
+                "Node {} simulates a hang by ignoring all messages. The followers stop receiving its heartbeats \
+                 (periodic messages that show it is alive) and hold an election without it. One follower's suspicion \
+                 is not enough to start a new term: a majority must first confirm the failure, or agree in a pre-vote \
+                 that they would vote for the nominee.",
                 first.node
             ),
             watch_for: "the other nodes report a new coordinator in a later term",
@@ -131,8 +133,8 @@ async fn recover_failed_node(
             title: "Recover the failed node",
             done: format!(
                 "Node {failed} starts responding again. It was the coordinator when it failed, but the other nodes are \
-             now in a later term, and the later term always wins. It therefore steps down and catches up on the \
-             entries it missed."
+                 now in a later term. A node that sees a later term adopts it and becomes a follower, so node {failed} \
+                 steps down and catches up on the entries it missed."
             ),
             watch_for: "the recovered node reports the same coordinator as the others",
             by_hand: vec!["client status".to_owned()],
@@ -150,9 +152,10 @@ async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut Lesson
     notes
         .start_step(LessonStep {
             title: "At most one coordinator per term",
-            done: "Each node has one vote per term. Any two majorities of the same five nodes overlap in at least one \
-             node, which cannot have voted for both candidates. A term therefore has at most one coordinator. To \
-             check this, the lesson collects every coordinator that each node has seen since it started."
+            done: "Each node votes for at most one candidate per term. Any two majorities of the same five nodes \
+                   overlap in at least one node, which cannot have voted for both candidates. A term therefore has at \
+                   most one coordinator (Raft's Election Safety property). To check this, the lesson collects every \
+                   coordinator that each node has seen since it started."
                 .to_owned(),
             watch_for: "no term has two coordinators",
             by_hand: vec!["client events".to_owned()],

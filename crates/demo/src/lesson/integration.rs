@@ -19,8 +19,9 @@ use image_cloud_image::ImageSizeLimits;
 use super::cluster::{LessonCluster, nodes_except};
 use super::kv::{RevisionsByKey, find_missing, get, put, write};
 use super::transcript::{LessonStep, LessonTranscript};
+use crate::terminal::error_reason;
 
-const PREFIX: &str = "letter/";
+const PREFIX: &str = "message/";
 const VIEWS: u64 = 2;
 
 /// The data written by the lesson so far.
@@ -45,15 +46,15 @@ async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonTranscript) -
         .start_step(LessonStep {
             title: "Store a key and encrypt an image",
             done: format!(
-                "A message is stored in the key-value store. Alice encrypts an image for bob, who may view it {VIEWS} \
+                "A message is stored in the key-value store. Alice encrypts an image for Bob, who may view it {VIEWS} \
              times. His view count is recorded in the log, like all other state."
             ),
             watch_for: "the key reads back as written, and the image is encrypted",
             by_hand: vec![
-                "client set letter/1 hello; client get letter/1".to_owned(),
+                "client set message/1 hello; client get message/1".to_owned(),
                 "client register alice; client register bob".to_owned(),
                 "# use any photo as photo.jpg:".to_owned(),
-                format!("client encrypt photo.jpg --owner alice --to bob={VIEWS} -o locked.png"),
+                format!("client encrypt photo.jpg --owner alice --to bob={VIEWS} -o encrypted.png"),
             ],
             ..LessonStep::default()
         })
@@ -106,9 +107,9 @@ async fn view_as_bob(lab: &LessonCluster, data: &IntegrationLessonState) -> Resu
     let IntegrationLessonState { sealed, bob, .. } = data;
     let secrets = std::iter::once(bob.secret());
     match sharing::request_view(&lab.cluster, bob, secrets, sealed, new_request_id()).await.1? {
-        ImageViewOutcome::Denied(denial) => Ok(Err(denial.reason())),
+        ImageViewOutcome::Denied(denial) => Ok(Err(error_reason(denial.reason()))),
         ImageViewOutcome::Released(response, view_key) => {
-            ensure!(sealed.open(&view_key)? == data.original, "the image bob decrypted differs from alice's original");
+            ensure!(sealed.open(&view_key)? == data.original, "the image Bob decrypted differs from Alice's original");
             Ok(Ok(response.right.context("the response does not include the remaining views")?.left))
         }
     }
@@ -132,11 +133,11 @@ async fn shut_down_coordinator(
                 leader.node,
                 format_list(&remaining)
             ),
-            watch_for: "another node becomes coordinator, a key is written and read, and bob views the image",
+            watch_for: "another node becomes coordinator, a key is written and read, and Bob views the image",
             by_hand: vec![
                 "client shutdown coordinator".to_owned(),
-                format!("client set letter/{number} hello; client get letter/{number}"),
-                format!("client view locked.png --user bob -o bob-{}.jpg", number - 1),
+                format!("client set message/{number} hello; client get message/{number}"),
+                format!("client view encrypted.png --user bob -o bob-{}.jpg", number - 1),
             ],
             ..LessonStep::default()
         })
@@ -144,8 +145,8 @@ async fn shut_down_coordinator(
     lab.cluster.shut_down(leader.node).await?;
     write_and_read_key(lab, notes, &mut data.revisions).await?;
     match view_as_bob(lab, data).await? {
-        Ok(views) => notes.observe(format!("bob viewed the image and has {views} of {VIEWS} views left")),
-        Err(denial) => bail!("bob was denied: {denial}"),
+        Ok(views) => notes.observe(format!("Bob viewed the image and has {views} of {VIEWS} views left")),
+        Err(denial) => bail!("Bob was denied: {denial}"),
     }
     let next = lab.wait_for_coordinator(&remaining, Some(leader)).await?;
     notes.pass(format!("Node {} took over from node {} in term {}.", next.node, leader.node, next.term));
@@ -163,13 +164,13 @@ async fn verify_quota_exhausted(
             "Bob has viewed the image {VIEWS} times, under two different coordinators. Both views are in the log, so \
              every later coordinator counts them."
         ),
-        watch_for: "bob is denied",
-        by_hand: vec!["client view locked.png --user bob -o once-more.jpg".to_owned()],
+        watch_for: "Bob is denied",
+        by_hand: vec!["client view encrypted.png --user bob -o bob-3.jpg".to_owned()],
         ..LessonStep::default()
     })
     .await;
     match view_as_bob(lab, data).await? {
-        Ok(_) => bail!("bob was able to exceed his quota"),
+        Ok(_) => bail!("Bob was able to exceed his quota"),
         Err(denial) => notes.pass(format!("Bob was denied: {denial}.")),
     }
     Ok(())

@@ -15,6 +15,7 @@ use image_cloud_client::Cluster;
 use super::cluster::{LessonCluster, all_nodes, nodes_except};
 use super::kv::{get, put, write};
 use super::transcript::{LessonStep, LessonTranscript};
+use crate::terminal::error_reason;
 
 const COLOR_KEY: &str = "color";
 /// Number of log entries to display.
@@ -31,22 +32,23 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Resul
 
 async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonTranscript, follower: NodeId) -> Result<()> {
     let other_nodes = nodes_except(&[follower]);
-    notes.start_step(LessonStep {
-        title: "Write to one node, read from the others",
-        done: format!(
-            "The client asks node {follower} to set a key. That node forwards the write to node {}, the coordinator, \
-             which appends it to its log and replicates it to all nodes. Once a majority has stored it on disk, the \
-             write is committed and node {follower} responds.",
-            lab.initial_leader.node
-        ),
-        watch_for: "every other node returns the new value",
-        by_hand: vec![
-            format!("client set {COLOR_KEY} blue --node {follower}"),
-            format!("client get {COLOR_KEY} --node {}", other_nodes[0]),
-        ],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "Write to one node, read from the others",
+            done: format!(
+                "The client asks node {follower}, a follower, to set a key. It forwards the write to node {}, the \
+             coordinator, which appends an entry to its log and sends it to the followers in AppendEntries requests. \
+             Once a majority has stored the entry on disk, it is committed and node {follower} responds.",
+                lab.initial_leader.node
+            ),
+            watch_for: "every other node returns the new value",
+            by_hand: vec![
+                format!("client set {COLOR_KEY} blue --node {follower}"),
+                format!("client get {COLOR_KEY} --node {}", other_nodes[0]),
+            ],
+            ..LessonStep::default()
+        })
+        .await;
     let written = write(&lab.cluster.for_node(follower).await?, vec![put(COLOR_KEY, "blue")]).await?;
     notes.observe(format!("node {follower}: committed as log entry {}", written.commit));
     verify_color(lab, notes, &other_nodes, "blue").await?;
@@ -73,11 +75,11 @@ async fn compare_logs(lab: &LessonCluster, notes: &mut LessonTranscript) -> Resu
     notes
         .start_step(LessonStep {
             title: "Compare the logs",
-            done:
-                "A node's state comes only from applying its log, entry by entry, so nodes with the same log have the \
+            done: "A node's state comes only from applying the committed entries of its log in order, so \
+             nodes with the same log have the \
              same state. To compare them, each node computes a hash of its state: a short fingerprint that changes if \
              even one character differs."
-                    .to_owned(),
+                .to_owned(),
             watch_for: "all nodes have the same number of entries and the same state hash",
             by_hand: vec!["client log".to_owned(), "client hash".to_owned()],
             ..LessonStep::default()
@@ -94,9 +96,9 @@ async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonTranscrip
     notes.start_step(LessonStep {
         title: "Write to all nodes concurrently",
         done: format!(
-            "Each node receives {INCREMENTS_PER_NODE} requests to increment the same counter, all nodes at the same time. Without \
-             a common order, two nodes could read the same value and both add 1, losing an update. The log serializes \
-             the increments."
+            "Each node receives {INCREMENTS_PER_NODE} requests to increment the same counter, all nodes at the same \
+             time. Without a common order, two nodes could read the same value and both add 1, losing an update. The \
+             log serializes the increments."
         ),
         watch_for: "no counter value is repeated or skipped",
         by_hand: vec![
@@ -171,7 +173,7 @@ async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript
                 winners.push(color);
             }
             Err(error) if error.problem_code() == Some(ProblemCode::Conflict) => {
-                notes.observe(format!("node {node}: {color} rejected: {}", error.reason()));
+                notes.observe(format!("node {node}: {color} rejected: {}", error_reason(error.reason())));
             }
             Err(error) => return Err(error.into()),
         }

@@ -1,6 +1,7 @@
 //! Interactive menu for choosing lessons.
 
 use anyhow::Result;
+use image_cloud_base::cli::format_error;
 use tokio::sync::mpsc::{Receiver, channel};
 
 use super::catalog::{self, LessonSelection};
@@ -30,7 +31,7 @@ pub(super) async fn run(arguments: &LessonArguments) -> Result<bool> {
             Ok(selection) if catalog::wants_inside(&selection) => save_walkthrough(arguments)?,
             Ok(selection) => all_passed &= run_sequence(&catalog::selected_lessons(&selection), arguments).await?,
             Err(error) => {
-                print(&format!("{error}\n"));
+                print(&format!("{}\n", format_error(error)));
             }
         }
     }

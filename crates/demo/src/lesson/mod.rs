@@ -33,6 +33,7 @@ use image_cloud_client::web::dashboard::lesson_panel::END_LABEL;
 use image_cloud_client::web::dashboard::{self, DashboardServer};
 
 use crate::cluster::LocalClusterError;
+use crate::terminal::error_reason;
 use crate::{interrupt, run_directory, terminal};
 use catalog::{DemoLesson, LessonSelection};
 use cluster::LessonCluster;
@@ -46,14 +47,21 @@ const EXIT_UNAVAILABLE: u8 = 4;
 
 /// Run five guided experiments with node failures and network partitions
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  demo lesson                  show a menu (or a list, without a terminal)\n  demo lesson \
-     election         coordinator election and failover\n  demo lesson crash partition  run two lessons\n  demo \
-     lesson all              run all five, in under a minute\n  demo lesson crash --page     follow along in a \
-     browser, at your own pace\n  demo lesson inside           step through an election in a browser\n\nExit codes: 0 \
-     all lessons passed, 1 a lesson failed, 2 no lesson specified and no terminal for the menu, 4 cluster \
-     unavailable, 130 (Ctrl-C) or 143 (SIGTERM) interrupted."
-)]
+#[command(after_help = "\
+Examples:
+  demo lesson                  show a menu (or a list, without a terminal)
+  demo lesson election         watch an election and a failover
+  demo lesson crash partition  run two lessons
+  demo lesson all              run all five, in under a minute
+  demo lesson crash --page     follow along in a browser, at your own pace
+  demo lesson inside           step through an election in a browser
+
+Exit codes:
+  0         all lessons passed
+  1         a lesson failed
+  2         no lesson specified, and no terminal for the menu
+  4         cluster unavailable
+  130, 143  interrupted by Ctrl-C or SIGTERM")]
 pub struct LessonArguments {
     /// Lessons to run: election, log, crash, partition, integration, all, or inside [default: show a menu]
     #[arg(value_name = "LESSON")]
@@ -87,7 +95,8 @@ async fn run_lessons(arguments: &LessonArguments) -> Result<u8> {
     let lessons = catalog::selected_lessons(&arguments.lessons);
     if lessons.is_empty() && !(terminal::is_terminal() && std::io::stdin().is_terminal()) {
         print::print_lesson_list();
-        eprintln!("demo lesson: specify a lesson; the menu requires a terminal");
+        let message = "no lesson specified, and the menu requires a terminal; hint: run `demo lesson election`";
+        eprintln!("{}", format_error(message));
         return Ok(EXIT_USAGE);
     }
     let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
@@ -150,7 +159,7 @@ async fn run_sequence(lessons: &[DemoLesson], arguments: &LessonArguments) -> Re
             DemoLesson::Integration => integration::run(lab, steps).await,
         };
         if let Err(error) = result {
-            notes.fail(format!("{error:#}. Node logs are in {}", logs.display()));
+            notes.fail(format!("{}. Node logs are in {}", error_reason(format_args!("{error:#}")), logs.display()));
         }
         let is_last = index + 1 == lessons.len();
         notes.wait_for_button(if is_last { END_LABEL } else { "Next lesson" }).await;

@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::cluster::{LessonCluster, all_nodes, format_node_list, nodes_except};
 use super::kv::{get, list, put, write};
 use super::transcript::{LessonStep, LessonTranscript};
+use crate::terminal::error_reason;
 
 const PREFIX: &str = "side/";
 const MINORITY_KEY: &str = "side/smaller";
@@ -91,10 +92,11 @@ async fn verify_minority_rejects_writes(
         title: "The minority cannot commit",
         done: format!(
             "The client asks node {target}, the old coordinator, to set a key. If that succeeded, the two sides would \
-             diverge, which is called split brain. Two of five nodes are not a majority, so the write must be \
-             rejected. Any uncommitted entries in that node's log are discarded later."
+             diverge, which is called split brain. Two of five nodes are not a majority, so the write cannot \
+             be committed: the request is rejected or times out. Uncommitted entries stay in that node's log until the \
+             new coordinator overwrites them."
         ),
-        watch_for: "the write is rejected, and the minority commits nothing",
+        watch_for: "the write fails, and the minority commits nothing",
         by_hand: vec![format!("client set {MINORITY_KEY} here --node {target}")],
         ..LessonStep::default()
     })
@@ -106,7 +108,7 @@ async fn verify_minority_rejects_writes(
     match write(&lab.cluster.for_node(target).await?, vec![put(MINORITY_KEY, "here")]).await {
         Ok(written) => bail!("node {target} committed the write as log entry {}", written.commit),
         Err(error) if matches!(error.problem_code(), Some(ProblemCode::NoQuorum | ProblemCode::OutcomeUnknown)) => {
-            notes.observe(format!("node {target}: {}", error.reason()));
+            notes.observe(format!("node {target}: {}", error_reason(error.reason())));
         }
         Err(error) => return Err(error.into()),
     }
@@ -119,7 +121,7 @@ async fn verify_minority_rejects_writes(
         ));
         ensure!(before.commit == after.commit, "node {node} committed an entry without a majority");
     }
-    notes.pass(format!("Node {target} rejected the write, and nodes {} committed nothing.", format_list(minority)));
+    notes.pass(format!("The write to node {target} failed, and nodes {} committed nothing.", format_list(minority)));
     Ok(())
 }
 
@@ -161,8 +163,9 @@ async fn heal_partition(lab: &LessonCluster, notes: &mut LessonTranscript) -> Re
         .start_step(LessonStep {
             title: "Heal the partition",
             done:
-                "The two sides can communicate again. The later term wins, so the old coordinator follows the new one, \
-             and the minority catches up on the entries it missed."
+                "The two sides can communicate again. The old coordinator sees the later term and becomes a follower. \
+                 When an entry in AppendEntries conflicts with a follower's log (same index, different term), the \
+                 follower deletes its own entry and all later ones, and appends the coordinator's entries."
                     .to_owned(),
             watch_for: "there is one coordinator, and every node has only the majority's key",
             by_hand: vec![

@@ -31,10 +31,11 @@ pub fn print_introduction() {
     print("\n");
     print_paragraph(
         "",
-        "Each lesson starts five nodes on this machine. One of them is the coordinator: it puts all writes into a \
-         single ordered sequence, the log. (Concurrent writes may share a log entry.) The other nodes replicate the \
-         log. A write is committed once a majority of the nodes, three of five, has stored it on disk. This consensus \
-         algorithm is called Raft.",
+        "Each lesson starts five nodes on this machine, which use the Raft consensus algorithm. One node is the \
+         coordinator (Raft's leader), and the others are followers. The coordinator puts all writes into a single \
+         ordered sequence, the log, and replicates it with AppendEntries requests. (Concurrent writes may share a log \
+         entry.) A new entry is committed once the coordinator has replicated it to a majority: three of the five \
+         nodes, including itself, have it on disk.",
     );
     print("\n");
     print_paragraph(

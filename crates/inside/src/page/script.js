@@ -1,15 +1,15 @@
 
-// Shows runs step by step. What happens in them is decided by the program: this script only draws.
+// Renders simulation runs step by step. The server computes the runs; this script only draws them.
 const byId = (id) => document.getElementById(id);
 const draw = (name, attributes = {}, ...children) => {
-  const made = document.createElementNS('http://www.w3.org/2000/svg', name);
-  for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, value);
-  made.append(...children);
-  return made;
+  const created = document.createElementNS('http://www.w3.org/2000/svg', name);
+  for (const [key, value] of Object.entries(attributes)) created.setAttribute(key, value);
+  created.append(...children);
+  return created;
 };
 const ROW = 2.2;
 const NODES = 3;
-// A saved page has its lessons with it. There is no program behind it, so nothing else can be tried.
+// A standalone page embeds its lessons. It has no server, so it cannot simulate other runs.
 const saved = byId('saved');
 let lessons = [];
 let lesson = null;
@@ -24,7 +24,7 @@ const clock = (us) => {
   return `${us < zero ? '−' : '+'}${Math.abs((us - zero) / 1000).toFixed(1)}`;
 };
 
-// A step names the nodes only if one of them has changed.
+// A step includes the node states only if one of them changed.
 function nodesAt(step) {
   return shown.steps.slice(0, step + 1).findLast(({ nodes }) => nodes)?.nodes ?? [];
 }
@@ -75,13 +75,13 @@ function headline(nodes) {
 }
 
 function card({ is_up, is_cut_off, load, vote, leads, follows, phase, log, committed }, id, nodes) {
-  const isTwice = leads && nodes.some((other, index) => index + 1 !== id && other.leads === leads);
+  const isDuplicateLeader = leads && nodes.some((other, index) => index + 1 !== id && other.leads === leads);
   const word = !is_up ? 'down' : leads ? `leader, term ${leads}` : phase || (follows ? `follower of node ${follows[0]}` : 'follower, no leader');
-  const kind = !is_up ? 'dead' : isTwice ? 'twice' : is_cut_off ? 'cut' : leads ? 'leads' : '';
+  const kind = !is_up ? 'dead' : isDuplicateLeader ? 'twice' : is_cut_off ? 'cut' : leads ? 'leads' : '';
   const shownLog = log.slice(-6).map((term, index) => {
     const entry = Math.max(log.length - 6, 0) + index + 1;
-    const isAlone = is_up && entry > committed;
-    return element('span', { class: isAlone ? 'alone' : null, title: `index ${entry}, term ${term}${isAlone ? ', not known to be committed' : ''}` }, String(entry), element('sub', {}, `t${term}`));
+    const isUncommitted = is_up && entry > committed;
+    return element('span', { class: isUncommitted ? 'alone' : null, title: `index ${entry}, term ${term}${isUncommitted ? ', not known to be committed' : ''}` }, String(entry), element('sub', {}, `t${term}`));
   });
   return element('div', { class: `node ${kind}` }, element('b', {}, `${id} ${word}`),
     element('small', {}, is_cut_off && is_up ? 'partitioned' : `load ${load.toFixed(2)}`),
@@ -89,7 +89,7 @@ function card({ is_up, is_cut_off, load, vote, leads, follows, phase, log, commi
     element('div', { class: 'log', 'aria-label': `log entry terms: ${log.join(', ')}; ${committed} committed` }, ...shownLog));
 }
 
-const words = ({ kind, node, message, text }) => {
+const rowText = ({ kind, node, message, text }) => {
   switch (kind) {
     case 'sent': return `${node} → ${message[0]}  ${text}`;
     case 'lost': return `${node} → ${message[0]}  ${text}  ✗ dropped`;
@@ -100,12 +100,12 @@ const words = ({ kind, node, message, text }) => {
   }
 };
 
-// One row for each step so far: what comes is not shown, so that one can think about it first.
+// Draws one row per step so far. Later steps stay hidden so that the user can predict them.
 function timeline() {
   const seen = shown.steps.slice(0, at + 1);
   byId('rows').replaceChildren(...seen.map((step, index) => element('li', {
     class: step.kind, 'aria-current': index === at ? 'step' : null, onclick: () => go(index),
-  }, element('time', {}, index && seen[index - 1].at === step.at ? '' : clock(step.at)), element('p', { title: step.text }, words(step)))));
+  }, element('time', {}, index && seen[index - 1].at === step.at ? '' : clock(step.at)), element('p', { title: step.text }, rowText(step)))));
   const unit = parseFloat(getComputedStyle(document.documentElement).fontSize);
   const [width, row] = [byId('arrows').clientWidth, ROW * unit];
   const x = (node) => width * (node - 0.5) / NODES;
@@ -119,14 +119,14 @@ function timeline() {
     if (step.kind === 'sent' || step.kind === 'lost') {
       const end = seen.findIndex((other, later) => later > index && other.message?.[1] === step.message[1]);
       const isLost = step.kind === 'lost';
-      const isThere = end >= 0;
-      const part = isLost ? 0.45 : isThere ? 1 : 0.8;
-      const isNow = index === at || end === at;
+      const hasArrived = end >= 0;
+      const part = isLost ? 0.45 : hasArrived ? 1 : 0.8;
+      const isCurrent = index === at || end === at;
       const x2 = x(step.node) + (x(step.message[0]) - x(step.node)) * part;
-      const y2 = isThere ? y(end) : isLost ? y(index) : y(at);
-      const kind = isLost || (isThere && seen[end].kind === 'nobody') ? 'gone' : step.part;
-      marks.push(draw('g', { class: kind }, draw('line', { class: `arrow ${isNow ? 'now' : ''}`, x1: x(step.node), y1: y(index), x2, y2 }),
-        draw('circle', { class: 'tip', cx: x2, cy: y2, r: isNow ? 6 : 4 })));
+      const y2 = hasArrived ? y(end) : isLost ? y(index) : y(at);
+      const kind = isLost || (hasArrived && seen[end].kind === 'nobody') ? 'gone' : step.part;
+      marks.push(draw('g', { class: kind }, draw('line', { class: `arrow ${isCurrent ? 'now' : ''}`, x1: x(step.node), y1: y(index), x2, y2 }),
+        draw('circle', { class: 'tip', cx: x2, cy: y2, r: isCurrent ? 6 : 4 })));
     } else if (step.kind === 'did' || step.kind === 'act') {
       marks.push(draw('circle', { class: `mark ${step.kind}`, cx: x(step.node), cy: y(index), r: 11 }), draw('text', { x: x(step.node), y: y(index) + 5 }, String(step.node)));
     }
@@ -134,7 +134,7 @@ function timeline() {
   const height = row * seen.length;
   byId('arrows').replaceChildren(draw('svg', { width, height, viewBox: `0 0 ${width} ${height}` }, ...marks));
   const box = byId('steps');
-  // Keep the present step in sight, below the heads of the columns.
+  // Keep the current step visible below the column headers.
   const top = row * at;
   if (top < box.scrollTop || top + 2 * row > box.scrollTop + box.clientHeight) box.scrollTop = top - box.clientHeight + 3 * row;
 }
@@ -161,33 +161,35 @@ function ask() {
   byId('answers').replaceChildren(...question.answers.map((text, index) =>
     element('button', { disabled: answered.has(question), onclick: () => answer(index) }, `${index + 1}  ${text}`)),
   answered.has(question) ? '' : element('button', { id: 'skip', onclick: () => answer(null) }, 'Skip'));
-  byId('then').textContent = !answered.has(question) ? '' : `${given === question.right ? 'Correct. ' : given === null ? '' : 'Incorrect. '}${question.then}`;
+  const solution = `The answer is “${question.answers[question.right]}”.`;
+  const verdict = given === question.right ? 'Correct.' : given === null ? solution : `Incorrect. ${solution}`;
+  byId('then').textContent = answered.has(question) ? `${verdict} ${question.then}` : '';
 }
 
 function change(step, nodes) {
-  const made = [];
+  const created = [];
   const offer = lesson.tries.filter((one) => shown === runs[0] && one.at === at);
   for (const one of offer) {
-    made.push(element('button', { class: 'main', onclick: () => add({ name: one.name, about: one.about, ...one.run }) }, one.button));
+    created.push(element('button', { class: 'main', onclick: () => add({ name: one.name, about: one.about, ...one.run }) }, one.button));
   }
   if (!saved) {
     const after = step.at + 1;
     const play = (name, ...acts) => () => run({ ...shown.script, ms: Math.max(shown.script.ms, 1500), acts: [...shown.script.acts, ...acts] }, name);
     if (step.message) {
       const what = `“${step.text}”`;
-      made.push(element('button', { onclick: play(`${what} dropped`, { lose: { message: step.message[1] } }) }, 'Drop this message'));
-      made.push(element('button', { onclick: play(`${what} delayed by 20 ms`, { delay: { message: step.message[1], by_ms: 20 } }) }, 'Delay by 20 ms'));
+      created.push(element('button', { onclick: play(`${what} dropped`, { lose: { message: step.message[1] } }) }, 'Drop this message'));
+      created.push(element('button', { onclick: play(`${what} delayed by 20 ms`, { delay: { message: step.message[1], by_ms: 20 } }) }, 'Delay by 20 ms'));
     }
     nodes.forEach(({ is_up, load }, index) => {
       const node = index + 1;
       if (is_up) {
-        made.push(element('button', { onclick: play(`Node ${node} crashes at ${clock(step.at)} ms`, { kill: { node, at: after } }) }, `Kill node ${node}`));
-        if (load < 5) made.push(element('button', { onclick: play(`Node ${node} overloaded at ${clock(step.at)} ms`, { load: { node, load: 9, at: after } }) }, `Overload node ${node}`));
-      } else made.push(element('button', { onclick: play(`Node ${node} restarts`, { start: { node, at: after } }) }, `Restart node ${node}`));
+        created.push(element('button', { onclick: play(`Node ${node} crashes at ${clock(step.at)} ms`, { kill: { node, at: after } }) }, `Kill node ${node}`));
+        if (load < 5) created.push(element('button', { onclick: play(`Node ${node} overloaded at ${clock(step.at)} ms`, { load: { node, load: 9, at: after } }) }, `Overload node ${node}`));
+      } else created.push(element('button', { onclick: play(`Node ${node} restarts`, { start: { node, at: after } }) }, `Restart node ${node}`));
     });
   }
-  byId('change').hidden = !made.length;
-  byId('changes').replaceChildren(...made);
+  byId('change').hidden = !created.length;
+  byId('changes').replaceChildren(...created);
 }
 
 function add(played) {
@@ -208,9 +210,9 @@ async function run(script, name) {
 }
 
 const go = (step) => { at = step; show(); };
-const forth = () => { if (!byId('next').disabled) go(at + 1); };
+const forward = () => { if (!byId('next').disabled) go(at + 1); };
 byId('back').onclick = () => go(at - 1);
-byId('next').onclick = forth;
+byId('next').onclick = forward;
 byId('position').oninput = ({ target }) => go(Number(target.value));
 byId('share').hidden = Boolean(saved);
 byId('copy').onclick = async () => {
@@ -228,7 +230,7 @@ addEventListener('keydown', (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || target.matches('input')) return;
   const question = isAsking() ? questionHere() : null;
   if (key === 'ArrowLeft') go(at - 1);
-  else if (key === 'ArrowRight') forth();
+  else if (key === 'ArrowRight') forward();
   else if (key === 'Home') go(0);
   else if (question && key >= '1' && key <= String(question.answers.length)) { answered.set(question, Number(key) - 1); show(); }
   else if (question && key === 's') { answered.set(question, null); show(); }
