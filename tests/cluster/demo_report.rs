@@ -44,7 +44,7 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.starts_with("seed 7 "), "the seed should be printed first: {text}");
-    for line in ["Total requests                   240", "Successful requests              240", "[COORDINATOR]"] {
+    for line in ["Total requests                    240", "Successful requests               240", "[COORDINATOR]"] {
         assert!(text.contains(line), "{line:?} not found in\n{text}");
     }
     assert!(
@@ -65,7 +65,7 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
         report["failures"]
     );
     assert!(report["elections"].as_array().unwrap().len() >= 2, "{}", report["elections"]);
-    assert_eq!(report["story"][0], "All 240 requests were answered correctly.");
+    assert_eq!(report["story"][0], "All 240 requests succeeded.");
     let failure_period = &report["periods"][1];
     assert_eq!(failure_period["failed"], report["failures"][0]["node"]);
     // On a loaded machine, a write may finish after the failure ends and be counted in the next period.
@@ -100,16 +100,19 @@ fn compare_reports_differences_and_rejects_invalid_runs() {
     };
     let (before, after) = (write_report("before", 50, 100.0), write_report("after", 40, 120.0));
     let (code, text) = compare(&before, &after);
-    let expected = ["+20.0 %   beyond noise", "the same", "Not the same conditions: clients 50 and 40"];
+    let expected = ["+20.0%    beyond noise", "unchanged", "Settings differ: clients 50 vs. 40"];
     assert!(code == Some(0) && expected.iter().all(|substring| text.contains(substring)), "{code:?} {text}");
 
     let (code, text) = compare(&before, &temp_dir.path().join("nowhere"));
-    assert!(code == Some(3) && text.contains("nowhere has no recorded run"), "{code:?} {text}");
+    assert!(
+        code == Some(3) && text.contains("no recorded run found in") && text.contains("nowhere\nhint: "),
+        "{code:?} {text}"
+    );
     let file = after.join("report.json");
     let report = fs::read_to_string(&file).unwrap();
     for (contents, reason) in [
-        (report[..report.len() / 2].to_owned(), "is damaged"),
-        (report.replace("\"schema_version\":1", "\"schema_version\":9"), "has the format 9"),
+        (report[..report.len() / 2].to_owned(), "is corrupt"),
+        (report.replace("\"schema_version\":1", "\"schema_version\":9"), "has schema version 9"),
     ] {
         fs::write(&file, contents).unwrap();
         let (code, text) = compare(&before, &after);

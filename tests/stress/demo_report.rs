@@ -27,9 +27,10 @@ fn tour_writes_expected_images_and_cleans_up() {
             image_names.map(|name| narration.find(name).unwrap_or_else(|| panic!("{name} not found in\n{narration}")));
         assert!(positions.is_sorted(), "{narration}");
         assert!(
-            narration.contains("all views of this image are spent") && narration.contains("header was altered"),
+            narration.contains("no views left for this image") && narration.contains("header was modified"),
             "{narration}"
         );
+        assert!(!narration.contains("hint:"), "{narration}");
     }
     sandbox.assert_cleaned_up();
 }
@@ -63,7 +64,8 @@ fn racing_views_are_conserved_under_failures() {
         "every released key should unseal its image"
     );
     assert_eq!(report["failures"][0]["was_coordinator"], true);
-    assert!(stdout.contains("Rights: 12 images, ") && stdout.contains(" 0 overspent, 0 lost; "), "{stdout}");
+    let words = stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(words.contains("Permissions: 12 images, ") && words.contains(" 0 overspent, 0 lost; "), "{stdout}");
     assert!(fs::read_to_string(sandbox.output_dir().join("report.html")).unwrap().contains("0 overspent, 0 lost"));
     sandbox.assert_cleaned_up();
 }

@@ -287,7 +287,7 @@ pub fn run_as_node(arguments: &[String]) -> ExitCode {
         _ => None,
     };
     let Some((((id, seed), demo_pid), directory)) = parsed else {
-        eprintln!("demo: {NODE_ARGUMENT} is for internal use; run cloud-node to start a node");
+        eprintln!("{}", format_error(format!("{NODE_ARGUMENT} is for internal use; hint: run `cloud-node` instead")));
         return ExitCode::from(2);
     };
     let directory = Path::new(directory);

@@ -70,8 +70,10 @@ impl FailureScenarioDriver {
             let failed = self.counters.failed.load(Ordering::Relaxed);
             let snapshot = self.observer.snapshot();
             let failed = if failed > 0 { format!("  {failed} failed") } else { String::new() };
-            self.progress
-                .show(done, format!("{:.0}/s{failed}  nodes {}", rate.record(elapsed, done), snapshot.compact_line()));
+            self.progress.show(
+                done,
+                format!("{:.0} req/s{failed}  nodes {}", rate.record(elapsed, done), snapshot.compact_line()),
+            );
             self.step(done, &snapshot).await;
         }
     }

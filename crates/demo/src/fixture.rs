@@ -44,14 +44,14 @@ pub fn success_record(index: u64, node: u16, sent_ms: u64, finished_ms: u64) -> 
 pub fn failed_record(index: u64, reason: &str, sent_ms: u64, finished_ms: u64) -> LoadRequestRecord {
     LoadRequestRecord {
         attempts: vec![attempt(Some(1), JobPlacementSource::Client, Some(reason))],
-        outcome: LoadRequestOutcome::Failed { reason: reason.to_owned(), detail: "no answer within 30 s".to_owned() },
+        outcome: LoadRequestOutcome::Failed { reason: reason.to_owned(), detail: "no response within 30 s".to_owned() },
         ..success_record(index, 1, sent_ms, finished_ms)
     }
 }
 
 pub fn corrupt_record(index: u64, node: u16, sent_ms: u64, finished_ms: u64) -> LoadRequestRecord {
     let outcome =
-        LoadRequestOutcome::Wrong { node: NodeId(node), why: "the opened original differs at byte 17".to_owned() };
+        LoadRequestOutcome::Wrong { node: NodeId(node), why: "the decrypted image differs at byte 17".to_owned() };
     LoadRequestRecord { outcome, ..success_record(index, node, sent_ms, finished_ms) }
 }
 

@@ -140,7 +140,7 @@ mod tests {
         let input = &generate(1).unwrap()[0];
         fs::write(directory.path().join("holiday.dat"), &input.bytes).unwrap();
         fs::write(directory.path().join("iphone.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();
-        fs::write(directory.path().join("notes.png"), "no picture at all").unwrap();
+        fs::write(directory.path().join("notes.png"), "not an image").unwrap();
         fs::create_dir(directory.path().join("more")).unwrap();
         let loaded = load(directory.path(), true).unwrap();
         let properties = |number: usize| {

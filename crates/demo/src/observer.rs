@@ -335,8 +335,8 @@ mod tests {
         assert_eq!(snapshot.line(), "1 Active  2* Active");
         snapshot.nodes.insert(NodeId(3), None);
         assert!(!snapshot.is_settled(2));
-        assert_eq!(snapshot.line(), "1 Active  2* Active  3 silent");
-        assert_eq!(snapshot.compact_line(), "1  2*  3 silent");
+        assert_eq!(snapshot.line(), "1 Active  2* Active  3 unreachable");
+        assert_eq!(snapshot.compact_line(), "1  2*  3 unreachable");
         snapshot.nodes.remove(&NodeId(3));
         snapshot.coordinator = None;
         assert!(!snapshot.is_settled(2));

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, ValueEnum};
+use image_cloud_base::cli::split_hints;
 use image_cloud_base::config::secrets::{self, AdminToken, SecretsError};
 use image_cloud_base::protocol::membership::MAX_MEMBERS;
 use image_cloud_base::units::parse::integer_parser;
@@ -14,18 +15,32 @@ use crate::threshold::MetricThreshold;
 use crate::verifier::ResponseVerifyMode;
 use crate::{compare, lesson, tour};
 
-const EXAMPLES: &str = "Examples:\n  demo                             3 nodes, 50 clients, two failures, a report\n  demo \
-     tour                        follow one photo through encryption\n  demo lesson                      five guided \
-     experiments for learners\n  demo compare runs/A runs/B       compare two runs\n  demo --clients 10 --requests 20 \
-     --seed 7\n                                   a small, reproducible run\n  demo --op mix --images \
-     DIR       encrypt and label your own images\n  demo --op share                  recipients race for views while \
-     nodes fail\n  demo --failures none --verify none\n                                   measure performance \
-     only\n  demo --rate 300 --threshold 'p95<250ms'\n                                   300 req/s; exit code 99 if \
-     p95 is too high\n  demo --attach 127.0.0.1:8001     use a cluster that is already running";
+const EXAMPLES: &str = "\
+Examples:
+  demo                             run 3 nodes and 50 clients, with two failures
+  demo tour                        follow one photo through encryption
+  demo lesson                      choose one of five guided experiments
+  demo compare runs/A runs/B       compare two runs
+  demo --clients 10 --requests 20 --seed 7
+                                   start a small, reproducible run
+  demo --op mix --images DIR       encrypt and label your own images
+  demo --op share                  race recipients for views while nodes fail
+  demo --failures none --verify none
+                                   measure performance only
+  demo --rate 300 --threshold 'p95<250ms'
+                                   send 300 req/s; exit with 99 if p95 is higher
+  demo --attach 127.0.0.1:8001     use a cluster that is already running";
 
-const EXIT_CODES: &str = "Exit codes: 0 success, 1 a request failed or a response was incorrect, 2 usage error, 3 run not found, 4 \
-     cluster unavailable, 6 corrupt run, 99 a threshold was missed, 130 (Ctrl-C) or 143 (SIGTERM) interrupted with a \
-     partial report.";
+const EXIT_CODES: &str = "\
+Exit codes:
+  0         success
+  1         a request failed, or a response was incorrect
+  2         usage error
+  3         run not found
+  4         cluster unavailable
+  6         corrupt run
+  99        a threshold failed
+  130, 143  interrupted by Ctrl-C or SIGTERM; the report is partial";
 
 /// Start a cluster, send it images while injecting failures, verify every response and print a report
 #[derive(Clone, Debug, Parser)]
@@ -62,8 +77,8 @@ pub struct DemoArguments {
     /// Responses to verify: all, none, or a sample of about N
     #[arg(long, default_value = "all", value_name = "all|none|N")]
     pub verify: ResponseVerifyMode,
-    /// Pass/fail threshold, e.g. 'p95<250ms' or 'success_rate>=1'; can be repeated; exits with code 99 if missed
-    #[arg(long, value_name = "EXPR")]
+    /// Pass/fail threshold, e.g. 'p95<250ms' or 'success_rate>=1'; can be repeated; exits with code 99 on failure
+    #[arg(long, value_name = "EXPR", value_parser = parse_threshold)]
     pub threshold: Vec<MetricThreshold>,
     /// Use a running cluster instead of starting one: the HTTP address of one or more of its nodes
     #[arg(long, value_name = "URL,...", value_delimiter = ',')]
@@ -92,6 +107,11 @@ pub struct DemoArguments {
     /// Do not serve the live page
     #[arg(long)]
     pub no_page: bool,
+}
+
+/// Parses a threshold. Clap prints the error, so its hint must already be on a separate line.
+fn parse_threshold(text: &str) -> Result<MetricThreshold, String> {
+    text.parse().map_err(split_hints)
 }
 
 /// Alternatives to the default load test.
@@ -124,15 +144,16 @@ pub enum CliUsageError {
     Rate(String),
     /// The run's records would not fit in memory.
     #[error(
-        "--clients {clients} × --requests {requests} = {total} requests, but a run is limited to {}",
+        "--clients {clients} × --requests {requests} is {total} requests, but a run is limited to {}; hint: lower \
+         --clients or --requests",
         DemoRunOptions::MAX_TOTAL_REQUESTS
     )]
     TooMany { clients: u32, requests: u32, total: u64 },
     #[error("--op share requires at least two clients; hint: use --clients 2 or more")]
     Alone,
     #[error(
-        "--verify {verify} requires the attached cluster's key, but {looked_at} cannot be read ({why}); hint: \
-         specify the key with --cluster-key PATH, or use --verify none"
+        "--verify {verify} requires the attached cluster's key: {why}; hint: specify the key with \
+         --cluster-key PATH, or use --verify none"
     )]
     NoKey { verify: String, looked_at: String, why: String },
     #[error(
@@ -267,12 +288,17 @@ mod tests {
     }
 
     #[test]
-    fn help_starts_with_examples_and_ends_with_exit_codes() {
+    fn help_has_description_usage_examples_and_exit_codes_in_order() {
         let help = DemoArguments::try_parse_from(["demo", "--help"]).unwrap_err().to_string();
-        assert!(help.starts_with("Examples:\n  demo "), "{help}");
-        // Help text is wrapped to the terminal width, so normalize whitespace.
-        let words: Vec<&str> = help.split_whitespace().collect();
-        assert!(words.join(" ").contains("99 a threshold was missed"), "{help}");
+        let positions = ["Start a cluster", "\nUsage: ", "\nExamples:\n  demo ", "\n  99        a threshold failed"]
+            .map(|section| help.find(section).unwrap_or_else(|| panic!("{section:?} is missing in\n{help}")));
+        assert!(positions[0] == 0 && positions.is_sorted(), "{help}");
+    }
+
+    #[test]
+    fn threshold_hint_is_on_its_own_line() {
+        let error = DemoArguments::try_parse_from(["demo", "--threshold", "p95"]).unwrap_err().to_string();
+        assert!(error.starts_with("error: ") && error.contains("operator\nhint: use METRIC<LIMIT"), "{error}");
     }
 
     #[test]

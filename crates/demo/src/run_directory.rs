@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow, bail};
 use image_cloud_base::protocol::event::NodeEvent;
 
 use crate::record::LoadRequestRecord;
@@ -46,8 +46,8 @@ fn civil_from_days(days: u64) -> (u64, u64, u64) {
 /// Fails if the directory cannot be created.
 pub fn create(requested: Option<&Path>, run_id: &str) -> Result<PathBuf> {
     let directory = requested.map_or_else(|| Path::new(RUNS_DIR).join(run_id), Path::to_path_buf);
-    fs::create_dir_all(&directory).with_context(|| {
-        format!("cannot create the run directory {} (choose another with --out DIR)", directory.display())
+    fs::create_dir_all(&directory).map_err(|error| {
+        anyhow!("cannot create the run directory {}: {error}; hint: choose another with --out DIR", directory.display())
     })?;
     Ok(directory)
 }
@@ -99,9 +99,7 @@ pub fn write_report(
         if let Err(error) = fs::write(&path, content) {
             // Remove the partial file so that the run does not appear corrupt.
             let _ = fs::remove_file(&path);
-            return Err(error).with_context(|| {
-                format!("cannot write {} (the output above is the only record of this run)", path.display())
-            });
+            bail!("cannot write {}: {error}; hint: save the output above, the only record of this run", path.display());
         }
     }
     Ok(())

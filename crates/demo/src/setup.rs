@@ -227,8 +227,8 @@ async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
     ));
     let expected = if own.is_some() { run.nodes } else { 1 };
     let settled = observer.wait_until_settled(expected, |events| {
-        // Skip events from before this run. The load has no start time yet; passing `u64::MAX` makes `narrate` print
-        // "before the load".
+        // Skip events from before this run. The load has no start time yet; passing `u64::MAX` makes `format_event`
+        // print "before the load".
         let recent = events.iter().filter(|event| event.at_unix_ms >= start_unix_ms);
         recent.filter_map(|event| format_event(event, u64::MAX)).for_each(|text| progress.println(&text));
         own.as_ref().map_or(Ok(()), |own| own.lock().check())

@@ -364,7 +364,7 @@ mod tests {
         assert_eq!(metrics.latency_ms.unwrap().max, 1000.0);
         assert_eq!(statistics.failures, [("timeout".to_owned(), 1), ("wrong_answer".to_owned(), 1)].into());
         assert_eq!(statistics.failed.count(), 2);
-        assert!(statistics.failure_examples[1].contains("request 4: node 1 answered wrongly"));
+        assert!(statistics.failure_examples[1].contains("request 4: node 1 returned an incorrect response"));
     }
 
     #[test]

@@ -137,7 +137,7 @@ fn parse_limit(metric: ThresholdMetric, text: &str) -> Result<f64, String> {
             .parse::<f64>()
             .ok()
             .filter(|value| value.is_finite() && *value >= 0.0)
-            .ok_or_else(|| format!("\"{text}\" is not a limit: expected a non-negative number"))
+            .ok_or_else(|| format!("\"{text}\" is not a limit; hint: use a non-negative number"))
     };
     match metric {
         ThresholdMetric::SuccessRate => {
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn invalid_threshold_error_gives_reason() {
         let cases = [
-            ("p95", "compares nothing"),
+            ("p95", "no comparison operator"),
             ("p95<250", "not a duration"),
             ("p95<fast", "not a duration"),
             ("p95<xms", "not a duration"),

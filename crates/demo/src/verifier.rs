@@ -53,9 +53,10 @@ impl std::str::FromStr for ResponseVerifyMode {
         match text {
             "all" => Ok(ResponseVerifyMode::All),
             "none" | "0" => Ok(ResponseVerifyMode::None),
-            number => number.parse().map(ResponseVerifyMode::Sample).map_err(|_| {
-                format!("invalid value \"{text}\": expected all, none or the number of responses to verify")
-            }),
+            number => number
+                .parse()
+                .map(ResponseVerifyMode::Sample)
+                .map_err(|_| "expected all, none or the number of responses to verify".to_owned()),
         }
     }
 }

@@ -25,7 +25,7 @@ pub fn render_html(report: &LoadTestReport) -> String {
          content=\"width=device-width, initial-scale=1\">\n<meta name=\"color-scheme\" content=\"light dark\">\n\
          <title>{title}</title>\n<style>\n{chart_style}{STYLE}</style>\n</head>\n<body>\n<main>\n<h1>{outcome}</h1>\n\
          <p class=\"sub\">{subtitle}</p>\n<div class=\"first\">\n<ul class=\"story\">\n{story}</ul>\n<div \
-         class=\"wide\">\n{periods}</div>\n</div>\n{thresholds}<figure>\n{chart}</figure>\n{further_files}<h2>Latency \
+         class=\"wide\">\n{periods}</div>\n</div>\n{thresholds}<figure>\n{chart}</figure>\n{related_files}<h2>Latency \
          by operation</h2>\n<div class=\"wide\">\n{operations}</div>\n<details open id=\"all\"><summary>Full \
          report</summary><pre>{text}</pre></details>\n</main>\n<script type=\"application/json\" \
          id=\"report\">{data}</script>\n</body>\n</html>\n",
@@ -36,7 +36,7 @@ pub fn render_html(report: &LoadTestReport) -> String {
         periods = periods_table(report),
         thresholds = thresholds_section(report),
         chart = render_chart(report),
-        further_files = related_files(report),
+        related_files = related_files(report),
         operations = operations_table(report),
     )
 }
@@ -79,9 +79,9 @@ fn thresholds_section(report: &LoadTestReport) -> String {
         return String::new();
     }
     let line = |threshold: &super::ThresholdResult| {
-        let (class, verdict) = if threshold.ok { ("kept", "kept") } else { ("missed", "MISSED") };
+        let (class, verdict) = if threshold.ok { ("pass", "PASS") } else { ("fail", "FAIL") };
         let (expression, value) = (escape(&threshold.expression), escape(&format_threshold_value(threshold)));
-        format!("<li class=\"{class}\">{expression}: {verdict}, {value}</li>\n")
+        format!("<li class=\"{class}\">{verdict} {expression}: {value}</li>\n")
     };
     let lines: String = report.thresholds.iter().map(line).collect();
     format!("<h2>Thresholds</h2>\n<ul class=\"limits\">\n{lines}</ul>\n")
@@ -96,7 +96,7 @@ fn operations_table(report: &LoadTestReport) -> String {
             .chain(times.into_iter().map(narrative::format_ms))
             .collect::<Vec<_>>()
     };
-    let names = ["responses", "p50", "p95", "p99", "max"].map(str::to_owned);
+    let names = ["requests", "p50", "p95", "p99", "max"].map(str::to_owned);
     let mut table = table_row("", names, "th");
     for (name, latencies) in &report.by_operation {
         table += &table_row(name, cells(latencies), "td");
@@ -129,16 +129,16 @@ mod tests {
     #[test]
     fn page_is_self_contained_and_escapes_data() {
         let mut report = sample_report();
-        report.notes.push("a picture named </script><b>x</b>.png".to_owned());
+        report.notes.push("an image named </script><b>x</b>.png".to_owned());
         let page = render_html(&report);
         let without_namespace = page.replace("http://www.w3.org/2000/svg", "");
         assert!(
             !without_namespace.contains("http://") && !without_namespace.contains("https://"),
             "the page should not reference the network"
         );
-        assert!(page.contains("<h1>60 of 61 requests were answered correctly.</h1>"));
-        assert!(page.contains("50 clients sent pictures to be locked, on a cluster of 3 nodes"));
-        assert!(page.contains("<li class=\"missed\">success_rate&gt;=1: MISSED, 0.9836</li>"));
+        assert!(page.contains("<h1>60 of 61 requests succeeded.</h1>"));
+        assert!(page.contains("50 clients sent images for encryption on a cluster of 3 nodes"));
+        assert!(page.contains("<li class=\"fail\">FAIL success_rate&gt;=1: 0.9836</li>"));
         assert_eq!(page.matches("<script").count(), 1);
         assert_eq!(page.matches("</script>").count(), 1, "untrusted text closed the data element");
         assert!(!page.contains("<b>x</b>.png</pre>") && page.contains("61"));

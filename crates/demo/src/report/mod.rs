@@ -124,7 +124,7 @@ pub struct LoadTestSettings {
     pub operation: String,
     /// `none`, `scenario` or `random`.
     pub failures: String,
-    /// `evaluate_all`, `none` or a number.
+    /// `all`, `none` or a number.
     pub verify: String,
     pub nodes: usize,
     /// Image workers per node. `None` for an attached cluster.

@@ -11,10 +11,12 @@ use crate::report::format::{format_count, format_thousands};
 /// Maximum number of failures, and of other elections, described individually. The rest are only counted.
 const MAX_SENTENCES: usize = 3;
 
+/// Number of sentences at the start of the summary that state the outcome and the throughput.
+pub(super) const HEADLINE_SENTENCES: usize = 2;
+
 /// Summarizes the run: overall result, throughput, failures and elections, user impact, and load distribution.
 pub fn summarize(report: &LoadTestReport) -> Vec<String> {
-    let mut story = vec![outcome_sentence(report)];
-    story.push(throughput_sentence(report));
+    let mut story = vec![outcome_sentence(report), format_throughput(report) + "."];
     if report.failures.is_empty() {
         let leader = leader_at(&report.elections, 0.0);
         let is_only_election = !report.elections.iter().any(|election| election.at_s > 0.0);
@@ -26,7 +28,7 @@ pub fn summarize(report: &LoadTestReport) -> Vec<String> {
     }
     let remaining = report.failures.len().saturating_sub(MAX_SENTENCES) as u64;
     if remaining > 0 {
-        story.push(format!("Not shown: {}.", format_count(remaining, "failure")));
+        story.push(format!("Not shown: {}.", format_count(remaining, "more failure")));
     }
     story.extend(other_election_sentences(report));
     story.push(impact_sentence(report));
@@ -49,20 +51,20 @@ fn outcome_sentence(report: &LoadTestReport) -> String {
 /// since the last responses always trail the last requests.
 const DURATION_TOLERANCE: f64 = 1.1;
 
-/// Describes the throughput and whether the target rate was sustained.
-fn throughput_sentence(report: &LoadTestReport) -> String {
-    let achieved_rate = report.metrics.requests_per_sec;
-    let Some(target_rate) = report.run.rate else {
-        let clients = format_count(report.run.clients.into(), "client");
-        return format!("Throughput: {achieved_rate:.0} req/s ({clients}, closed loop).");
+/// Formats the throughput, and whether the target rate was sustained.
+pub(super) fn format_throughput(report: &LoadTestReport) -> String {
+    let detail = match report.run.rate {
+        None => format!("{}, closed loop", format_count(report.run.clients.into(), "client")),
+        Some(target_rate) => {
+            let planned_s = report.totals.requests as f64 / target_rate;
+            let is_sustained = report.totals.duration_s <= planned_s * DURATION_TOLERANCE + 1.0;
+            let verdict = if is_sustained { "sustained" } else { "not sustained" };
+            format!("open loop, target of {target_rate} req/s {verdict}")
+        }
     };
-    let planned_s = report.totals.requests as f64 / target_rate;
-    if report.totals.duration_s <= planned_s * DURATION_TOLERANCE + 1.0 {
-        return format!("Throughput: sustained the target rate of {target_rate} req/s.");
-    }
-    let latency_note =
-        max_latency(report).map_or_else(String::new, |wait| format!("; max latency: {}", format_ms(wait)));
-    format!("Throughput: {achieved_rate:.0} req/s, below the target rate of {target_rate} req/s{latency_note}.")
+    let rate = report.metrics.requests_per_sec;
+    let decimals = usize::from(rate < 10.0);
+    format!("Throughput: {rate:.decimals$} req/s ({detail})")
 }
 
 fn max_latency(report: &LoadTestReport) -> Option<f64> {
@@ -92,7 +94,7 @@ fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> Str
     );
     let opening = format!("Node {node}{role} {} at {at:.1} s{length}.", failure.loss.verb());
     if let Some(election) = find_failover(failure, elections) {
-        let reason = describe_win(&election.result).map_or_else(String::new, |merit| format!(": it {merit}"));
+        let reason = describe_win(&election.result).map_or_else(String::new, |merit| format!(" because it {merit}"));
         let (next, delay) = (election.coordinator(), format_ms((election.at_s - at) * 1000.0));
         return format!("{opening} Node {next} took over after {delay}{reason}.");
     }
@@ -128,7 +130,7 @@ fn other_election_sentences(report: &LoadTestReport) -> Vec<String> {
     let mut lines: Vec<String> = others.iter().take(MAX_SENTENCES).map(describe).collect();
     let remaining = others.len().saturating_sub(MAX_SENTENCES) as u64;
     if remaining > 0 {
-        lines.push(format!("Not shown: {}.", format_count(remaining, "election")));
+        lines.push(format!("Not shown: {}.", format_count(remaining, "more election")));
     }
     lines
 }
@@ -167,7 +169,7 @@ fn writes_sentence(report: &LoadTestReport) -> Option<String> {
     Some(match failed {
         0 => format!("Key-value writes: all succeeded, max latency {}.", format_ms(longest)),
         _ => {
-            format!("Key-value store: {} of {} failed.", format_thousands(failed), format_count(done + failed, "write"))
+            format!("Key-value writes: {} of {} failed.", format_thousands(failed), format_thousands(done + failed))
         }
     })
 }
@@ -236,17 +238,18 @@ mod tests {
         let mut report = sample_report();
         let story = summarize(&report).join(" ");
         for expected in [
-            "60 of 61 requests were answered correctly.",
-            "Node 1, the coordinator, failed at 2.0 s for 2.0 s. Node 2 took over after 180 ms: it had the lowest load, 0.25 against 0.51.",
-            "Users noticed: 1 request failed, the longest wait was 46 ms, and for 101 ms at most nobody got an answer.",
+            "60 of 61 requests succeeded.",
+            "Node 1, the coordinator, failed at 2.0 s for 2.0 s. Node 2 took over after 180 ms because it had the \
+             lowest load (0.25 vs. 0.51).",
+            "User impact: 1 request failed, max latency 46 ms, longest gap between responses 101 ms.",
         ] {
             assert!(story.contains(expected), "{expected:?} is missing in\n{story}");
         }
         (report.failures[0].node, report.failures[0].was_coordinator) = (NodeId(3), false);
         report.elections.truncate(1);
-        assert!(summarize(&report)[2].ends_with("Node 1 stayed the coordinator."));
+        assert!(summarize(&report)[2].ends_with("Node 1 remained the coordinator."));
         report.failures.clear();
-        assert_eq!(summarize(&report)[2], "Node 1 was the coordinator all the time. No node failed.");
+        assert_eq!(summarize(&report)[2], "Node 1 was the coordinator throughout the run. No nodes failed.");
     }
 
     fn summary_text(
@@ -276,21 +279,23 @@ mod tests {
         let story =
             summary_text(&events, &[unresponsive_period(1, 2000, None)], &steady_responses(6000, 2001..2700), None);
         for expected in [
-            "Node 1, the coordinator, stopped answering at 2.0 s until the end of the run. Node 2 took over after 300 ms",
-            "Users noticed a pause: no request was lost, the longest wait was 40 ms, and for 700 ms at most nobody got an answer.",
+            "Node 1, the coordinator, stopped responding at 2.0 s until the end of the run. Node 2 took over after 300 \
+             ms",
+            "User impact (noticeable pause): no failed requests, max latency 40 ms, longest gap between responses 700 \
+             ms.",
         ] {
             assert!(story.contains(expected), "{expected:?} is missing in\n{story}");
         }
         // Node 1 was unresponsive too briefly to count as failed, so the election sentence explains what happened.
         let story = summary_text(&events, &[], &steady_responses(6000, 0..0), None);
         assert!(
-            story.contains("Node 2 leads since 2.3 s, because the leader before had ended, and node 2 had"),
+            story.contains("Node 2 became coordinator at 2.3 s because the previous coordinator exited; node 2 had"),
             "{story}"
         );
         let no_failover =
             summary_text(&[first], &[unresponsive_period(1, 2000, Some(4500))], &steady_responses(6000, 0..0), None);
         assert!(
-            no_failover.contains("stopped answering at 2.0 s for 2.5 s. No other node took over."),
+            no_failover.contains("stopped responding at 2.0 s for 2.5 s. No other node took over."),
             "{no_failover}"
         );
     }
@@ -302,8 +307,8 @@ mod tests {
         let gaps = [1, 2, 3].map(|node| unresponsive_period(node, 2000, None));
         let story =
             summary_text(&[fixture::election_event(1, 1, -400, 1, ElectionCause::FirstStart)], &gaps, &records, None);
-        assert!(story.contains("and for 30.0 s at most nobody got an answer."), "{story}");
-        assert!(!story.contains("stayed the coordinator"), "{story}");
+        assert!(story.contains("longest gap between responses 30.0 s."), "{story}");
+        assert!(!story.contains("remained the coordinator"), "{story}");
     }
 
     #[test]
@@ -313,10 +318,9 @@ mod tests {
         let records: Vec<LoadRequestRecord> = steady_responses(20_000, 0..0).into_iter().map(late).collect();
         let events = [fixture::election_event(1, 1, -400, 1, ElectionCause::FirstStart)];
         let story = summary_text(&events, &[], &records, Some(100.0));
-        let expected = "The cluster could not keep up: 100 requests a second were asked for, only 10 a second were answered, and waits grew to 18.0 s.";
-        assert!(story.contains(expected) && story.contains("Users noticed long waits"), "{story}");
-        assert!(
-            summary_text(&events, &[], &records, Some(10.0)).contains("The cluster kept up with 10 requests a second.")
-        );
+        let expected = "Throughput: 10 req/s (open loop, target of 100 req/s not sustained).";
+        assert!(story.contains(expected), "{story}");
+        assert!(story.contains("User impact (high latency): no failed requests, max latency 18.0 s"), "{story}");
+        assert!(summary_text(&events, &[], &records, Some(10.0)).contains("target of 10 req/s sustained"));
     }
 }

@@ -1,25 +1,19 @@
 //! The short summary shown in a terminal after a run, with the path to the full report.
 
-use std::fmt::Write;
-
+use crate::outages::Election;
 use crate::report::LoadTestReport;
+use crate::report::narrative::{self, HEADLINE_SENTENCES};
 use crate::report::text::{
     format_percent, format_rights_summary, format_significant, format_thousands, format_threshold_value, wrap_text,
 };
-use crate::statistics::LatencyPercentilesMs;
 use crate::terminal::{ColorMode, TerminalTextStyle, paint};
 
-/// Renders the run summary, key metrics and report paths. Fits an 80 × 24 terminal unless there were many failures.
+/// Renders the key metrics, the run summary and the report paths. Fits an 80 × 24 terminal unless there were many
+/// failures.
 pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: ColorMode) -> String {
     let mut lines = vec![String::new()];
-    lines.extend(report.story.iter().map(|sentence| wrap_text("", sentence, 80)));
-    if !all_recovered {
-        lines.push(paint("Not all nodes had recovered by the end of the run.", TerminalTextStyle::Bad, color));
-    }
-    lines
-        .extend(report.error_examples.first().map(|example| wrap_text("", &format!("Example failure: {example}"), 80)));
-    lines.push(String::new());
-    lines.push(format_metrics(report));
+    lines.extend(report.story.first().map(|outcome| paint(outcome, TerminalTextStyle::Bold, color)));
+    lines.extend(format_metrics(report).iter().map(|line| wrap_text("", line, 80)));
     if let Some(rights) = &report.rights {
         let style = if rights.is_valid() { TerminalTextStyle::Good } else { TerminalTextStyle::Bad };
         lines.push(paint(&wrap_text("", &format!("Permissions: {}", format_rights_summary(rights)), 80), style, color));
@@ -35,35 +29,51 @@ pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: Color
         ));
     }
     lines.push(String::new());
+    lines.extend(report.story.iter().skip(HEADLINE_SENTENCES).map(|sentence| wrap_text("", sentence, 80)));
+    if !all_recovered {
+        lines.push(paint("Not all nodes had recovered by the end of the run.", TerminalTextStyle::Bad, color));
+    }
+    lines
+        .extend(report.error_examples.first().map(|example| wrap_text("", &format!("Example failure: {example}"), 80)));
+    lines.push(String::new());
     let file = |name: &str| report.files.iter().find(|file| file.ends_with(name)).cloned().unwrap_or_default();
-    lines.push(format!("Report       {}", paint(&file("report.html"), TerminalTextStyle::Bold, color)));
-    lines.push(format!("Text report  {}", file("report.txt")));
+    lines.push(format!("HTML report: {}", paint(&file("report.html"), TerminalTextStyle::Bold, color)));
+    lines.push(format!("Text report: {}", file("report.txt")));
     lines.join("\n") + "\n"
 }
 
-/// Formats the standard load test metrics in two columns.
-fn format_metrics(report: &LoadTestReport) -> String {
+/// Formats the latest election result and the standard load test metrics, one per line.
+fn format_metrics(report: &LoadTestReport) -> Vec<String> {
     let (totals, metrics, decisions) = (&report.totals, &report.metrics, &report.load_balancing.decisions);
-    let latency = |pick: fn(&LatencyPercentilesMs) -> f64| {
-        metrics
-            .latency_ms
-            .as_ref()
-            .map_or_else(|| "–".to_owned(), |stats| format!("{} ms", format_significant(pick(stats))))
-    };
-    let rows = [
-        ("Total requests", format_thousands(totals.requests), "Total duration", format!("{:.2} s", totals.duration_s)),
-        ("Successful", format_thousands(totals.successful), "Throughput", format!("{:.1}/s", metrics.requests_per_sec)),
-        ("Failed", format_thousands(totals.failed), "Average latency", latency(|stats| stats.mean)),
-        ("Success rate", format_percent(metrics.success_rate), "P95 latency", latency(|stats| stats.p95)),
-    ];
-    let mut text = String::new();
-    for (name, value, other, other_value) in rows {
-        // Writing to a String never fails.
-        let _ = writeln!(text, "{name:<16}{value:>10}     {other:<16}{other_value:>10}");
-    }
-    let (total, coordinator, clients) = (decisions.total, decisions.by_coordinator, decisions.by_clients);
-    let [total, coordinator, clients] = [total, coordinator, clients].map(format_thousands);
-    text + &format!("Load-balancing decisions: {total} ({coordinator} by the coordinator, {clients} by clients)")
+    let [requests, successful, failed] = [totals.requests, totals.successful, totals.failed].map(format_thousands);
+    let latency = metrics.latency_ms.as_ref().map_or_else(
+        || "no successful requests".to_owned(),
+        |ms| {
+            let [p50, p95, p99, mean] = [ms.p50, ms.p95, ms.p99, ms.mean].map(format_significant);
+            format!("p50 {p50} ms, p95 {p95} ms, p99 {p99} ms, mean {mean} ms")
+        },
+    );
+    let [total, coordinator, clients] =
+        [decisions.total, decisions.by_coordinator, decisions.by_clients].map(format_thousands);
+    let mut lines = Vec::from_iter(report.elections.last().map(format_election));
+    lines.extend([
+        format!("Requests: {requests} in {:.2} s ({successful} successful, {failed} failed)", totals.duration_s),
+        format!("Success rate: {}", format_percent(metrics.success_rate)),
+        narrative::format_throughput(report),
+        format!("Latency: {latency}"),
+        format!("Load-balancing decisions: {total} ({coordinator} by the coordinator, {clients} by clients)"),
+    ]);
+    lines
+}
+
+fn format_election(election: &Election) -> String {
+    let (result, winner) = (&election.result, election.coordinator());
+    let standing = result.standings.iter().find(|standing| standing.member.node == winner);
+    let load = standing.map(|standing| format!("load {}", standing.load));
+    let votes = (!result.votes.is_empty()).then(|| format!("{} of {} votes", result.votes.len(), result.voters));
+    let details: Vec<String> = load.into_iter().chain(votes).collect();
+    let details = if details.is_empty() { String::new() } else { format!(" ({})", details.join(", ")) };
+    format!("Election: node {winner} became coordinator in term {}{details}", result.coordinator.term)
 }
 
 #[cfg(test)]
@@ -76,14 +86,21 @@ mod tests {
         let mut report = sample_report();
         report.files = ["html", "txt"].map(|kind| format!("runs/20261121-031446-7f3a/report.{kind}")).into();
         let screen = render_summary(&report, true, ColorMode::Off);
-        for expected in
-            ["60 of 61 requests", "P95 latency        46.0 ms", "MISSED", "runs/20261121-031446-7f3a/report.html"]
-        {
+        for expected in [
+            "\n60 of 61 requests succeeded.\n",
+            "\nElection: node 2 became coordinator in term 2 (load 0.25, 2 of 3 votes)\n",
+            "\nThroughput: 10 req/s (50 clients, closed loop)\n",
+            "\nLatency: p50 43.0 ms, p95 46.0 ms, p99 46.0 ms, mean 42.9 ms\n",
+            "\nFAIL success_rate>=1",
+            "\nNode 1, the coordinator, failed at 2.0 s",
+            "runs/20261121-031446-7f3a/report.html",
+        ] {
             assert!(screen.contains(expected), "{expected:?} is missing in\n{screen}");
         }
+        assert_eq!(screen.matches("Throughput").count(), 1, "{screen}");
         assert!(screen.lines().all(|line| line.chars().count() <= 80), "{screen}");
         // Leave two lines for the keep-running notice and one for the cursor.
         assert!(screen.lines().count() <= 21, "{screen}");
-        assert!(render_summary(&report, true, ColorMode::On).contains("\u{1b}[1;31mMISSED"));
+        assert!(render_summary(&report, true, ColorMode::On).contains("\u{1b}[1;31mFAIL"));
     }
 }

@@ -31,12 +31,12 @@ impl TextReportWriter {
     }
 }
 
-/// Word-wraps a paragraph to `columns`, with a hanging indent after `prefix`.
+/// Word-wraps a paragraph to `columns`, with a hanging indent after `prefix`. A number stays with its unit.
 pub fn wrap_text(prefix: &str, text: &str, columns: usize) -> String {
     let width = |text: &str| text.chars().count();
     let mut lines = prefix.to_owned();
     let mut used = width(prefix);
-    for (index, word) in text.split(' ').enumerate() {
+    for (index, word) in split_words(text).into_iter().enumerate() {
         if index > 0 && used + 1 + width(word) > columns {
             lines.push('\n');
             lines += &" ".repeat(width(prefix));
@@ -49,6 +49,22 @@ pub fn wrap_text(prefix: &str, text: &str, columns: usize) -> String {
         used += width(word);
     }
     lines
+}
+
+/// Splits text at spaces, except between a number and its unit.
+fn split_words(text: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    let mut start = 0;
+    for (space, _) in text.match_indices(' ') {
+        let next = text[space + 1..].split([' ', ',', '.', ':', ';', ')']).next();
+        let is_unit = matches!(next, Some("ms" | "s" | "req/s" | "KiB" | "MiB"));
+        if !(is_unit && text[..space].ends_with(|last: char| last.is_ascii_digit())) {
+            words.push(&text[start..space]);
+            start = space + 1;
+        }
+    }
+    words.push(&text[start..]);
+    words
 }
 
 /// Renders the run settings and seed, which the demo also prints before the load starts.
@@ -70,9 +86,9 @@ pub fn render_header(tool: &ToolVersion, host: &HostMachineSpecs, run: &LoadTest
     };
     let (clients, per_client, total, operation) =
         (run.clients, run.requests_each, format_thousands(total), &run.operation);
-    out.line(format!("{clients} clients × {per_client} requests = {total}   {model}   op {operation}"));
+    out.line(format!("{clients} clients × {per_client} requests = {total}   {model}   op: {operation}"));
     let (build, cores) = (&tool.profile, format_count(host.cores as u64, "core"));
-    out.line(format!("failures {}   verify {}   {build}   {cores}", run.failures, run.verify));
+    out.line(format!("failures: {}   verify: {}   {build}   {cores}", run.failures, run.verify));
     out.text
 }
 
@@ -129,7 +145,7 @@ fn write_summary(out: &mut TextReportWriter, report: &LoadTestReport) {
 fn write_results(out: &mut TextReportWriter, report: &LoadTestReport) {
     let (totals, metrics) = (&report.totals, &report.metrics);
     out.heading("RESULTS");
-    let mut row = |name: &str, value: String, detail: String| out.line(format!("{name:<25}{value:>11}   {detail}"));
+    let mut row = |name: &str, value: String, detail: String| out.line(format!("  {name:<25}{value:>12}   {detail}"));
     let latency = |pick: fn(&LatencyPercentilesMs) -> f64| {
         metrics
             .latency_ms
@@ -148,7 +164,7 @@ fn write_results(out: &mut TextReportWriter, report: &LoadTestReport) {
     }
     row("Failed requests", format_thousands(totals.failed), failed.join(", "));
     row("Success rate", format_percent(metrics.success_rate), String::new());
-    row("Throughput", format!("{:.1}/s", metrics.requests_per_sec), "successful responses per second".to_owned());
+    row("Throughput", format!("{:.1} req/s", metrics.requests_per_sec), "successful requests only".to_owned());
     row("Average latency", latency(|stats| stats.mean), String::new());
     row("P95 latency", latency(|stats| stats.p95), String::new());
     let decisions = &report.load_balancing.decisions;
@@ -165,7 +181,11 @@ pub fn format_rights_summary(rights: &ViewReconciliationTotals) -> String {
     let verdict = if *refused_wrongly == 0 {
         format!("{} correctly denied", format_thousands(*refused))
     } else {
-        format!("{} denied, {} recipients INCORRECTLY", format_thousands(*refused), format_thousands(*refused_wrongly))
+        format!(
+            "{} denied, {} INCORRECTLY denied",
+            format_thousands(*refused),
+            format_count(*refused_wrongly, "recipient")
+        )
     };
     format!(
         "{}, {granted} granted, {spent} spent, {} overspent, {} lost; {verdict}",
@@ -178,7 +198,7 @@ pub fn format_rights_summary(rights: &ViewReconciliationTotals) -> String {
 fn write_rights(out: &mut TextReportWriter, report: &LoadTestReport) {
     let Some(rights) = &report.rights else { return };
     out.heading("PERMISSIONS (as reported to the owners after the last recovery)");
-    out.line(format!("  Permissions: {}", format_rights_summary(rights)));
+    out.paragraph("  ", &format!("Permissions: {}", format_rights_summary(rights)));
     let ViewReconciliationTotals { granted, left, spent, revoked, burnt, leased, keys_released, .. } = rights;
     let [granted, left, spent, revoked, burnt, leased] =
         [granted, left, spent, revoked, burnt, leased].map(|count| format_thousands(*count));
@@ -210,7 +230,7 @@ fn write_thresholds(out: &mut TextReportWriter, report: &LoadTestReport) {
     for threshold in &report.thresholds {
         let verdict = if threshold.ok { "PASS" } else { "FAIL" };
         let value = format_threshold_value(threshold);
-        out.line(format!("  {verdict:<6}  {:<28} {value}", threshold.expression));
+        out.line(format!("  {verdict}  {:<28} {value}", threshold.expression));
     }
 }
 
@@ -218,7 +238,7 @@ fn write_thresholds(out: &mut TextReportWriter, report: &LoadTestReport) {
 pub fn format_threshold_value(threshold: &ThresholdResult) -> String {
     let measured = |value: f64| match threshold.expression.split(['<', '>', '=']).next().map(str::trim) {
         Some("success_rate") => format!("{value:.4}"),
-        Some("requests_per_sec") => format!("{value:.1}/s"),
+        Some("requests_per_sec") => format!("{value:.1} req/s"),
         _ => format!("{value:.1} ms"),
     };
     threshold.value.map_or_else(|| "no samples".to_owned(), measured)
@@ -298,9 +318,10 @@ fn write_attempts(out: &mut TextReportWriter, report: &LoadTestReport) {
     };
     let attempts = &report.attempts;
     let mut line = format!(
-        "{} attempts, including {} retries",
-        format_thousands(attempts.total),
-        format_thousands(attempts.retries)
+        "{}, including {} {}",
+        format_count(attempts.total, "attempt"),
+        format_thousands(attempts.retries),
+        if attempts.retries == 1 { "retry" } else { "retries" }
     );
     if !attempts.failed_by_reason.is_empty() {
         line = format!("{line}; failed attempts: {}", reasons(&attempts.failed_by_reason));
@@ -319,12 +340,12 @@ fn write_attempts(out: &mut TextReportWriter, report: &LoadTestReport) {
             "no responses were verified (--verify none)".to_owned()
         } else {
             format!(
-                "{} responses verified, {} incorrect; verification took {} {:.2} s and blocked clients for {:.2} s \
-                 in total (affects throughput but not latency)",
-                format_thousands(verification.checked),
+                "{} verified, {} incorrect; verification took {:.2} s on {} and blocked clients for {:.2} s in total \
+                 (affects throughput but not latency)",
+                format_count(verification.checked, "response"),
                 format_thousands(verification.wrong),
-                format_count(verification.workers as u64, "worker"),
                 verification.work_s,
+                format_count(verification.workers as u64, "worker"),
                 verification.clients_waited_s
             )
         },
@@ -342,7 +363,7 @@ fn write_images(out: &mut TextReportWriter, report: &LoadTestReport) {
         format_size(totals.bytes_out),
         rate(totals.bytes_out)
     ));
-    out.line(format!("  {:<24}{:<6}{:>13}{:>11}{:>9}{:>13}", "", "", "pixels", "file", "requests", "mean output"));
+    out.line(format!("  {:<24}{:<6}{:>13}{:>11}{:>10}{:>13}", "", "", "pixels", "size", "requests", "mean output"));
     const MAX_ROWS: usize = 20;
     for image in report.pictures.iter().take(MAX_ROWS) {
         let name: String = image.name.chars().take(23).collect();
@@ -352,7 +373,7 @@ fn write_images(out: &mut TextReportWriter, report: &LoadTestReport) {
         };
         let response_size = image.mean_answer_bytes.map_or_else(|| "–".to_owned(), format_size);
         let (file, responses) = (format_size(image.bytes), format_thousands(image.answers));
-        out.line(format!("  {name:<24}{:<6}{pixels:>13}{file:>11}{responses:>9}{response_size:>13}", image.format));
+        out.line(format!("  {name:<24}{:<6}{pixels:>13}{file:>11}{responses:>10}{response_size:>13}", image.format));
     }
     if report.pictures.len() > MAX_ROWS {
         out.line(format!("  and {} more in report.json", report.pictures.len() - MAX_ROWS));
@@ -397,13 +418,13 @@ fn failure(failure: &NodeFailureReport) -> String {
     };
     let _ = match failure.cluster_window_ms {
         Some(window) => {
-            writeln!(text, "  longest gap between responses: {} ms (cluster window)", format_significant(window))
+            writeln!(text, "  longest gap between responses: {} ms", format_significant(window))
         }
-        None => writeln!(text, "  the load had already finished, so there is no window to measure"),
+        None => writeln!(text, "  the load had already finished, so no requests were in flight"),
     };
     let wait = failure
         .longest_wait_ms
-        .map_or_else(String::new, |wait| format!(", longest wait {} ms", format_significant(wait)));
+        .map_or_else(String::new, |wait| format!(", max latency {} ms", format_significant(wait)));
     let requests = format_count(failure.touched, "request");
     let _ = writeln!(text, "  {requests} affected, {} failed{wait}", failure.touched_and_failed);
     let _ = match (&failure.recovery, failure.active_again_s) {
@@ -425,15 +446,15 @@ fn failure(failure: &NodeFailureReport) -> String {
 fn write_nodes(out: &mut TextReportWriter, report: &LoadTestReport) {
     out.heading("NODES");
     out.line(format!(
-        "  {:<9}{:<10}{:>8}{:>7}{:>8}{:>8}{:>13}{:>6}{:>9}",
-        "", "state", "served", "jobs", "busy", "placed", "load avg/max", "cores", "memory"
+        "  {:<9}{:<10}{:>7}{:>7}{:>9}{:>9}{:>12}{:>6}{:>9}",
+        "", "state", "served", "jobs", "rejected", "assigned", "load", "cores", "memory"
     ));
     for row in &report.nodes {
         let name = format!("node {}{}", row.node, if row.is_coordinator { " *" } else { "" });
         let state = row.state.map_or_else(|| "offline".to_owned(), |state| state.to_string());
         let load = format!("{:.2}/{}", row.load_mean, row.load_max);
         out.line(format!(
-            "  {name:<9}{state:<10}{:>8}{:>7}{:>8}{:>8}{load:>13}{:>6.2}{:>9}",
+            "  {name:<9}{state:<10}{:>7}{:>7}{:>9}{:>9}{load:>12}{:>6.2}{:>9}",
             format_thousands(row.answers),
             format_thousands(row.jobs_done),
             format_thousands(row.jobs_refused),
@@ -450,10 +471,14 @@ fn write_nodes(out: &mut TextReportWriter, report: &LoadTestReport) {
         demo.cpu_cores,
         format_mib(demo.memory_max_bytes)
     ));
-    let balance =
-        report.load_balancing.jain_index.map_or_else(String::new, |index| format!("   balance (Jain) {index:.3}"));
-    out.paragraph("  ", &format!("* coordinator at the end   busy: jobs rejected as busy   placed: jobs assigned, including retries   cores: \
-         mean usage   memory: peak{balance}"));
+    out.paragraph(
+        "  ",
+        "* coordinator at the end of the run; rejected: jobs rejected as busy; assigned: jobs assigned as coordinator, \
+         including retries; load: mean/max; cores: mean usage; memory: peak",
+    );
+    if let Some(index) = report.load_balancing.jain_index {
+        out.line(format!("  Jain's fairness index: {index:.3} (1 is a perfectly even distribution)"));
+    }
 }
 
 fn write_footer(out: &mut TextReportWriter, report: &LoadTestReport) {
@@ -468,15 +493,14 @@ fn write_footer(out: &mut TextReportWriter, report: &LoadTestReport) {
         out.line(format!("  {file}"));
     }
     out.heading("NEXT STEPS");
+    let mut step = |purpose: &str, action: &str| out.line(format!("  {purpose:<14}{action}"));
     if let Some(html) = report.files.iter().find(|file| file.ends_with(".html")) {
-        out.line(format!("  open {html} in a browser      view charts"));
-        let directory = html.trim_end_matches("/report.html");
-        out.line(format!("  client dashboard {directory}      replay the run"));
+        step("View charts:", &format!("open {html} in a browser"));
+        step("Replay:", &format!("client dashboard {}", html.trim_end_matches("/report.html")));
     }
-    out.line(format!("  rerun with --seed {}    send the same requests", report.run.seed));
-    out.line("  cargo run --release --bin demo -- --failures none --verify none    speed only");
-    let rate = sustainable_rate(report.metrics.requests_per_sec);
-    out.line(format!("  ./run_demo.sh --rate {rate}    measure stalls as users see them"));
+    step("Reproduce:", &format!("rerun with --seed {}", report.run.seed));
+    step("Benchmark:", "cargo run --release --bin demo -- --failures none --verify none");
+    step("Open loop:", &format!("./run_demo.sh --rate {}", sustainable_rate(report.metrics.requests_per_sec)));
 }
 
 /// Returns a round request rate that the cluster can sustain with one node down: at most two thirds of the measured
@@ -532,6 +556,7 @@ mod tests {
         assert_eq!(wrap_text("  ", "one two  three", 80), "  one two  three");
         assert_eq!(wrap_text("- ", "one two three", 9), "- one two\n  three");
         assert_eq!(wrap_text("", "a-very-long-word b", 5), "a-very-long-word\nb");
+        assert_eq!(wrap_text("", "took 180 ms, then 2 more", 9), "took\n180 ms,\nthen 2\nmore");
     }
 
     #[test]
@@ -543,7 +568,7 @@ mod tests {
     fn near_perfect_rate_is_not_rounded_to_100_percent() {
         assert_eq!(
             (format_percent(0.99999), format_percent(1.0), format_percent(0.5)),
-            ("99.99 %".into(), "100.00 %".into(), "50.00 %".into())
+            ("99.99%".into(), "100.00%".into(), "50.00%".into())
         );
     }
 }

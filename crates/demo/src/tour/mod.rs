@@ -28,17 +28,24 @@ const KEYS_DIRECTORY: &str = "keys";
 
 /// Walk through sharing an encrypted photo: three recipients, view quotas and a coordinator failure, with images
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  demo tour                    write the images and index.html to runs/TIME-ID\n  demo tour --out \
-     /tmp/tour\n\nIn a terminal, the cluster then keeps running and serves Alice's gallery until you press Ctrl-C.\n\n\
-     Exit codes: 0 all checks passed, 1 a check failed, 4 cluster unavailable, 130 (Ctrl-C) or 143 (SIGTERM) \
-     interrupted."
-)]
+#[command(after_help = "\
+Examples:
+  demo tour                    write the images and index.html to runs/TIME-ID
+  demo tour --out /tmp/tour    write them to /tmp/tour
+
+In a terminal, the cluster then keeps running and serves Alice's gallery until
+you press Ctrl-C.
+
+Exit codes:
+  0         all checks passed
+  1         a check failed
+  4         cluster unavailable
+  130, 143  interrupted by Ctrl-C or SIGTERM")]
 pub struct TourArgs {
-    /// Output directory for the images and index.html. Default: runs/TIME-ID.
+    /// Output directory for the images and index.html [default: runs/TIME-ID]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
-    /// Random seed for the generated photo.
+    /// Random seed for the generated photo
     #[arg(long, default_value_t = 1, value_name = "SEED")]
     pub seed: u64,
 }

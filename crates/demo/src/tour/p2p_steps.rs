@@ -80,7 +80,8 @@ impl DemoTourContext<'_> {
         let right = ViewBalance { granted: GRANTED_VIEWS, left: 0, spent: GRANTED_VIEWS, ..ViewBalance::default() };
         let plaintext = self.expect_view(&users.mallory, photo, right).await?;
         self.narrator.add_paragraph(format!(
-            "Alice's inbox shows that {} requests {} of {image_name}. She grants {}, and Mallory can now open the file.",
+            "Alice's inbox shows a request from user {} for {} of {image_name}. She grants {}, and Mallory can now \
+             open the file.",
             item.letter.from.name,
             pluralize(REQUESTED_VIEWS, "view", "views"),
             pluralize(GRANTED_VIEWS, "view", "views")

@@ -31,7 +31,7 @@ use crate::images::{self, InputImage};
 use crate::observer::DemoClusterObserver;
 use crate::replica_check::wait_for_convergence;
 use crate::report::text::format_count;
-use crate::terminal::print;
+use crate::terminal::{error_reason, print};
 
 const BOBS_VIEWS: u64 = 3;
 const CAROLS_VIEWS: u64 = 1;
@@ -151,7 +151,7 @@ impl<'a> DemoTourContext<'a> {
             let session = self.register(&cluster_identity, name).await?;
             let user = session.identity.user().to_string();
             if name != "mallory" {
-                self.narrator.add_paragraph(format!("{name} is user {}…", &user[..16]));
+                self.narrator.add_paragraph(format!("User {name} has the ID {}…", &user[..16]));
             }
             sessions.push(Arc::new(session));
         }
@@ -196,7 +196,7 @@ impl<'a> DemoTourContext<'a> {
             original.bytes.len()
         );
         self.narrator.add_paragraph(format!(
-            "Node {} encrypted the photo in {:.0} ms, producing a PNG of {} × {} pixels, {}. This file is safe to \
+            "Node {} encrypted the photo in {:.0} ms, producing a PNG of {} × {} pixels ({}). This file is safe to \
              share publicly.",
             response.node,
             response.job_time.as_secs_f64() * 1000.0,
@@ -211,7 +211,9 @@ impl<'a> DemoTourContext<'a> {
             .context("a recompressed copy was accepted as an encrypted image")?;
         ensure!(error == ImageError::ChangedCopy, "the cover of a recompressed copy was not recognized: {error}");
         self.narrator.add_paragraph(format!(
-            "If a chat app recompresses the file in transit, the copy still shows the cover: {error}."
+            "If a chat app recompresses the file in transit, the copy still shows the cover, but \
+             opening it fails: “{}”.",
+            error_reason(&error)
         ));
         self.narrator.add_image("locked.png", &response.image, "The public cover: Access Denied")?;
         Ok(TourPhoto { original, sealed })
@@ -237,7 +239,7 @@ impl<'a> DemoTourContext<'a> {
     /// Tries to open the photo, expecting a denial, and returns the reason.
     async fn expect_denial(&self, recipient: &UserSession, photo: &TourPhoto) -> Result<String> {
         match recipient.open_image(&photo.sealed).await {
-            Err(SharingError::Denied { why: reason, .. }) => Ok(reason),
+            Err(SharingError::Denied { why: reason, .. }) => Ok(error_reason(reason)),
             Err(error) => Err(error.into()),
             Ok(_) => anyhow::bail!("{} received the key but should have been denied", recipient.identity.name()),
         }
@@ -270,7 +272,7 @@ impl<'a> DemoTourContext<'a> {
     async fn exceed_quota(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Bob's fourth view is denied");
         let reason = self.expect_denial(&users.bob, photo).await?;
-        self.narrator.add_paragraph(format!("The cluster responds: {reason}."));
+        self.narrator.add_paragraph(format!("The cluster responds: “{reason}”."));
         self.narrator.add_image("bob-denied.png", &photo.sealed.bytes, "What Bob's client saves instead")
     }
 
@@ -336,8 +338,8 @@ impl<'a> DemoTourContext<'a> {
         let after = self.cluster.coordinator().await?;
         ensure!(after > before, "node {} is still the coordinator in term {}", after.node, after.term);
         self.narrator.add_paragraph(format!(
-            "Node {}, the coordinator in term {}, was killed (kill -9). Bob had the image {elapsed_ms:.0} ms later: the \
-             remaining nodes had elected node {} in term {}. Views left: {} of {}.",
+            "Node {}, the coordinator in term {}, was killed (kill -9). Bob had the image {elapsed_ms:.0} ms later: \
+             the remaining nodes had elected node {} in term {}. Views left: {} of {}.",
             before.node, before.term, after.node, after.term, right.left, right.granted
         ));
         self.narrator.add_image("bob-opens-again.jpg", &plaintext, "What Bob sees with one node down")?;
@@ -353,7 +355,7 @@ impl<'a> DemoTourContext<'a> {
         ensure!(right == expected, "Carol's permissions are {right:?}, expected {expected:?}");
         let reason = self.expect_denial(&users.carol, photo).await?;
         self.narrator.add_paragraph(format!(
-            "{} revoked before Carol opened the photo. When she tries, the cluster responds: {reason}.",
+            "Alice revoked {} before Carol opened the photo. When Carol tries, the cluster responds: “{reason}”.",
             format_count(right.revoked, "view")
         ));
         self.narrator.add_image("carol-denied.png", &photo.sealed.bytes, "What Carol's client saves")
@@ -387,12 +389,12 @@ impl<'a> DemoTourContext<'a> {
             "the request was rejected for an unexpected reason: {error}"
         );
         self.narrator.add_paragraph(format!(
-            "Byte {TAMPERED_BYTE_OFFSET} of {} was changed from {} to {}; the image looks the same. Bob, who has a view \
-             left, submits the modified file, and the cluster responds: {}.",
+            "Byte {TAMPERED_BYTE_OFFSET} of {} was changed from {} to {}; the image looks the same. Bob, who has a \
+             view left, submits the modified file, and the cluster responds: “{}”.",
             old.len(),
             old[TAMPERED_BYTE_OFFSET],
             new[TAMPERED_BYTE_OFFSET],
-            error.reason()
+            error_reason(error.reason())
         ));
         self.narrator.add_image("changed.png", &tampered, "The same cover, with one header byte changed")
     }
@@ -403,9 +405,9 @@ impl<'a> DemoTourContext<'a> {
         self.local_cluster.restart(killed)?;
         let snapshot = wait_until_stable(&mut self.local_cluster, &self.observer).await?;
         self.narrator.add_paragraph(format!(
-            "Node {killed} was Active again {:.0} ms after restarting: {}.",
+            "Node {killed} caught up and was active again {:.0} ms after restarting. Node {} is the coordinator.",
             now().since(start).as_secs_f64() * 1000.0,
-            snapshot.line().replace("  ", ", ").replace('*', " (coordinator)")
+            snapshot.coordinator.context("no coordinator was elected")?.node
         ));
         Ok(())
     }
@@ -436,7 +438,7 @@ impl<'a> DemoTourContext<'a> {
         let head_hash = report.link.to_string();
         self.narrator.add_paragraph(format!(
             "{} form a hash chain, each containing the hash of its predecessor. Replaying them yields the hash that \
-             the cluster reports: {}….",
+             the cluster reports: {}…",
             pluralize(report.entries, "entry", "entries"),
             &head_hash[..16]
         ));
@@ -444,7 +446,8 @@ impl<'a> DemoTourContext<'a> {
             let ViewBalance { granted, left, spent, revoked, burnt, leased, .. } = right;
             ensure!(right.is_conserved(), "the view counts for {} do not add up: {right:?}", users.name_of(*user));
             self.narrator.add_paragraph(format!(
-                "{}: {granted} granted = {left} left + {spent} spent + {revoked} revoked + {burnt} burnt + {leased} leased",
+                "{}: {granted} granted = {left} left + {spent} spent + {revoked} revoked + {burnt} burned + {leased} \
+                 leased",
                 users.name_of(*user)
             ));
         }
@@ -454,8 +457,10 @@ impl<'a> DemoTourContext<'a> {
             entry.at = UnixMillis(entry.at.0 + 1);
         }
         let error = audit::verify(&tampered).err().context("a tampered audit entry was not detected")?;
-        self.narrator
-            .add_paragraph(format!("Shifting the first view's timestamp by one millisecond is detected: {error}."));
+        self.narrator.add_paragraph(format!(
+            "If the first view's timestamp is shifted by 1 ms, verification fails: “{}”.",
+            error_reason(error)
+        ));
         Ok(())
     }
 
@@ -463,7 +468,7 @@ impl<'a> DemoTourContext<'a> {
         self.narrator.start_step("The replicas are identical");
         let StateHashResponse { commit, hash } = wait_for_convergence(&self.cluster).await?;
         self.narrator.add_paragraph(format!(
-            "{} have each applied {commit} entries and report the same state hash: {}….",
+            "All {} have applied {commit} entries and report the same state hash: {}…",
             format_count(NODES.into(), "node"),
             &hash[..16]
         ));
@@ -478,13 +483,13 @@ impl<'a> DemoTourContext<'a> {
             || store.spend(photo.sealed.image, UnixMillis(unix_millis()), |view_key| open_original(photo, view_key));
         let (plaintext, left) = spend()?;
         self.narrator.add_paragraph(format!(
-            "No nodes are running. Bob's machine decrypted the image with the key stored in his lease; {} left.",
+            "No nodes are running. Bob's machine decrypted the image with the key stored in his lease. He has {} left.",
             format_count(left, "leased view")
         ));
         let retry_error = spend().err().context("a spent lease was accepted again")?;
         let is_spent = retry_error.downcast_ref().is_some_and(|error| matches!(error, ViewLeaseError::Spent));
         ensure!(is_spent, "the lease was rejected for an unexpected reason: {retry_error:#}");
-        self.narrator.add_paragraph(format!("A second attempt fails: {retry_error}."));
+        self.narrator.add_paragraph(format!("A second attempt fails: “{}”.", error_reason(&retry_error)));
         self.narrator.add_image("bob-offline.jpg", &plaintext, "What Bob sees while offline")
     }
 }

@@ -134,13 +134,13 @@ mod tests {
         narrator.add_image("bob.jpg", b"bob", "what bob sees").unwrap();
         assert_eq!(narrator.describe_current_step(), "step 2 (Bob opens)");
         assert_eq!(fs::read(directory.path().join("2-bob.jpg")).unwrap(), b"bob");
-        let path = narrator.finish(Some("nobody <answered>")).unwrap();
+        let path = narrator.finish(Some("no <response>")).unwrap();
         let page = fs::read_to_string(path).unwrap();
         let positions =
             ["Alice seals", "bob gets 3 views &amp; carol &lt;1&gt;", "src=\"1-photo.jpg\"", "src=\"2-bob.jpg\""]
                 .map(|fragment| page.find(fragment).unwrap_or_else(|| panic!("{fragment} is missing from {page}")));
         assert!(positions.is_sorted());
-        assert!(page.contains("broke off here: nobody &lt;answered&gt;"));
+        assert!(page.contains("failed here: no &lt;response&gt;"));
         assert!(!page.contains("http") && !page.contains("<script"), "the page must not use the network or scripts");
     }
 }
