@@ -153,8 +153,9 @@ fn eq_ignoring_revisions(left: &KvResponsePayload, right: &KvResponsePayload) ->
     }
 }
 
+/// Strips the revision from the message of a failed comparison.
 fn without_revision(reason: &str) -> &str {
-    reason.split(" in revision ").next().unwrap_or(reason)
+    reason.split(" at revision ").next().unwrap_or(reason)
 }
 
 /// Returns `false` if the operations require a specific revision, which depends on the global order and cannot be
@@ -164,4 +165,20 @@ pub fn is_searchable(operations: &[KvOperation]) -> bool {
         matches!(operation, KvOperation::Require { expect: KvPrecondition::ModRevision(_), .. })
     };
     !operations.iter().any(needs_revision)
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::ledger_error::LedgerError;
+
+    use super::*;
+
+    /// Guards `without_revision`, which depends on the wording of the error.
+    #[test]
+    fn failed_comparisons_differ_only_by_key_existence() {
+        let rejected =
+            |mod_revision| KvResponsePayload::Rejected(LedgerError::NotAsExpected { mod_revision }.to_string());
+        assert!(eq_ignoring_revisions(&rejected(Some(7)), &rejected(Some(9))));
+        assert!(!eq_ignoring_revisions(&rejected(Some(7)), &rejected(None)));
+    }
 }
