@@ -40,8 +40,10 @@ async fn dashboard_tracks_failover_and_full_restart() {
     let first = cluster.wait_until_stable().await;
     let page = serve_dashboard(&cluster, "").await;
     browser.goto(&page.address).await.unwrap();
-    browser.wait_for_text("h1", &format!("Node {} leads since term {}, because", first.node, first.term)).await;
-    browser.wait_for_text("#verdicts", "Writes work").await;
+    browser
+        .wait_for_text("h1", &format!("Node {} became coordinator in term {} because", first.node, first.term))
+        .await;
+    browser.wait_for_text("#verdicts", "Writes available").await;
     assert!(
         !browser.find(By::Id("controls")).await.unwrap().is_displayed().await.unwrap(),
         "the dashboard should be read-only without --control"
@@ -50,21 +52,26 @@ async fn dashboard_tracks_failover_and_full_restart() {
 
     cluster.kill(first.node.0);
     let second = cluster.wait_until_stable_after(first.term.0).await;
-    assert_updates_promptly(&browser, "h1", &format!("Node {} leads since term {}, because", second.node, second.term))
-        .await;
-    browser.wait_for_text("#details", "called the election").await;
-    browser.wait_for_text("#nodes", "no answer").await;
+    assert_updates_promptly(
+        &browser,
+        "h1",
+        &format!("Node {} became coordinator in term {} because", second.node, second.term),
+    )
+    .await;
+    browser.wait_for_text("#details", "started the election").await;
+    browser.wait_for_text("#nodes", "unreachable").await;
     browser.save_screenshot("live-killed").await;
 
     for id in cluster.running() {
         cluster.kill(id);
     }
-    assert_updates_promptly(&browser, "h1", "No node answers").await;
-    browser.wait_for_text("#age", "No node has answered for").await;
+    assert_updates_promptly(&browser, "h1", "No node is reachable").await;
+    browser.wait_for_text("#age", "No node has responded for").await;
     browser.save_screenshot("live-all-dead").await;
     (1..=3).for_each(|id| cluster.spawn(id));
     let third = cluster.wait_until_stable_after(second.term.0).await;
-    assert_updates_promptly(&browser, "h1", &format!("Node {} leads since term {}", third.node, third.term)).await;
+    assert_updates_promptly(&browser, "h1", &format!("Node {} became coordinator in term {}", third.node, third.term))
+        .await;
     browser.wait_for_text("#age", "Live").await;
     assert_eq!(browser.external_requests(&page.address).await, [""; 0]);
 }
@@ -77,25 +84,25 @@ async fn dashboard_shows_both_sides_of_partition() {
     let first = cluster.wait_until_stable().await;
     let page = serve_dashboard(&cluster, "--control").await;
     browser.goto(&page.address).await.unwrap();
-    browser.wait_for_text("h1", &format!("Node {} leads", first.node)).await;
+    browser.wait_for_text("h1", &format!("Node {} became coordinator", first.node)).await;
     assert!(
         browser.find(By::Id("kill")).await.is_err(),
         "the kill button should be absent for nodes that the dashboard does not manage"
     );
     browser.find(By::Id("cut_off")).await.unwrap().send_keys(Key::Enter + "").await.unwrap();
-    browser.wait_for_text("#said", &format!("node {} is cut off", first.node)).await;
-    browser.wait_for_text("#details", &format!("node {} is cut off and commits nothing", first.node)).await;
-    browser.wait_for_text("#nodes", "old leader, commits nothing").await;
-    browser.wait_for_text("#verdicts", "Writes work – 2 of 3 nodes agree").await;
-    browser.save_screenshot("live-parted").await;
+    browser.wait_for_text("#said", &format!("node {} is partitioned", first.node)).await;
+    browser.wait_for_text("#details", &format!("node {} is partitioned and accepts none", first.node)).await;
+    browser.wait_for_text("#nodes", "stale leader, cannot commit").await;
+    browser.wait_for_text("#verdicts", "Writes available – 2 of 3 nodes in the quorum").await;
+    browser.save_screenshot("live-partitioned").await;
 
     // Partitioning one more node would lose the quorum.
     browser.find(By::Id("cut_off")).await.unwrap().click().await.unwrap();
-    browser.wait_for_text("dialog", "there is no majority").await;
+    browser.wait_for_text("dialog", "loses its majority").await;
     browser.press(Key::Enter + "").await;
     browser.find(By::Id("heal")).await.unwrap().click().await.unwrap();
-    browser.wait_for_text("#events", "All links work again").await;
-    browser.wait_for_text("#verdicts", "Writes work – 3 of 3 nodes agree").await;
+    browser.wait_for_text("#events", "All link faults were cleared").await;
+    browser.wait_for_text("#verdicts", "Writes available – 3 of 3 nodes in the quorum").await;
 }
 
 /// A lesson advances only when the user clicks to continue.
@@ -114,23 +121,23 @@ async fn lesson_waits_for_user_input() {
         }
     };
     browser.goto(&address).await.unwrap();
-    browser.wait_for_text("#lesson-title", "Lesson election: a failed coordinator is replaced").await;
-    browser.wait_for_text("#steps", "Who leads, and why").await;
-    browser.wait_for_text("h1", "leads since term").await;
+    browser.wait_for_text("#lesson-title", "Lesson election: failover elects at most one coordinator").await;
+    browser.wait_for_text("#steps", "The first election").await;
+    browser.wait_for_text("h1", "became coordinator in term").await;
     assert_eq!(browser.find(By::Id("outcome")).await.unwrap().text().await.unwrap(), "");
     let press = async |button: &str| {
         // The button is debounced for one second, so wait until it is ready.
         browser.wait_for_text("#go-on:not([aria-busy])", button).await.click().await.unwrap();
     };
-    press("Do it").await;
-    browser.wait_for_text("#outcome", "Step 1: the promise is kept").await;
-    browser.wait_for_text("#steps", "The coordinator fails").await;
-    press("Do it").await;
-    browser.wait_for_text("#outcome", "Step 2: the promise is kept").await;
+    press("Run step").await;
+    browser.wait_for_text("#outcome", "Step 1: PASS").await;
+    browser.wait_for_text("#steps", "Fail the coordinator").await;
+    press("Run step").await;
+    browser.wait_for_text("#outcome", "Step 2: PASS").await;
     browser.save_screenshot("live-lesson").await;
     for step in 3..=4 {
-        press("Do it").await;
-        browser.wait_for_text("#outcome", &format!("Step {step}: the promise is kept")).await;
+        press("Run step").await;
+        browser.wait_for_text("#outcome", &format!("Step {step}: PASS")).await;
     }
     press("End").await;
     while lines.next_line().await.unwrap().is_some() {}
@@ -161,7 +168,7 @@ async fn dashboard_replays_valid_run_and_rejects_corrupt_run() {
     let lines: Vec<String> = events.iter().map(|event| serde_json::to_string(event).unwrap()).collect();
     let write = |name: &str, text: String| std::fs::write(run_dir.join(name), text).unwrap();
     write("events.jsonl", lines.join("\n"));
-    for (contents, expected) in [(report(99), "the format 99"), ("{".to_owned(), "report.json is damaged")] {
+    for (contents, expected) in [(report(99), "schema version 99"), ("{".to_owned(), "report.json is corrupt")] {
         write("report.json", contents);
         let (code, _, stderr) = cluster.run_client(&arguments).await;
         assert!(code == 6 && stderr.contains(expected), "{code}: {stderr}");
@@ -176,7 +183,9 @@ async fn dashboard_replays_valid_run_and_rejects_corrupt_run() {
     let page = serve_dashboard(&cluster, run_dir.to_str().unwrap()).await;
     browser.goto(&page.address).await.unwrap();
     browser.wait_for_text("#age", "Recorded run a-run").await;
-    browser.wait_for_text("h1", &format!("Node {} leads since term {}, because", leader.node, leader.term)).await;
-    browser.wait_for_text("#rate-title", "Answers a second: 7").await;
+    browser
+        .wait_for_text("h1", &format!("Node {} became coordinator in term {} because", leader.node, leader.term))
+        .await;
+    browser.wait_for_text("#rate-title", "Throughput: 7 req/s").await;
     browser.save_screenshot("live-recorded").await;
 }

@@ -196,7 +196,7 @@ async fn page_is_keyboard_accessible_and_makes_no_external_requests() {
     let _shared = testkit::HOST_LOCK.read().await;
     let browser = WebDriverBrowser::start().await;
     let configure_routes = |config: &mut actix_web::web::ServiceConfig| {
-        config.route("/width", actix_web::web::get().to(|| async { "an answer" }));
+        config.route("/width", actix_web::web::get().to(|| async { "a response" }));
     };
     let (page, other_page) = (
         WebPageServer::open(0, TEST_PAGE, configure_routes).unwrap(),
@@ -204,7 +204,7 @@ async fn page_is_keyboard_accessible_and_makes_no_external_requests() {
     );
     browser.goto(&page.address).await.unwrap();
     browser.press(Key::Tab + Key::Enter).await;
-    browser.wait_for_text("p", "an answer and 360 pixels").await;
+    browser.wait_for_text("p", "a response and 360 pixels").await;
     browser.save_screenshot("keyboard").await;
     assert_eq!(browser.external_requests(&page.address).await, [""; 0]);
     // Verify that the check detects a request to another origin.
