@@ -33,22 +33,27 @@ services:
   node-1:
     <<: *node
     environment: {NODE: 1}
+    ports: ["127.0.0.1:${HOST_PORT_PREFIX:-810}1:8001"]
     volumes: [secrets:/secrets:ro, node-1:/data]
   node-2:
     <<: *node
     environment: {NODE: 2}
+    ports: ["127.0.0.1:${HOST_PORT_PREFIX:-810}2:8001"]
     volumes: [secrets:/secrets:ro, node-2:/data]
   node-3:
     <<: *node
     environment: {NODE: 3}
+    ports: ["127.0.0.1:${HOST_PORT_PREFIX:-810}3:8001"]
     volumes: [secrets:/secrets:ro, node-3:/data]
   node-4:
     <<: *node
     environment: {NODE: 4}
+    ports: ["127.0.0.1:${HOST_PORT_PREFIX:-810}4:8001"]
     volumes: [secrets:/secrets:ro, node-4:/data]
   node-5:
     <<: *node
     environment: {NODE: 5}
+    ports: ["127.0.0.1:${HOST_PORT_PREFIX:-810}5:8001"]
     volumes: [secrets:/secrets:ro, node-5:/data]
 
   controller:
