@@ -28,7 +28,7 @@ Examples:
   demo --failures none --verify none
                                    measure performance only
   demo --rate 300 --threshold 'p95<250ms'
-                                   send 300 req/s; exit with 99 if p95 is higher
+                                   send 300 req/s; exit 99 if p95 is too high
   demo --attach 127.0.0.1:8001     use a cluster that is already running";
 
 const EXIT_CODES: &str = "\

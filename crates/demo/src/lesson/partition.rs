@@ -42,9 +42,9 @@ async fn partition_coordinator(
     notes.start_step(LessonStep {
         title: "Partition the coordinator",
         done: format!(
-            "All links between nodes {} and nodes {} are cut, as if the cable between two rooms were unplugged. Node \
-             {}, the coordinator, is on the minority side. At that moment it receives a write and appends it to its \
-             log. Clients can still reach every node.",
+            "The network is split into a minority (nodes {}) and a majority (nodes {}), as if the cable between two \
+             rooms were unplugged. Node {}, the coordinator, is in the minority. At that moment it receives a write \
+             and appends it to its log. Clients can still reach every node.",
             format_list(minority),
             format_list(majority),
             first.node
@@ -96,7 +96,7 @@ async fn verify_minority_rejects_writes(
              be committed: the request is rejected or times out. Uncommitted entries stay in that node's log until the \
              new coordinator overwrites them."
         ),
-        watch_for: "the write fails, and the minority commits nothing",
+        watch_for: "the write is not acknowledged, and the minority commits nothing",
         by_hand: vec![format!("client set {MINORITY_KEY} here --node {target}")],
         ..LessonStep::default()
     })
@@ -121,7 +121,10 @@ async fn verify_minority_rejects_writes(
         ));
         ensure!(before.commit == after.commit, "node {node} committed an entry without a majority");
     }
-    notes.pass(format!("The write to node {target} failed, and nodes {} committed nothing.", format_list(minority)));
+    notes.pass(format!(
+        "Node {target} did not acknowledge the write, and nodes {} committed nothing.",
+        format_list(minority)
+    ));
     Ok(())
 }
 
