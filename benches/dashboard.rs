@@ -1,4 +1,4 @@
-//! Measures the overhead of an open dashboard: `cargo bench --bench page -- --help`.
+//! Measures the overhead of an open dashboard: `cargo bench --bench dashboard -- --help`.
 //!
 //! The benchmark sends the same requests as a browser, twice per second. Rendering in the browser is not measured.
 
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use support::{arg_or, cpu_seconds, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile};
 
-const HELP: &str = "Measure the overhead of an open dashboard on the nodes and the demo.\n\ncargo bench --bench page [-- \
+const HELP: &str = "Measure the overhead of an open dashboard on the nodes and the demo.\n\ncargo bench --bench dashboard [-- \
      OPTIONS]\n  --pairs N       pairs of demo runs, with and without an open dashboard (default: 7)\n  --minutes \
      N     how long to keep the dashboard open on an idle cluster (default: 1)";
 

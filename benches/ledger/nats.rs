@@ -60,7 +60,7 @@ impl NatsConnection {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let (reader, mut writer) = stream.into_split();
-        let reply_prefix = format!("answer.{}", rand::random::<u64>());
+        let reply_prefix = format!("reply.{}", rand::random::<u64>());
         let options = json!({ "verbose": false, "headers": true, "no_responders": true });
         writer.write_all(format!("CONNECT {options}\r\nSUB {reply_prefix}.* 1\r\n").as_bytes()).await?;
         let queue = Arc::new(NatsRequestQueue { reply_prefix, ..NatsRequestQueue::default() });

@@ -31,7 +31,7 @@ pub fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let mut cluster = TestCluster::configure(1, "");
-        let (data, template) = (cluster.directory().join("data/node-1"), cluster.directory().join("kept"));
+        let (data, template) = (cluster.directory().join("data/node-1"), cluster.directory().join("template"));
         prepare_data_dir(&template).await;
         let size_kib = |path: &str| fs::metadata(template.join(path)).map_or(0, |file| file.len() >> 10);
         let log_bytes: u64 =

@@ -1,4 +1,4 @@
-//! Benchmarks peer-to-peer image transfers against curl: `cargo bench --bench peers -- --help`.
+//! Benchmarks peer-to-peer image transfers against curl: `cargo bench --bench p2p -- --help`.
 //!
 //! Everything runs on loopback: three nodes, `client serve` for Alice and `client fetch` for Bob. The baseline is curl
 //! downloading the same files over TLS from a static file handler. Each timing covers a whole process run, including
@@ -36,7 +36,7 @@ use tokio::io::AsyncReadExt;
 
 use support::{arg_or, describe_machine, format_verdict, print_help_if_requested};
 
-const HELP: &str = "Benchmark peer-to-peer image transfers against curl over TLS.\n\ncargo bench --bench peers [-- \
+const HELP: &str = "Benchmark peer-to-peer image transfers against curl over TLS.\n\ncargo bench --bench p2p [-- \
      OPTIONS]\n  --rounds N      runs per method (default: 5)\n  --files N       number of 2 MB files, in addition to \
      one 100 MB file (default: 200)\n  --people N      number of idle users connected to the relay; 0 skips this test \
      (default: 1000)";
@@ -100,7 +100,7 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
         let owner = fixture.open_session("alice").await;
         let presence = UserPresence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(node) };
         owner.send_inbox_request(&InboxRequest::Appear(presence)).await.unwrap();
-        relayed = time_command(&mut fetch(&fixture.create_empty_dir("joined")), &mut memory).await.min(relayed);
+        relayed = time_command(&mut fetch(&fixture.create_empty_dir("relayed")), &mut memory).await.min(relayed);
         fixture.offer_all().await;
         // Restart Alice's server so that it announces her real addresses again.
         alice.kill().await.unwrap();

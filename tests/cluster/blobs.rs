@@ -15,39 +15,42 @@ fn list_blobs(directory: &Path) -> Vec<PathBuf> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recipient_fetches_images_while_owner_is_offline() {
-    let story = SharingFixture::start_with_nodes(3, &["alice", "bob", "carol"], "").await;
-    fs::write(story.path("hill.png"), test_png(8)).unwrap();
-    let output = story.run_ok("share @photo.png @hill.png --to bob=2,carol=1 --user alice").await;
-    assert!(output.contains("the cluster keeps them"), "{output}");
-    let directory = story.cluster.directory().join("data/kept");
+    let fixture = SharingFixture::start_with_nodes(3, &["alice", "bob", "carol"], "").await;
+    fs::write(fixture.path("hill.png"), test_png(8)).unwrap();
+    let output = fixture.run_ok("share @photo.png @hill.png --to bob=2,carol=1 --user alice").await;
+    assert!(output.contains("stored in the cluster for 30 days"), "{output}");
+    let directory = fixture.cluster.directory().join("data/kept");
     assert_eq!(list_blobs(&directory).len(), 2, "recipients should share one blob per image");
 
-    let inbox = story.run_ok("inbox --user bob").await;
-    assert_eq!(inbox.matches("2 views; the cluster has it").count(), 2, "{inbox}");
-    story.run_ok("keys rotate --user bob").await;
-    story.run_ok("fetch all --user bob -o @bob/").await;
+    let inbox = fixture.run_ok("inbox --user bob").await;
+    assert_eq!(inbox.matches("2 views; stored in the cluster").count(), 2, "{inbox}");
+    fixture.run_ok("keys rotate --user bob").await;
+    fixture.run_ok("fetch all --user bob -o @bob/").await;
     for name in ["locked_photo.png", "locked_hill.png"] {
-        assert!(story.read(&format!("bob/{name}")) == story.read(name), "{name}");
+        assert!(fixture.read(&format!("bob/{name}")) == fixture.read(name), "{name}");
     }
-    assert_eq!(fs::read_dir(story.path("bob")).unwrap().count(), 2, "no partial downloads should remain");
-    story.run_ok("view @bob/locked_hill.png --user bob -o @hill.jpg").await;
-    assert!(story.read("hill.jpg") == test_png(8));
+    assert_eq!(fs::read_dir(fixture.path("bob")).unwrap().count(), 2, "no partial downloads should remain");
+    fixture.run_ok("view @bob/locked_hill.png --user bob -o @hill.jpg").await;
+    assert!(fixture.read("hill.jpg") == test_png(8));
 
     // A duplicate of the same image is skipped and does not spend a view.
-    fs::copy(story.path("bob/locked_photo.png"), story.path("bob/copy.png")).unwrap();
-    let output = story.run_ok("view @bob/locked_photo.png @bob/copy.png --user bob -o @both/").await;
-    assert!(output.contains("passed over") && fs::read_dir(story.path("both")).unwrap().count() == 1, "{output}");
+    fs::copy(fixture.path("bob/locked_photo.png"), fixture.path("bob/copy.png")).unwrap();
+    let output = fixture.run_ok("view @bob/locked_photo.png @bob/copy.png --user bob -o @both/").await;
+    assert!(
+        output.contains("duplicate of another input") && fs::read_dir(fixture.path("both")).unwrap().count() == 1,
+        "{output}"
+    );
 
     // A stolen disk, even with the cluster key on it, does not reveal the images.
-    let key = story.cluster.directory().join("data/cluster/cluster.key");
+    let key = fixture.cluster.directory().join("data/cluster/cluster.key");
     for file in list_blobs(&directory) {
         let (file, key) = (file.display().to_string(), key.display());
-        let (code, _, output) = story.run_client(&format!("decrypt {file} --cluster-key {key} -o @stolen.png")).await;
-        assert!(code != 0 && !story.path("stolen.png").exists(), "{output}");
+        let (code, _, output) = fixture.run_client(&format!("decrypt {file} --cluster-key {key} -o @stolen.png")).await;
+        assert!(code != 0 && !fixture.path("stolen.png").exists(), "{output}");
     }
 
     // Sharing is idempotent.
-    story.run_ok("share @photo.png --to bob=2 --user alice").await;
+    fixture.run_ok("share @photo.png --to bob=2 --user alice").await;
     assert_eq!(list_blobs(&directory).len(), 2);
 
     // Non-recipients cannot fetch the blob, and neither can Bob once the offer is withdrawn.
@@ -55,11 +58,11 @@ async fn recipient_fetches_images_while_owner_is_offline() {
         let line = inbox.lines().find(|line| line.contains(name)).unwrap().to_owned();
         line.split_whitespace().next().unwrap().to_owned()
     };
-    let photo_number = find_item_number(&story.run_ok("inbox --user bob --all").await, "photo.png");
-    story.run_expecting(3, &format!("fetch {photo_number} --user carol -o @carol/")).await;
-    story.run_ok(&format!("withdraw {photo_number} --user alice")).await;
-    let output = story.run_expecting(3, &format!("fetch {photo_number} --user bob -o @again/")).await;
-    assert!(output.contains("alice has withdrawn it"), "{output}");
+    let photo_number = find_item_number(&fixture.run_ok("inbox --user bob --all").await, "photo.png");
+    fixture.run_expecting(3, &format!("fetch {photo_number} --user carol -o @carol/")).await;
+    fixture.run_ok(&format!("withdraw {photo_number} --user alice")).await;
+    let output = fixture.run_expecting(3, &format!("fetch {photo_number} --user bob -o @again/")).await;
+    assert!(output.contains("alice withdrew it"), "{output}");
 
     // With the blobs corrupted and Alice offline, the error suggests a next step.
     for file in list_blobs(&directory) {
@@ -67,64 +70,65 @@ async fn recipient_fetches_images_while_owner_is_offline() {
         content[100] ^= 1;
         fs::write(&file, content).unwrap();
     }
-    let output = story.run_expecting(4, "fetch all --user carol -o @carol/").await;
-    assert!(output.contains("alice is away") && output.contains("run this again later"), "{output}");
-    assert_eq!(fs::read_dir(story.path("carol")).unwrap().count(), 0, "no partial downloads should remain");
+    let output = fixture.run_expecting(4, "fetch all --user carol -o @carol/").await;
+    assert!(output.contains("alice is offline") && output.contains("try again later"), "{output}");
+    assert_eq!(fs::read_dir(fixture.path("carol")).unwrap().count(), 0, "no partial downloads should remain");
     assert!(list_blobs(&directory).is_empty(), "corrupt blobs should be deleted");
-    story.run_ok("share @photo.png @hill.png --to carol=1 --user alice").await;
-    story.run_ok("fetch all --user carol -o @carol/").await;
+    fixture.run_ok("share @photo.png @hill.png --to carol=1 --user alice").await;
+    fixture.run_ok("fetch all --user carol -o @carol/").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn storage_limits_reject_uploads_with_clear_error() {
-    let story =
+    let fixture =
         SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nkept_user_mib = 1\nkept_free_mib = 0\n").await;
     let file_names: Vec<String> = (1..=9).map(|seed| format!("{seed}.png")).collect();
     for (name, seed) in file_names.iter().zip(1..) {
-        fs::write(story.path(name), test_png(seed)).unwrap();
+        fs::write(fixture.path(name), test_png(seed)).unwrap();
     }
-    let sealed_size = |story: &SharingFixture| story.read("locked_1.png").len();
-    story.run_ok("share @1.png --to bob=1 --user alice").await;
-    let max_images = (1 << 20) / sealed_size(&story);
+    let sealed_size = |fixture: &SharingFixture| fixture.read("locked_1.png").len();
+    fixture.run_ok("share @1.png --to bob=1 --user alice").await;
+    let max_images = (1 << 20) / sealed_size(&fixture);
     if max_images < file_names.len() {
         let image_args: Vec<String> = file_names.iter().map(|name| format!("@{name}")).collect();
-        let output = story.run_expecting(1, &format!("share {} --to bob=1 --user alice", image_args.join(" "))).await;
+        let output = fixture.run_expecting(1, &format!("share {} --to bob=1 --user alice", image_args.join(" "))).await;
         assert!(output.contains("client withdraw") && output.contains("--no-keep"), "{output}");
     }
-    let disk_full_story =
+    let disk_full_fixture =
         SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nkept_free_mib = 1048576\n").await;
-    let output = disk_full_story.run_expecting(1, "share @photo.png --to bob=1 --user alice").await;
-    assert!(output.contains("make room there") && output.contains("it is locked, but not offered"), "{output}");
-    assert!(disk_full_story.run_ok("inbox --user bob").await.contains("nothing waits"));
-    disk_full_story.cluster.run_client_ok("set a b").await;
-    disk_full_story.run_ok("share @photo.png --to bob=1 --user alice --no-keep").await;
-    assert!(disk_full_story.run_ok("inbox --user bob").await.contains("alice is away"));
+    let output = disk_full_fixture.run_expecting(1, "share @photo.png --to bob=1 --user alice").await;
+    assert!(output.contains("free up disk space") && output.contains("encrypted but not offered"), "{output}");
+    assert!(disk_full_fixture.run_ok("inbox --user bob").await.contains("No pending requests or offers"));
+    disk_full_fixture.cluster.run_client_ok("set a b").await;
+    disk_full_fixture.run_ok("share @photo.png --to bob=1 --user alice --no-keep").await;
+    assert!(disk_full_fixture.run_ok("inbox --user bob").await.contains("alice is offline"));
 }
 
 /// Node 4 uses a separate data directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_replicates_missing_blobs() {
-    let mut story = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
-    story.cluster.join(4, 4);
-    let add_command = story.cluster.membership_command("add", 4);
-    wait_for("node 4 is a member", async || (story.cluster.run_client(&add_command).await.0 == 0).then_some(())).await;
-    story.run_ok("share @photo.png --to bob=1 --user alice").await;
-    let directory = story.cluster.directory().join("elsewhere-4/kept");
+    let mut fixture = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
+    fixture.cluster.join(4, 4);
+    let add_command = fixture.cluster.membership_command("add", 4);
+    wait_for("node 4 is a member", async || (fixture.cluster.run_client(&add_command).await.0 == 0).then_some(()))
+        .await;
+    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
+    let directory = fixture.cluster.directory().join("elsewhere-4/kept");
     let file = wait_for("node 4 has the blob", async || list_blobs(&directory).pop()).await;
-    story.cluster.stop(4).await;
+    fixture.cluster.stop(4).await;
     fs::remove_file(&file).unwrap();
-    story.cluster.spawn_unconfigured(4, &[]);
+    fixture.cluster.spawn_unconfigured(4, &[]);
     wait_for("node 4 has the blob again", async || file.exists().then_some(())).await;
     // Node 4 also fetches a rotated cluster key automatically.
-    let mut rotate = Command::new(&story.cluster.binary);
-    let command = rotate.args(["key", "rotate", "--config", "cluster.toml"]).current_dir(story.cluster.directory());
+    let mut rotate = Command::new(&fixture.cluster.binary);
+    let command = rotate.args(["key", "rotate", "--config", "cluster.toml"]).current_dir(fixture.cluster.directory());
     assert!(command.output().unwrap().status.success());
     let read_key =
-        |data_dir: &str| fs::read(story.cluster.directory().join(data_dir).join("cluster/cluster.key")).unwrap();
+        |data_dir: &str| fs::read(fixture.cluster.directory().join(data_dir).join("cluster/cluster.key")).unwrap();
     wait_for("node 4 has the new key", async || (read_key("elsewhere-4") == read_key("data")).then_some(())).await;
-    fs::remove_dir_all(story.cluster.directory().join("data/kept")).unwrap();
-    story.run_ok("fetch all --user bob -o @bob/").await;
-    assert!(story.read("bob/locked_photo.png") == story.read("locked_photo.png"));
+    fs::remove_dir_all(fixture.cluster.directory().join("data/kept")).unwrap();
+    fixture.run_ok("fetch all --user bob -o @bob/").await;
+    assert!(fixture.read("bob/locked_photo.png") == fixture.read("locked_photo.png"));
 }
 
 /// Backdates the blobs so that the upload grace period no longer protects them.
@@ -133,65 +137,65 @@ fn backdate(directory: &Path) {
 }
 
 /// Restores the stopped node from a backup and starts it.
-async fn restore(story: &mut SharingFixture, backup: &str) {
-    story.cluster.wipe(1);
-    let mut command = Command::new(&story.cluster.binary);
-    command.arg("restore").arg(story.path(backup)).args(["1", "--config", "cluster.toml"]);
-    let output = command.current_dir(story.cluster.directory()).output().unwrap();
+async fn restore(fixture: &mut SharingFixture, backup: &str) {
+    fixture.cluster.wipe(1);
+    let mut command = Command::new(&fixture.cluster.binary);
+    command.arg("restore").arg(fixture.path(backup)).args(["1", "--config", "cluster.toml"]);
+    let output = command.current_dir(fixture.cluster.directory()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    story.cluster.spawn(1);
-    story.cluster.wait_until_stable().await;
+    fixture.cluster.spawn(1);
+    fixture.cluster.wait_until_stable().await;
 }
 
-async fn wait_for_log(story: &SharingFixture, text: &str) {
-    wait_for(text, async || story.cluster.log(1).contains(text).then_some(())).await;
+async fn wait_for_log(fixture: &SharingFixture, text: &str) {
+    wait_for(text, async || fixture.cluster.log(1).contains(text).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cluster_or_older_backup_does_not_delete_blobs() {
-    let mut story = SharingFixture::start(&["alice", "bob"]).await;
-    let directory = story.cluster.directory().join("data/kept");
-    story.cluster.run_client_ok(&format!("backup {}", story.path("older.icb").display())).await;
-    story.run_ok("share @photo.png --to bob=1 --user alice").await;
-    story.cluster.run_client_ok(&format!("backup {}", story.path("newer.icb").display())).await;
-    story.cluster.stop(1).await;
+    let mut fixture = SharingFixture::start(&["alice", "bob"]).await;
+    let directory = fixture.cluster.directory().join("data/kept");
+    fixture.cluster.run_client_ok(&format!("backup {}", fixture.path("older.icb").display())).await;
+    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
+    fixture.cluster.run_client_ok(&format!("backup {}", fixture.path("newer.icb").display())).await;
+    fixture.cluster.stop(1).await;
     backdate(&directory);
 
-    story.cluster.wipe(1);
-    story.cluster.spawn(1);
-    story.cluster.wait_until_stable().await;
+    fixture.cluster.wipe(1);
+    fixture.cluster.spawn(1);
+    fixture.cluster.wait_until_stable().await;
     for command in ["register carol", "share @photo.png --link Grandma --user carol"] {
-        story.run_ok(command).await;
+        fixture.run_ok(command).await;
     }
-    wait_for_log(&story, "belongs to another cluster").await;
-    story.cluster.stop(1).await;
+    wait_for_log(&fixture, "belongs to another cluster").await;
+    fixture.cluster.stop(1).await;
     assert_eq!(list_blobs(&directory).len(), 1, "the new cluster must not add or remove blobs in this directory");
 
-    restore(&mut story, "older.icb").await;
-    wait_for_log(&story, "moved 1 unreferenced blob").await;
-    story.cluster.stop(1).await;
+    restore(&mut fixture, "older.icb").await;
+    wait_for_log(&fixture, "moved 1 unreferenced blob").await;
+    fixture.cluster.stop(1).await;
     assert_eq!((list_blobs(&directory).len(), list_blobs(&directory.join("quarantine")).len()), (0, 1));
 
-    restore(&mut story, "newer.icb").await;
-    story.run_ok("fetch all --user bob -o @bob/").await;
-    assert!(story.read("bob/locked_photo.png") == story.read("locked_photo.png"));
+    restore(&mut fixture, "newer.icb").await;
+    fixture.run_ok("fetch all --user bob -o @bob/").await;
+    assert!(fixture.read("bob/locked_photo.png") == fixture.read("locked_photo.png"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gc_deletes_and_logs_withdrawn_blobs() {
-    let mut story = SharingFixture::start(&["alice", "bob"]).await;
-    let directory = story.cluster.directory().join("data/kept");
-    story.run_ok("share @photo.png --to bob=1 --user alice").await;
+    let mut fixture = SharingFixture::start(&["alice", "bob"]).await;
+    let directory = fixture.cluster.directory().join("data/kept");
+    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
     let still_shared = list_blobs(&directory);
-    fs::write(story.path("oops.png"), test_png(9)).unwrap();
-    story.run_ok("share @oops.png --to bob=1 --link Grandma --user alice").await;
+    fs::write(fixture.path("oops.png"), test_png(9)).unwrap();
+    fixture.run_ok("share @oops.png --to bob=1 --link Grandma --user alice").await;
     assert_eq!(list_blobs(&directory).len(), 4, "expected blobs for two offers, a share link and its image list");
-    story.run_ok("withdraw 2 3 --user alice").await;
+    fixture.run_ok("withdraw 2 3 --user alice").await;
 
     // A node collects garbage shortly after it starts.
-    story.cluster.stop(1).await;
-    story.cluster.spawn(1);
-    let deletion_count = || story.cluster.log(1).matches("(withdrawn)").count();
+    fixture.cluster.stop(1).await;
+    fixture.cluster.spawn(1);
+    let deletion_count = || fixture.cluster.log(1).matches("(withdrawn)").count();
     wait_for("three deletions are logged", async || (deletion_count() == 3).then_some(())).await;
     assert_eq!(list_blobs(&directory), still_shared);
     assert!(!directory.join("quarantine").exists());
@@ -199,32 +203,32 @@ async fn gc_deletes_and_logs_withdrawn_blobs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn album_edits_after_restore_do_not_expose_images() {
-    let mut story = SharingFixture::start(&["alice"]).await;
+    let mut fixture = SharingFixture::start(&["alice"]).await;
     for (name, seed) in [("private.png", 1), ("plumbing.png", 2), ("later.png", 3)] {
-        fs::write(story.path(name), test_png(seed)).unwrap();
+        fs::write(fixture.path(name), test_png(seed)).unwrap();
     }
-    let count_viewable_images = async |story: &SharingFixture, url: &str| {
-        remaining_views(&ShareLinkClient::new(story, url).status().await.unwrap())
+    let count_viewable_images = async |fixture: &SharingFixture, url: &str| {
+        remaining_views(&ShareLinkClient::new(fixture, url).status().await.unwrap())
             .into_iter()
             .filter(|views| *views > 0)
             .count()
     };
-    let trip_url = story.run_client("album Trip @photo.png @private.png --link Grandma=3 --user alice").await.1;
-    story.cluster.run_client_ok(&format!("backup {}", story.path("backup.icb").display())).await;
-    story.run_ok("album Trip --remove private.png --user alice").await;
-    story.run_ok("album Family @private.png --link Mum=1 --user alice").await;
-    story.cluster.stop(1).await;
-    restore(&mut story, "backup.icb").await;
+    let trip_url = fixture.run_client("album Trip @photo.png @private.png --link Grandma=3 --user alice").await.1;
+    fixture.cluster.run_client_ok(&format!("backup {}", fixture.path("backup.icb").display())).await;
+    fixture.run_ok("album Trip --remove private.png --user alice").await;
+    fixture.run_ok("album Family @private.png --link Mum=1 --user alice").await;
+    fixture.cluster.stop(1).await;
+    restore(&mut fixture, "backup.icb").await;
 
     // The restored cluster reuses the number of Mum's share link for the next one.
-    let plumber_url = story.run_client("share @plumbing.png --link Plumber=9 --user alice").await.1;
-    story.run_ok("album Family @later.png --user alice").await;
-    let list = ShareLinkClient::new(&story, &plumber_url).list().await.to_string();
+    let plumber_url = fixture.run_client("share @plumbing.png --link Plumber=9 --user alice").await.1;
+    fixture.run_ok("album Family @later.png --user alice").await;
+    let list = ShareLinkClient::new(&fixture, &plumber_url).list().await.to_string();
     assert!(list.contains("plumbing") && !list.contains("later"), "{list}");
 
-    assert_eq!(count_viewable_images(&story, &trip_url).await, 2, "the restore should undo the removal");
-    story.run_ok("album Trip --link Grandma=5 --user alice").await;
-    assert_eq!(count_viewable_images(&story, &trip_url).await, 1, "the next edit should reapply the removal");
+    assert_eq!(count_viewable_images(&fixture, &trip_url).await, 2, "the restore should undo the removal");
+    fixture.run_ok("album Trip --link Grandma=5 --user alice").await;
+    assert_eq!(count_viewable_images(&fixture, &trip_url).await, 1, "the next edit should reapply the removal");
 }
 
 /// Until the upgrade is finalized, new blobs are stored where release 0.2.0 expects them. They must not cause the
@@ -239,12 +243,12 @@ async fn uploads_at_version_8_do_not_adopt_blob_directory() {
     let foreign_blobs = list_blobs(&directory);
     let version_8_env = [("CLOUD_NEWEST", "8".into())];
     cluster.spawn_with_env(1, &version_8_env);
-    let mut story = SharingFixture::with_cluster(cluster, &["alice", "bob"]).await;
-    story.run_ok("share @photo.png --to bob=1 --user alice").await;
+    let mut fixture = SharingFixture::with_cluster(cluster, &["alice", "bob"]).await;
+    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
     assert_eq!(list_blobs(&directory).len(), 2);
-    story.run_ok("withdraw 1 --user alice").await;
-    story.cluster.stop(1).await;
-    story.cluster.spawn_with_env(1, &version_8_env);
-    wait_for_log(&story, "(withdrawn)").await;
+    fixture.run_ok("withdraw 1 --user alice").await;
+    fixture.cluster.stop(1).await;
+    fixture.cluster.spawn_with_env(1, &version_8_env);
+    wait_for_log(&fixture, "(withdrawn)").await;
     assert!(list_blobs(&directory) == foreign_blobs && !directory.join("cluster.id").exists());
 }

@@ -38,7 +38,7 @@ async fn kv_commands_behave_as_documented() {
         assert_output(&run_client(&cluster, &["set", "color", value]), 0, "");
         let output = run_client(&cluster, failing_command);
         assert_output(&output, 1, "");
-        assert!(String::from_utf8_lossy(&output.stderr).contains("ends with a line feed"), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("ends with a newline"), "{output:?}");
     }
     assert_output(&run_client(&cluster, &["delete", "color"]), 0, "");
     assert_output(&run_client(&cluster, &["delete", "color"]), 3, "");
@@ -128,7 +128,7 @@ async fn any_node_serves_requests_and_invalid_keys_are_rejected() {
         (url(leader, ""), vec![1], ProblemCode::BadRequest, "empty"),
         (url(leader, "%ff"), vec![1], ProblemCode::BadRequest, "UTF-8"),
         (url(leader, &long_key), vec![1], ProblemCode::TooLarge, "4097"),
-        (url(leader, "k?expires_in_ms=0"), vec![1], ProblemCode::BadRequest, "1ms at least"),
+        (url(leader, "k?expires_in_ms=0"), vec![1], ProblemCode::BadRequest, "must be at least 1"),
         (url(leader, "k"), oversized_value, ProblemCode::TooLarge, "1048577"),
         (url(leader, "k?expires=5"), vec![1], ProblemCode::BadRequest, "expires"),
     ];

@@ -90,7 +90,10 @@ async fn log_output_is_redacted_and_leaves_files_unchanged() {
     let disk_dump = dump_log_from_disk(&cluster, 1);
     assert!(before == read_segments(), "reading modified the log files");
     cluster.signal(1, Signal::CONT);
-    assert!(disk_dump.contains("a user registers") && disk_dump.contains("a locked picture is opened"), "{disk_dump}");
+    assert!(
+        disk_dump.contains("request to register a user") && disk_dump.contains("request to view an image"),
+        "{disk_dump}"
+    );
     let (_, client_output, _) = cluster.run_client("log --all --last 1000").await;
     for secret in ["alice", "bob", "holiday"] {
         assert!(

@@ -17,7 +17,7 @@ use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 async fn cluster_grows_to_three_voters_and_shrinks_to_one() {
     let mut cluster = TestCluster::start(1, RELAXED_TIMINGS).await;
     wait_for("the single node logs its fault tolerance", async || {
-        cluster.log(1).contains("one voter survives no loss").then_some(())
+        cluster.log(1).contains("a single voter tolerates no failures").then_some(())
     })
     .await;
     for id in [2, 3] {
@@ -32,7 +32,7 @@ async fn cluster_grows_to_three_voters_and_shrinks_to_one() {
     }
     let (code, _, stderr) = cluster.run_client("members remove 1").await;
     assert_eq!(code, 1);
-    assert!(stderr.contains("node 1 is the last voter"), "{stderr}");
+    assert!(stderr.contains("node 1 because it is the last voter"), "{stderr}");
     cluster.run_client_ok("set still here").await;
 }
 
@@ -75,21 +75,21 @@ async fn invalid_membership_changes_are_rejected() {
     let (node_4_address, unused_address) = (cluster.http_address(4), "127.0.0.1:9");
     assert_rejected(&cluster, &format!("members replace 7 {node_4_address}"), 3, "there is no node 7").await;
     assert_rejected(&cluster, "members remove 7", 3, "there is no node 7").await;
-    assert_rejected(&cluster, &cluster.membership_command("replace", 1), 1, "node 1 is a member already").await;
-    assert_rejected(&cluster, &format!("members add 2 {node_4_address}"), 1, "node 2 is a member already").await;
-    assert_rejected(&cluster, &format!("members add 4 {}", cluster.http_address(3)), 1, "overlaps with node 3").await;
+    assert_rejected(&cluster, &cluster.membership_command("replace", 1), 1, "node 1 is already a member").await;
+    assert_rejected(&cluster, &format!("members add 2 {node_4_address}"), 1, "node 2 is already a member").await;
+    assert_rejected(&cluster, &format!("members add 4 {}", cluster.http_address(3)), 1, "conflicts with node 3").await;
     let duplicate_peer_args = format!("members add 4 {node_4_address} --peer {}", cluster.peer_address(3));
-    assert_rejected(&cluster, &duplicate_peer_args, 1, "overlaps with node 3").await;
+    assert_rejected(&cluster, &duplicate_peer_args, 1, "conflicts with node 3").await;
     assert_rejected(
         &cluster,
         &format!("members add 4 {unused_address} --peer {unused_address}"),
         2,
-        "at the same time",
+        "cannot serve both clients and peers",
     )
     .await;
-    assert_rejected(&cluster, &format!("members add 4 {unused_address}"), 1, "no node 4 of this cluster answers there")
+    assert_rejected(&cluster, &format!("members add 4 {unused_address}"), 1, "cannot reach node 4 of this cluster")
         .await;
-    assert_rejected(&cluster, "members add 4 0.0.0.0:8004", 2, "no address at which others can reach").await;
+    assert_rejected(&cluster, "members add 4 0.0.0.0:8004", 2, "not an address that other nodes can connect to").await;
     // The process at this address is node 4, so it cannot be added as node 5.
     let wrong_id_args = format!("members add 5 {node_4_address} --peer {}", cluster.peer_address(4));
     assert_rejected(&cluster, &wrong_id_args, 1, "node 4").await;
@@ -107,8 +107,9 @@ async fn invalid_membership_changes_are_rejected() {
     cluster.kill(dead);
     let leader = cluster.wait_until_stable().await.node.0;
     let live_follower = [1, 2, 3].into_iter().find(|id| ![dead, leader].contains(id)).unwrap();
-    let expected =
-        format!("would lose the quorum: of the 2 voters that there would be 1 answer now, 2 must; start node {dead}");
+    let expected = format!(
+        "would lose the quorum: 1 of the 2 resulting voters are reachable, but 2 are required\nhint: start node {dead}"
+    );
     wait_for("the dead node is detected", async || {
         let (code, _, stderr) = cluster.run_client(&format!("members remove {live_follower}")).await;
         assert_eq!(code, 1, "{stderr}");
@@ -179,7 +180,7 @@ async fn concurrent_membership_changes_are_serialized() {
     let changes = [cluster.membership_command("add", 4), cluster.membership_command("add", 5)];
     let (first, second) = tokio::join!(cluster.run_client(&changes[0]), cluster.run_client(&changes[1]));
     for (code, _, stderr) in [&first, &second] {
-        assert!(*code == 0 || stderr.contains("another change of the members is not finished yet"), "{stderr}");
+        assert!(*code == 0 || stderr.contains("another membership change is in progress"), "{stderr}");
     }
     assert!([first.0, second.0].contains(&0));
     for (id, (code, ..)) in [4, 5].into_iter().zip([first, second]) {

@@ -19,102 +19,102 @@ use testkit::{SharingFixture, env_or, test_png};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_image_is_fetched_and_viewed() {
-    let story = SharingFixture::start(&["alice", "bob", "carol"]).await;
-    let share_output = story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+    let fixture = SharingFixture::start(&["alice", "bob", "carol"]).await;
+    let share_output = fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
     assert!(share_output.contains("locked_photo.png") && share_output.contains("offered to bob"), "{share_output}");
-    let inbox = story.run_ok("inbox --user bob").await;
-    assert!(inbox.contains("1     alice offers photo.png, 3 views; alice is away\n"), "{inbox}");
-    let offline_error = story.run_expecting(4, "fetch 1 --user bob -o @bob/").await;
-    assert!(offline_error.contains("alice is away; the offer stays until 20"), "{offline_error}");
+    let inbox = fixture.run_ok("inbox --user bob").await;
+    assert!(inbox.contains("1     alice offers photo.png, 3 views; alice is offline\n"), "{inbox}");
+    let offline_error = fixture.run_expecting(4, "fetch 1 --user bob -o @bob/").await;
+    assert!(offline_error.contains("alice is offline (the offer is valid until 20"), "{offline_error}");
 
-    let server = serve(&story, "alice").await;
-    assert!(story.run_ok("inbox --user bob").await.contains("alice is here"));
-    let error = story.run_expecting(3, "fetch 1 --user bob -o /proc/").await;
-    assert!(error.contains("name another directory with -o"), "{error}");
-    let fetch_output = story.run_ok("fetch 1 --user bob -o @bob/").await;
+    let server = serve(&fixture, "alice").await;
+    assert!(fixture.run_ok("inbox --user bob").await.contains("alice is online"));
+    let error = fixture.run_expecting(3, "fetch 1 --user bob -o /proc/").await;
+    assert!(error.contains("choose another directory with -o"), "{error}");
+    let fetch_output = fixture.run_ok("fetch 1 --user bob -o @bob/").await;
     assert!(fetch_output.contains("from alice") && fetch_output.contains("bob/locked_photo.png"), "{fetch_output}");
-    assert_eq!(story.read("bob/locked_photo.png"), story.read("locked_photo.png"));
-    assert_eq!(fs::read_dir(story.path("bob")).unwrap().count(), 1, "no partial download should remain");
-    let output = story.run_ok("view @bob/locked_photo.png --user bob -o @opened.png").await;
-    assert!(output.contains("2 of 3 views left") && story.read("opened.png") == story.original, "{output}");
+    assert_eq!(fixture.read("bob/locked_photo.png"), fixture.read("locked_photo.png"));
+    assert_eq!(fs::read_dir(fixture.path("bob")).unwrap().count(), 1, "no partial download should remain");
+    let output = fixture.run_ok("view @bob/locked_photo.png --user bob -o @opened.png").await;
+    assert!(output.contains("2 of 3 views left") && fixture.read("opened.png") == fixture.original, "{output}");
 
     // Other users cannot fetch the image, and neither can Bob after the offer is withdrawn.
-    story.run_expecting(3, "fetch 1 --user carol -o @carol/").await;
-    story.run_expecting(3, "fetch all --user bob -o @bob/").await;
-    story.run_ok("withdraw 1 --user alice").await;
-    let withdrawn_error = story.run_expecting(3, "fetch 1 --user bob -o @other/").await;
-    assert!(withdrawn_error.contains("alice has withdrawn it"), "{withdrawn_error}");
+    fixture.run_expecting(3, "fetch 1 --user carol -o @carol/").await;
+    fixture.run_expecting(3, "fetch all --user bob -o @bob/").await;
+    fixture.run_ok("withdraw 1 --user alice").await;
+    let withdrawn_error = fixture.run_expecting(3, "fetch 1 --user bob -o @other/").await;
+    assert!(withdrawn_error.contains("alice withdrew it"), "{withdrawn_error}");
 
     // One command fetches several images without overwriting existing files.
-    fs::create_dir(story.path("more")).unwrap();
+    fs::create_dir(fixture.path("more")).unwrap();
     for seed in 1..=3 {
-        fs::write(story.path(&format!("more/{seed}.png")), test_png(seed)).unwrap();
+        fs::write(fixture.path(&format!("more/{seed}.png")), test_png(seed)).unwrap();
     }
-    fs::write(story.path("bob/locked_1.png"), b"mine").unwrap();
-    story.run_ok("share --no-keep @more/1.png @more/2.png @more/3.png --to bob=1,carol=1 --user alice").await;
-    story.run_ok("fetch all --user bob -o @bob/").await;
+    fs::write(fixture.path("bob/locked_1.png"), b"mine").unwrap();
+    fixture.run_ok("share --no-keep @more/1.png @more/2.png @more/3.png --to bob=1,carol=1 --user alice").await;
+    fixture.run_ok("fetch all --user bob -o @bob/").await;
     for (fetched_name, source_name) in [("locked_1-2", "locked_1"), ("locked_2", "locked_2"), ("locked_3", "locked_3")]
     {
-        assert_eq!(story.read(&format!("bob/{fetched_name}.png")), story.read(&format!("more/{source_name}.png")));
+        assert_eq!(fixture.read(&format!("bob/{fetched_name}.png")), fixture.read(&format!("more/{source_name}.png")));
     }
-    assert_eq!(story.read("bob/locked_1.png"), b"mine");
+    assert_eq!(fixture.read("bob/locked_1.png"), b"mine");
 
     // An invalid offer number does not abort the other downloads.
-    let output = story.run_expecting(1, "fetch 99 2 --user bob -o @some/").await;
-    assert!(output.contains("fetched 1 of 2 pictures") && output.contains("99"), "{output}");
-    assert_eq!(fs::read_dir(story.path("some")).unwrap().count(), 1);
+    let output = fixture.run_expecting(1, "fetch 99 2 --user bob -o @some/").await;
+    assert!(output.contains("fetched 1 of 2 images") && output.contains("99"), "{output}");
+    assert_eq!(fs::read_dir(fixture.path("some")).unwrap().count(), 1);
 
     // A sealed image is not sealed again, and repeating the command grants no extra views.
     for _ in 0..2 {
-        let output = story.run_ok("share --no-keep @locked_photo.png --to carol=2 --user alice").await;
-        assert!(output.contains("was locked already; offered to carol"), "{output}");
+        let output = fixture.run_ok("share --no-keep @locked_photo.png --to carol=2 --user alice").await;
+        assert!(output.contains("is already encrypted; offered to carol"), "{output}");
     }
-    assert!(!story.path("locked_locked_photo.png").exists());
-    let inbox = story.run_ok("inbox --user carol").await;
+    assert!(!fixture.path("locked_locked_photo.png").exists());
+    let inbox = fixture.run_ok("inbox --user carol").await;
     assert_eq!(inbox.matches("alice offers photo.png, 2 views").count(), 1, "{inbox}");
     // Sharing the original again reuses the sealed file.
-    let output = story.run_ok("share --no-keep @photo.png --to carol=2 --user alice").await;
-    assert!(output.contains("locked_photo.png was locked already; offered to carol"), "{output}");
-    assert!(!story.path("locked_photo-2.png").exists());
-    story.run_expecting(5, "share --no-keep @locked_photo.png --to carol=2 --user bob").await;
-    story.run_expecting(2, "share --no-keep @photo.png --to alice=2 --user alice").await;
+    let output = fixture.run_ok("share --no-keep @photo.png --to carol=2 --user alice").await;
+    assert!(output.contains("locked_photo.png is already encrypted; offered to carol"), "{output}");
+    assert!(!fixture.path("locked_photo-2.png").exists());
+    fixture.run_expecting(5, "share --no-keep @locked_photo.png --to carol=2 --user bob").await;
+    fixture.run_expecting(2, "share --no-keep @photo.png --to alice=2 --user alice").await;
 
     assert_eq!(signal_and_wait(server, Signal::INT).await, 0);
-    assert!(story.run_ok("inbox --user carol").await.contains("alice is away"));
+    assert!(fixture.run_ok("inbox --user carol").await.contains("alice is offline"));
 }
 
 /// Alice's presence record is overwritten with two wrong addresses: one where nothing listens, and Carol's.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_relays_between_unreachable_peers() {
-    let story = SharingFixture::start(&["alice", "bob", "carol"]).await;
-    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let _alice = serve(&story, "alice").await;
-    let _carol = serve(&story, "carol").await;
-    let presence = sender_presence(&story, "bob").await;
-    story.run_ok("share --no-keep @photo.png --to bob=1 --user carol").await;
-    let carol_presence = sender_presence(&story, "bob").await;
+    let fixture = SharingFixture::start(&["alice", "bob", "carol"]).await;
+    fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+    let _alice = serve(&fixture, "alice").await;
+    let _carol = serve(&fixture, "carol").await;
+    let presence = sender_presence(&fixture, "bob").await;
+    fixture.run_ok("share --no-keep @photo.png --to bob=1 --user carol").await;
+    let carol_presence = sender_presence(&fixture, "bob").await;
     assert_ne!(presence, carol_presence);
 
     let dead_address = UNREACHABLE_ADDRESS.parse().unwrap();
     let wrong_presence =
         UserPresence { addresses: vec![dead_address, carol_presence.addresses[0].clone()], node: presence.node };
-    announce_presence(&story, "alice", wrong_presence.clone()).await;
-    story.run_ok("fetch 1 --user bob -o @bob/").await;
-    assert_eq!(story.read("bob/locked_photo.png"), story.read("locked_photo.png"));
+    announce_presence(&fixture, "alice", wrong_presence.clone()).await;
+    fixture.run_ok("fetch 1 --user bob -o @bob/").await;
+    assert_eq!(fixture.read("bob/locked_photo.png"), fixture.read("locked_photo.png"));
 
     // Without a relay node, Bob reaches only Carol.
-    announce_presence(&story, "alice", UserPresence { node: None, ..wrong_presence }).await;
-    let output = story.run_expecting(5, "fetch 1 --user bob -o @other/").await;
-    assert!(output.contains("does not have alice's key"), "{output}");
+    announce_presence(&fixture, "alice", UserPresence { node: None, ..wrong_presence }).await;
+    let output = fixture.run_expecting(5, "fetch 1 --user bob -o @other/").await;
+    assert!(output.contains("did not present alice's key"), "{output}");
     announce_presence(
-        &story,
+        &fixture,
         "alice",
         UserPresence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: None },
     )
     .await;
-    let output = story.run_expecting(4, "fetch 1 --user bob -o @other/").await;
-    assert!(output.contains("alice was not reached") && output.contains("the offer stays until"), "{output}");
-    assert_eq!(fs::read_dir(story.path("other")).unwrap().count(), 0);
+    let output = fixture.run_expecting(4, "fetch 1 --user bob -o @other/").await;
+    assert!(output.contains("cannot reach alice") && output.contains("the offer is valid until"), "{output}");
+    assert_eq!(fs::read_dir(fixture.path("other")).unwrap().count(), 0);
 }
 
 /// Kills either side with `kill -9` at a random offset. Downloaded data is preserved and the final file is intact.
@@ -125,13 +125,13 @@ async fn fetch_resumes_after_either_side_is_killed() {
     let (kills, seed) = (env_or("KILLS", 4), env_or("SEED", rand::random::<u32>().into()));
     println!("SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let contents = offer_large_file(&story, FILE_SIZE_MIB).await;
-    let mut alice = serve(&story, "alice").await;
-    fs::create_dir(story.path("bob")).unwrap();
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+    let contents = offer_large_file(&fixture, FILE_SIZE_MIB).await;
+    let mut alice = serve(&fixture, "alice").await;
+    fs::create_dir(fixture.path("bob")).unwrap();
     let partial_len = || {
-        let mut files = fs::read_dir(story.path("bob")).unwrap().map(|file| file.unwrap());
+        let mut files = fs::read_dir(fixture.path("bob")).unwrap().map(|file| file.unwrap());
         files.find(|file| file.path().extension().unwrap() == "part").map_or(0, |file| file.metadata().unwrap().len())
     };
     let (mut downloaded, mut interrupted) = (0, 0);
@@ -139,9 +139,9 @@ async fn fetch_resumes_after_either_side_is_killed() {
         // Space the kills roughly evenly over the transfer.
         let step = (contents.len() as u64 - downloaded) / (kills - kill_index + 1);
         let kill_offset = downloaded + rng.random_range(1..=2 * step);
-        let fetch_args = story.expand_args("fetch 2 --user bob -o @bob");
+        let fetch_args = fixture.expand_args("fetch 2 --user bob -o @bob");
         let mut bob =
-            story.cluster.client_command(&fetch_args).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+            fixture.cluster.client_command(&fetch_args).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
         while partial_len() < kill_offset && bob.try_wait().unwrap().is_none() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -151,9 +151,9 @@ async fn fetch_resumes_after_either_side_is_killed() {
             alice.kill().await.unwrap();
             let exit_code = bob.wait().await.unwrap().code();
             assert!(matches!(exit_code, Some(0 | 4)), "{exit_code:?}");
-            alice = serve(&story, "alice").await;
+            alice = serve(&fixture, "alice").await;
         }
-        if story.path("bob/locked_photo.png").exists() {
+        if fixture.path("bob/locked_photo.png").exists() {
             break;
         }
         assert!(
@@ -166,21 +166,21 @@ async fn fetch_resumes_after_either_side_is_killed() {
     }
     println!("{interrupted} of {kills} kills interrupted the transfer");
     assert!(interrupted > 0, "no kill interrupted the transfer");
-    story.run_ok("fetch 2 --user bob -o @bob").await;
-    assert!(story.read("bob/locked_photo.png") == contents, "the fetched file differs");
-    assert_eq!(fs::read_dir(story.path("bob")).unwrap().count(), 1);
+    fixture.run_ok("fetch 2 --user bob -o @bob").await;
+    assert!(fixture.read("bob/locked_photo.png") == contents, "the fetched file differs");
+    assert_eq!(fs::read_dir(fixture.path("bob")).unwrap().count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blob_fetch_resumes() {
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    let mut padded = story.read("photo.png");
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    let mut padded = fixture.read("photo.png");
     padded.resize(2 << 20, 0);
-    fs::write(story.path("large.png"), padded).unwrap();
-    story.run_ok("share @large.png --to bob=1 --user alice").await;
-    let bob = open_session(&story, "bob").await;
+    fs::write(fixture.path("large.png"), padded).unwrap();
+    fixture.run_ok("share @large.png --to bob=1 --user alice").await;
+    let bob = open_session(&fixture, "bob").await;
     let offer = IncomingOffer::from_inbox_item(&bob.inbox_item(1).await.unwrap(), bob.identity.user()).unwrap();
-    let (connections, directory) = (P2pHttpClients::default(), story.path("bob"));
+    let (connections, directory) = (P2pHttpClients::default(), fixture.path("bob"));
     fs::create_dir(&directory).unwrap();
 
     let stop_halfway =
@@ -194,67 +194,68 @@ async fn blob_fetch_resumes() {
         ControlFlow::Continue(())
     };
     let file = fetch(&bob, &connections, &offer, &directory, &require_resumed).await.unwrap();
-    assert!(fs::read(file).unwrap() == story.read("locked_large.png"), "the fetched file differs");
+    assert!(fs::read(file).unwrap() == fixture.read("locked_large.png"), "the fetched file differs");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_accept_only_current_keys() {
-    let story = SharingFixture::start(&["alice", "bob", "carol"]).await;
-    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let _alice = serve(&story, "alice").await;
+    let fixture = SharingFixture::start(&["alice", "bob", "carol"]).await;
+    fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+    let _alice = serve(&fixture, "alice").await;
 
     // Carol forges an inbox item addressed to herself. Alice's server checks it with the cluster.
-    let (bob, carol) = (open_session(&story, "bob").await, open_session(&story, "carol").await);
+    let (bob, carol) = (open_session(&fixture, "bob").await, open_session(&fixture, "carol").await);
     let inbox_item = bob.inbox_item(1).await.unwrap();
     let mut forged_item = inbox_item.clone();
     forged_item.letter.to =
         carol.cluster.user(Some(carol.signer()), testkit::users::unique_request_id(), "carol").await.unwrap();
-    fs::create_dir(story.path("bob")).unwrap();
+    fs::create_dir(fixture.path("bob")).unwrap();
     let offer = IncomingOffer::from_inbox_item(&forged_item, carol.identity.user()).unwrap();
-    let error = fetch(&carol, &P2pHttpClients::default(), &offer, &story.path("bob"), &|_| ControlFlow::Continue(()))
+    let error = fetch(&carol, &P2pHttpClients::default(), &offer, &fixture.path("bob"), &|_| ControlFlow::Continue(()))
         .await
         .unwrap_err();
     assert!(matches!(error, P2pTransferError::Denied { .. }), "{error}");
 
     // Bob's key rotation takes effect immediately: the old keys are rejected and the new ones accepted.
-    story.run_ok("keys rotate --user bob").await;
+    fixture.run_ok("keys rotate --user bob").await;
     let offer = IncomingOffer::from_inbox_item(&inbox_item, bob.identity.user()).unwrap();
-    let error = fetch(&bob, &P2pHttpClients::default(), &offer, &story.path("bob"), &|_| ControlFlow::Continue(()))
+    let error = fetch(&bob, &P2pHttpClients::default(), &offer, &fixture.path("bob"), &|_| ControlFlow::Continue(()))
         .await
         .unwrap_err();
     assert!(matches!(error, P2pTransferError::Denied { .. }), "{error}");
-    story.run_ok("fetch 1 --user bob -o @bob/").await;
+    fixture.run_ok("fetch 1 --user bob -o @bob/").await;
 
     // Alice's running server still uses her old keys, so it no longer authenticates as Alice.
-    story.run_ok("keys rotate --user alice").await;
-    fs::create_dir(story.path("again")).unwrap();
-    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let output = story.run_expecting(5, "fetch 2 --user bob -o @again/").await;
-    assert!(output.contains("does not have alice's key"), "{output}");
-    let _alice = serve(&story, "alice").await;
-    story.run_ok("fetch 2 --user bob -o @again/").await;
-    story.cluster.run_client_ok("expel bob").await;
-    story.run_expecting(5, "fetch 2 --user bob -o @again/").await;
+    fixture.run_ok("keys rotate --user alice").await;
+    fs::create_dir(fixture.path("again")).unwrap();
+    fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+    let output = fixture.run_expecting(5, "fetch 2 --user bob -o @again/").await;
+    assert!(output.contains("did not present alice's key"), "{output}");
+    let _alice = serve(&fixture, "alice").await;
+    fixture.run_ok("fetch 2 --user bob -o @again/").await;
+    fixture.cluster.run_client_ok("expel bob").await;
+    fixture.run_expecting(5, "fetch 2 --user bob -o @again/").await;
 }
 
 /// When the disk fills up, the partial download is preserved and the next fetch resumes from it.
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disk_preserves_partial_download() {
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let contents = offer_large_file(&story, 4).await;
-    let _alice = serve(&story, "alice").await;
-    let (directory, fault_file) = (story.path("bob"), story.path("fault"));
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+    let contents = offer_large_file(&fixture, 4).await;
+    let _alice = serve(&fixture, "alice").await;
+    let (directory, fault_file) = (fixture.path("bob"), fixture.path("fault"));
     fs::create_dir(&directory).unwrap();
     fs::write(&fault_file, Errno::NOSPC.raw_os_error().to_string()).unwrap();
-    let mut client = story.cluster.client_command(&story.expand_args("fetch 2 --user bob -o @bob"));
+    let mut client = fixture.cluster.client_command(&fixture.expand_args("fetch 2 --user bob -o @bob"));
     client
         .env("LD_PRELOAD", testkit::interposer::file_io_library())
         .env("WATCHED_ROOT", directory.canonicalize().unwrap());
     let output = client.env("FAULT_FROM", &fault_file).output().await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(1) && stderr.contains("MiB are missing: make room"), "{stderr}");
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("MiB remaining)\nhint: free up disk space"), "{stderr}");
     assert_eq!(fs::read_dir(&directory).unwrap().count(), 1, "the partial download should be preserved");
-    story.run_ok("fetch 2 --user bob -o @bob").await;
-    assert!(story.read("bob/locked_photo.png") == contents);
+    fixture.run_ok("fetch 2 --user bob -o @bob").await;
+    assert!(fixture.read("bob/locked_photo.png") == contents);
 }

@@ -80,7 +80,7 @@ async fn minority_coordinator_is_replaced_and_rejoins_as_follower() {
     assert_eq!(probe_status(route::READYZ).await, 200);
     let (_, table, _) = cluster.run_client("status").await;
     assert!(table.contains(&format!("coordinator: node {} since term {}", second.node, second.term)), "{table}");
-    assert!(table.contains(&format!("node {a}: link to node {old_coordinator}: cut both ways")), "{table}");
+    assert!(table.contains(&format!("node {a}: link to node {old_coordinator}: cut in both directions")), "{table}");
 
     assert_eq!(heal_and_verify(&cluster).await, second, "the rejoining node must not depose the coordinator");
     wait_for("the rejoined node is ready for writes", async || {
@@ -147,14 +147,14 @@ async fn invalid_and_partial_partitions_are_reported() {
     let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     cluster.wait_until_stable().await;
     for (arguments, expected_code, expected_message) in [
-        ("partition 1,2/9", 3, "no node 9 is known"),
-        ("partition 1/2", 2, "node 3 is in no group"),
-        ("partition 1,2,3", 2, "is one group"),
-        ("partition 1,2/2,3", 2, "node 2 is named twice"),
-        ("partition --one-way 1/2/3", 2, "--one-way is from one group to another"),
-        ("slow 1/9 --loss 5%", 3, "no node 9 is known"),
-        ("slow 1/2 --delay 5ms --jitter 6ms", 2, "--jitter is 6ms"),
-        ("slow 1/2 --delay 11s", 2, "--delay is 11s"),
+        ("partition 1,2/9", 3, "unknown node 9"),
+        ("partition 1/2", 2, "node 3 is not in any group"),
+        ("partition 1,2,3", 2, "has only one group"),
+        ("partition 1,2/2,3", 2, "node 2 is listed twice"),
+        ("partition --one-way 1/2/3", 2, "--one-way requires exactly two groups"),
+        ("slow 1/9 --loss 5%", 3, "unknown node 9"),
+        ("slow 1/2 --delay 5ms --jitter 6ms", 2, "--jitter (6ms) must not exceed"),
+        ("slow 1/2 --delay 11s", 2, "--delay must be at most 10s, got 11s"),
     ] {
         let (code, _, stderr) = cluster.run_client(arguments).await;
         assert!(code == expected_code && stderr.contains(expected_message), "{arguments}: {code} {stderr}");
@@ -163,7 +163,7 @@ async fn invalid_and_partial_partitions_are_reported() {
         }
     }
     for (faults, expected_message) in [
-        ("[{\"peer\":9,\"cut_in\":true}]", "no link to a node 9: its peers are 2, 3"),
+        ("[{\"peer\":9,\"cut_in\":true}]", "node 9 is not a peer of this node (peers: 2, 3)"),
         ("[{\"peer\":2,\"loss\":2}]", "loss is 2"),
         ("[{\"peer\":2,\"cut\":true}]", "unknown field `cut`"),
     ] {
@@ -173,7 +173,7 @@ async fn invalid_and_partial_partitions_are_reported() {
     }
     cluster.kill(3);
     let (code, _, stderr) = cluster.run_client("partition 1,2/3").await;
-    assert!(code == 4 && stderr.contains("is partial") && stderr.contains("node 3:"), "{code} {stderr}");
+    assert!(code == 4 && stderr.contains("only partially applied") && stderr.contains("node 3:"), "{code} {stderr}");
     assert_eq!(cluster.wait_for_status(1).await.faults.len(), 1, "the reachable nodes should apply the partition");
     let (code, _, stderr) = cluster.run_client("heal").await;
     assert!(code == 4 && stderr.contains("node 3:"), "{code} {stderr}");

@@ -58,7 +58,7 @@ async fn recipients_are_limited_to_their_quota() {
         .await
         .unwrap();
     let problem = carol.view(&cluster, &sealed).await.unwrap_err();
-    assert!(problem.detail.contains("taken"), "{problem:?}");
+    assert!(problem.detail.contains("revoked"), "{problem:?}");
 
     let info = bob.query_rights(&cluster, &header).await.unwrap();
     assert_eq!((info.right.unwrap().left, info.right.unwrap().spent), (0, 3));

@@ -27,7 +27,8 @@ async fn down_aborts_rolling_restart() {
     };
     let ((restart_code, output), (down_code, _)) = tokio::join!(cloud_node_async(&cluster, "restart all"), run_down);
     // The message depends on whether `down` arrives before or after the node restarts.
-    let has_reason = output.contains("all nodes are being stopped") || output.contains("was stopped meanwhile");
+    let has_reason =
+        output.contains("all nodes are shutting down") || output.contains("was stopped before it became ready");
     assert!((restart_code, down_code) == (1, 0) && has_reason, "{output}");
     assert!((1..=3).all(|node| !is_listening(&cluster, node)));
 }
@@ -57,7 +58,7 @@ async fn job_before_bootstrap_reports_missing_nodes() {
         .expect("the client should report the missing nodes immediately")
         .unwrap()
         .unwrap();
-    assert!(line.contains("waits for node 2, node 3"), "{line}");
+    assert!(line.contains("waiting for node 2, node 3"), "{line}");
 }
 
 #[tokio::test]
@@ -71,7 +72,7 @@ async fn externally_started_nodes_are_not_managed() {
     {
         let _guard = ClusterShutdownGuard(&cluster);
         let (code, output) = cloud_node(&cluster, "up --detach");
-        assert!(code == 0 && output.contains("node 1 runs already on"), "{output}");
+        assert!(code == 0 && output.contains("node 1 is already running on"), "{output}");
         assert!(output.contains("node 3 ready on"), "{output}");
         for command in ["down 1", "restart 1"] {
             assert_eq!(cloud_node(&cluster, command).0, 1, "the runner must not manage an externally started node");
@@ -101,9 +102,10 @@ async fn port_in_use_is_reported() {
     let cluster = TestCluster::configure(3, "");
     let _listeners: Vec<_> = (1..=3).map(|id| TcpListener::bind(cluster.http_address(id)).unwrap()).collect();
     let (code, output) = cloud_node(&cluster, "up --detach");
-    assert!(code == 4 && output.contains("node 2 was not started: another program listens on"), "{output}");
+    let expected = format!("cannot start node 2: address {} is in use", cluster.http_address(2));
+    assert!(code == 4 && output.contains(&expected), "{output}");
     wait_for("the runner has exited", async || {
-        cloud_node(&cluster, "down").1.contains("no node runs here").then_some(())
+        cloud_node(&cluster, "down").1.contains("No nodes started by `cloud-node up` are running").then_some(())
     })
     .await;
 }
@@ -121,6 +123,6 @@ async fn client_rejects_foreign_cluster_on_same_port() {
     let result =
         Command::new(env!("CARGO_BIN_EXE_client")).args(["set", "color", "red", "--config"]).arg(&config_path).output();
     let (code, output) = log_output("client set", result.unwrap());
-    assert!(code == 5 && output.contains("another cluster"), "{code} {output}");
+    assert!(code == 5 && output.contains("belongs to a different cluster"), "{code} {output}");
     assert_eq!(other.run_client("get color").await.0, 3, "the other cluster must not be written to");
 }

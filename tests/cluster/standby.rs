@@ -29,14 +29,17 @@ async fn partitioned_node_does_not_count_toward_quorum() {
     cluster.wait_until_stable().await;
     cluster.run_client_ok("partition 1,2/3").await;
     let (code, _, stderr) = cluster.run_client("shutdown 1").await;
-    assert!(code == 1 && stderr.contains("1 node would take part, and it takes 2"), "{code}: {stderr}");
+    assert!(
+        code == 1 && stderr.contains("leaves 1 node active, but elections and writes require 2"),
+        "{code}: {stderr}"
+    );
     cluster.run_client_ok("heal").await;
     // A client given only addresses identifies the unreachable node by querying the others.
     cluster.stop(3).await;
     let addresses: Vec<String> = (1..=3).map(|node| cluster.http_address(node).to_string()).collect();
     let restart_args = format!("restart 3 --nodes {}", addresses.join(","));
     let (code, _, stderr) = cluster.run_client(&restart_args).await;
-    assert!(code == 4 && stderr.contains("node 3 does not run"), "{code}: {stderr}");
+    assert!(code == 4 && stderr.contains("node 3 is not running"), "{code}: {stderr}");
 }
 
 /// A process in standby can be stopped normally. The node's next process rejoins immediately.

@@ -41,7 +41,7 @@ async fn cluster_is_restored_from_backup() {
     let backup_args = format!("backup {}", backup_path.display());
     let (code, _, stderr) = cluster.run_client(&backup_args).await;
     assert_eq!(code, 0, "{stderr}");
-    assert!(stderr.contains("2 users, 1 picture with counted views, 1 key"), "{stderr}");
+    assert!(stderr.contains("2 users, 1 image with tracked views, 1 key"), "{stderr}");
     assert_eq!(fs::metadata(&backup_path).unwrap().permissions().mode() & 0o777, 0o600);
     let (code, _, stderr) = cluster.run_client(&backup_args).await;
     assert!(code == 1 && stderr.contains("--force"), "{stderr}");
@@ -59,22 +59,22 @@ async fn cluster_is_restored_from_backup() {
 
     // Unsafe restores are rejected and have no effect.
     let restore_args = "restore saved.icb 1 --data empty --secrets data/cluster";
-    assert_fails(&cluster, restore_args, 1, &format!("node 2 answers at {}", cluster.url(2)));
+    assert_fails(&cluster, restore_args, 1, &format!("node 2 is running at {}", cluster.url(2)));
     (1..=3).for_each(|id| cluster.kill(id));
     assert_fails(&cluster, "restore saved.icb 1", 2, "`cloud-node reset 1`");
     fs::rename(root.join("data"), root.join("old")).unwrap();
-    assert_fails(&cluster, "restore saved.icb 1", 2, "data/cluster lacks the cluster key");
+    assert_fails(&cluster, "restore saved.icb 1", 2, "data/cluster is missing cluster key");
     secrets::load_or_create(&root.join("foreign"), NodeId(1)).unwrap();
-    assert_fails(&cluster, "restore saved.icb 1 --secrets foreign", 2, "foreign lacks the cluster key");
+    assert_fails(&cluster, "restore saved.icb 1 --secrets foreign", 2, "foreign is missing cluster key");
     let intact = fs::read(&backup_path).unwrap();
     let mut corrupted = intact.clone();
     corrupted[intact.len() / 2] ^= 1;
     let mut newer_format = intact.clone();
     newer_format[7] += 1;
     for (bytes, code, expected) in [
-        (&corrupted[..], 6, "damaged"),
-        (&intact[..intact.len() - 1], 6, "cut off"),
-        (&newer_format, 2, "form 2"),
+        (&corrupted[..], 6, "corrupt"),
+        (&intact[..intact.len() - 1], 6, "truncated"),
+        (&newer_format, 2, "format version 2"),
         (b"", 2, "not a backup"),
     ] {
         fs::write(root.join("wrong.icb"), bytes).unwrap();
@@ -82,14 +82,15 @@ async fn cluster_is_restored_from_backup() {
     }
     assert!(!root.join("data").exists() && !root.join("empty").exists());
 
-    fs::create_dir(root.join("kept")).unwrap();
-    fs::copy(root.join("old/cluster/cluster.key"), root.join("kept/cluster.key")).unwrap();
-    let (code, stdout, stderr) = cloud_node(&cluster, "restore saved.icb 1 --secrets kept");
+    fs::create_dir(root.join("secrets")).unwrap();
+    fs::copy(root.join("old/cluster/cluster.key"), root.join("secrets/cluster.key")).unwrap();
+    let (code, stdout, stderr) = cloud_node(&cluster, "restore saved.icb 1 --secrets secrets");
     assert_eq!(code, 0, "{stderr}");
-    assert!(stdout.contains("views that were spent since are there again"), "{stdout}");
+    assert!(stdout.contains("spent views and revoked permissions are restored"), "{stdout}");
     assert!(stdout.contains(&format!("client members add 2 {}", cluster.http_address(2))), "{stdout}");
     // Restoring a second node would create a second cluster.
-    assert_fails(&cluster, "restore saved.icb 2", 1, "not older than the backup, that of node 1");
+    let expected = "node 1 on this machine has data that is at least as recent as the backup";
+    assert_fails(&cluster, "restore saved.icb 2", 1, expected);
     cluster.spawn(1);
     cluster.wait_until_stable().await;
     assert_eq!(cluster.run_client("get color").await.1.trim(), "blue");
@@ -126,17 +127,18 @@ async fn cluster_is_rescued_from_surviving_disk() {
     }
     assert_fails(&cluster, &format!("rescue {survivor} --yes"), 1, "in use");
     cluster.kill(survivor);
-    assert_fails(&cluster, &format!("rescue {survivor} --yes"), 1, &format!("node {leader} answers at"));
+    assert_fails(&cluster, &format!("rescue {survivor} --yes"), 1, &format!("node {leader} is running at"));
     cluster.kill(leader);
-    assert_fails(&cluster, &format!("rescue {survivor} --yes"), 1, "it is a majority: `cloud-node up` starts them");
+    let expected = format!("forms a majority with node {survivor}\nhint: run `cloud-node up`");
+    assert_fails(&cluster, &format!("rescue {survivor} --yes"), 1, &expected);
     cluster.wipe(leader);
     cluster.wipe(dead);
     // A node with an empty disk does not belong to another cluster, so it does not block the rescue.
     cluster.spawn(dead);
     cluster.wait_for_status(dead).await;
 
-    assert_fails(&cluster, &format!("rescue {survivor}"), 2, "to do so, add --yes");
-    assert_fails(&cluster, &format!("rescue {leader} --yes"), 2, "there is no");
+    assert_fails(&cluster, &format!("rescue {survivor}"), 2, "hint: add --yes to confirm");
+    assert_fails(&cluster, &format!("rescue {leader} --yes"), 2, "does not exist");
     let (code, stdout, stderr) = cloud_node(&cluster, &format!("rescue {survivor} --yes"));
     assert_eq!(code, 0, "{stderr}");
     let old_data_dir = stdout.split_whitespace().find(|word| word.contains(".old-")).unwrap();

@@ -33,8 +33,9 @@ async fn client_waits_for_bootstrap_and_names_missing_node() {
     for output in [registered.unwrap(), set.unwrap()] {
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{stderr}");
-        let progress_lines: Vec<&str> = stderr.lines().filter(|line| line.starts_with("client: waiting: ")).collect();
-        assert!(progress_lines.len() == 1 && progress_lines[0].ends_with("waits for node 3"), "{stderr}");
+        let progress_lines: Vec<&str> =
+            stderr.lines().filter(|line| line.starts_with("warning: waiting for the cluster: ")).collect();
+        assert!(progress_lines.len() == 1 && progress_lines[0].ends_with("waiting for node 3"), "{stderr}");
     }
 }
 

@@ -67,7 +67,7 @@ async fn skewed_clock_is_reported_and_does_not_affect_rights() {
     let sealed = alice.seal(&cluster.url(skewed), &test_png(1), &rights_query).await.unwrap();
 
     set_clock_offset(&cluster, skewed, MONTH_S);
-    let warning = format!("the clock of node {skewed} is 30 days ahead");
+    let warning = format!("node {skewed}'s clock is 30 days ahead");
     let leader = wait_for_skew_warnings(&cluster, &[&warning]).await;
     let is_skew_alarm = |event: &NodeEventKind| matches!(event, NodeEventKind::Alarm { text } if *text == warning);
     assert!(cluster.events(leader).await.iter().any(|event| is_skew_alarm(&event.what)));

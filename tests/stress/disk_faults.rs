@@ -1,5 +1,5 @@
 //! Disk fault tests: a running node's disk fills up, fails or becomes read-only. The node exits with code 1 and a
-//! one-line error while the others continue, and it restarts with all acknowledged writes. Faults are injected by the
+//! clear error while the others continue, and it restarts with all acknowledged writes. Faults are injected by the
 //! interposer (`crates/testkit/src/interposer/`).
 
 use std::fs;
@@ -52,7 +52,7 @@ impl SequentialKvWriter {
     }
 }
 
-/// Fails the leader's disk with `error`, and asserts that the leader exits with each of `expected` in its last log line.
+/// Fails the leader's disk with `error`, and asserts that the leader exits with each of `expected` in its final error.
 async fn run_disk_fault(error: Errno, expected: &[&str]) {
     let mut cluster = TestCluster::configure(3, testkit::RELAXED_TIMINGS);
     let staged_fault_file = cluster.directory().join("fault");
@@ -78,9 +78,11 @@ async fn run_disk_fault(error: Errno, expected: &[&str]) {
     writer.write(20).await;
     assert_eq!(cluster.wait_for_exit(leader).await.code(), Some(1));
     let log = cluster.log(leader);
-    let last_line = log.lines().last().unwrap();
-    for substring in expected.iter().chain(&["cloud-node: ", "its disk has failed", &format!("node {leader}")]) {
-        assert!(last_line.contains(substring), "{substring:?} not found in the last line of:\n{log}");
+    let [.., error_line, hint_line] = log.lines().collect::<Vec<_>>()[..] else { panic!("{log}") };
+    assert!(error_line.starts_with(&format!("error: node {leader}.")), "{log}");
+    assert!(hint_line.starts_with("hint: free up space or repair the disk"), "{log}");
+    for substring in expected.iter().chain(&["disk failure"]) {
+        assert!(error_line.contains(substring), "{substring:?} not found in the final error of:\n{log}");
     }
     assert!(!log.contains("panicked"), "{log}");
     assert!(!log.contains("LogId"), "the log should not expose Raft internals:\n{log}");
@@ -92,7 +94,7 @@ async fn run_disk_fault(error: Errno, expected: &[&str]) {
     cluster.wait_until_stable().await;
     if error == Errno::NOSPC {
         assert!(
-            cluster.log(leader).contains("cutting off"),
+            cluster.log(leader).contains("truncating a torn write"),
             "the torn record should be truncated:\n{}",
             cluster.log(leader)
         );

@@ -24,7 +24,8 @@ fn home_server_serves_invited_remote_user() {
         let as_bob = |arguments: &str, input: &str| run_in_home(command_on(LAPTOP, CLIENT), &bob_dir, arguments, input);
 
         let up_output = on_server(CLOUD_NODE, "up --home --detach");
-        assert!(up_output.stderr.contains("served at 10.77.0.1 (ports 8001, 8002, 8003)"), "{}", up_output.stderr);
+        let expected = "serving the home network at 10.77.0.1 (ports 8001, 8002, 8003)";
+        assert!(up_output.stderr.contains(expected), "{}", up_output.stderr);
         assert!(up_output.stderr.contains("`client invite NAME`"), "{}", up_output.stderr);
         up_output.expect_success();
         // Clients on the server need neither addresses nor an invitation.
@@ -50,7 +51,7 @@ fn home_server_serves_invited_remote_user() {
         // after one request.
         machines.change_address(SERVER);
         on_server(CLOUD_NODE, "restart all").expect_success();
-        as_bob("whoami", "").expect_failure(4, "If one has a new address, name it with --nodes");
+        as_bob("whoami", "").expect_failure(4, "pass any changed address with --nodes");
         // On a loaded machine, the single node that Bob specifies may time out.
         let try_new_address = async || (as_bob("whoami --nodes 10.77.1.1", "").code == Some(0)).then_some(());
         wait_for("Bob's client connects to the new address", try_new_address).await;
@@ -59,10 +60,10 @@ fn home_server_serves_invited_remote_user() {
         // Without `--home`, the same cluster serves only the local machine.
         on_server(CLOUD_NODE, "down").expect_success();
         let local_only_output = on_server(CLOUD_NODE, "up --detach");
-        assert!(local_only_output.stderr.contains("add --home"), "{}", local_only_output.stderr);
+        assert!(local_only_output.stderr.contains("start them with --home"), "{}", local_only_output.stderr);
         local_only_output.expect_success();
         on_server(CLIENT, "whoami").expect_success();
-        as_bob("whoami", "").expect_failure(4, "no node answered");
+        as_bob("whoami", "").expect_failure(4, "no node responded");
         on_server(CLIENT, "invite carol").expect_failure(1, "cloud-node up --home");
         on_server(CLOUD_NODE, "down").expect_success();
     });

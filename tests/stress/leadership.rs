@@ -24,7 +24,7 @@ const LONG_TIMEOUTS: &str = "[election]\ntick_ms = 25\nheartbeat_ms = 100\nsuspi
 
 /// Logged when a transfer times out, e.g. on a loaded machine. The other nodes then hold an election after the leader
 /// exits.
-const TRANSFER_TIMEOUT_LOG: &str = "nobody took over within";
+const TRANSFER_TIMEOUT_LOG: &str = "leadership transfer timed out after";
 
 /// Returns the result of an election, as recorded by its winner.
 async fn election_result(cluster: &TestCluster, coordinator: ElectedCoordinator) -> ElectionResult {
@@ -38,8 +38,8 @@ async fn election_result(cluster: &TestCluster, coordinator: ElectedCoordinator)
 
 /// Parses the durations of a node's leadership transfers from its log.
 fn transfer_times_ms(log: &str) -> Vec<f64> {
-    let times = log.split(": handed over to node ").skip(1);
-    times.filter_map(|rest| rest.split_once("; took ")?.1.split_once(" ms")?.0.parse().ok()).collect()
+    let times = log.split(": transferred leadership to node ").skip(1);
+    times.filter_map(|rest| rest.split_once(" in ")?.1.split_once(" ms")?.0.parse().ok()).collect()
 }
 
 /// After a full restart, the previous leader can be reelected on its first vote request.
@@ -57,7 +57,7 @@ async fn previous_leader_is_reelected_after_full_restart() {
         term = cluster.wait_until_stable_after(term).await.term.0;
     }
     let log = cluster.log(1);
-    assert!(!log.contains("raft said no: transfer"), "{log}");
+    assert!(!log.contains("Raft rejected the campaign: transfer"), "{log}");
 }
 
 /// A planned stop needs no failure detection: the coordinator transfers leadership first, and the election result
@@ -89,7 +89,7 @@ async fn coordinator_transfers_leadership_before_stopping() {
         let cause = wait_for("the election result is replicated", async || cluster.status(id).await?.cause).await;
         assert_eq!(cause, ElectionCause::PlannedStop);
     }
-    let expected = format!("Called by node {}: the coordinator was told to stop and handed over", first.node);
+    let expected = format!("Started by node {}: leadership transfer before shutdown", first.node);
     assert!(cluster.log(second.node.0).contains(&expected));
     println!("transfer took {:?} ms", transfer_times_ms(&cluster.log(first.node.0)));
 }
@@ -153,7 +153,7 @@ async fn stopping_coordinator_drains_accepted_writes() {
         // outcome of those writes is unknown.
         let new_log = &cluster.log(leader)[log_offset..];
         let has_unfinished_writes =
-            new_log.contains("writes are not answered after") || new_log.contains(TRANSFER_TIMEOUT_LOG);
+            new_log.contains("writes still pending after") || new_log.contains(TRANSFER_TIMEOUT_LOG);
         let (http, mut counts) = (reqwest::Client::new(), BTreeMap::<String, usize>::new());
         for writer in writers {
             for (key, outcome) in writer.await.unwrap() {

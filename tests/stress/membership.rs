@@ -17,11 +17,11 @@ async fn adding_nodes_under_load_fails_no_requests() {
     let _shared = testkit::HOST_LOCK.read().await;
     let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let load = BackgroundLoad::start(&cluster, &[1, 2, 3], 1);
-    for (id, warning) in [(4, Some("4 voters survive the loss of 1")), (5, None)] {
+    for (id, warning) in [(4, Some("4 voters have a failure tolerance of 1")), (5, None)] {
         cluster.join(id, id);
         wait_until_responsive(&cluster, id).await;
         let stderr = change_membership(&cluster, &cluster.membership_command("add", id)).await;
-        assert!(stderr.contains(&format!("node {id} is added")), "{stderr}");
+        assert!(stderr.contains(&format!("node {id} added")), "{stderr}");
         assert_eq!(stderr.contains("warning: "), warning.is_some(), "{stderr}");
         assert!(stderr.contains(warning.unwrap_or_default()), "{stderr}");
     }
@@ -253,7 +253,7 @@ async fn members_can_use_host_names() {
     let ports = [1, 2, 3, 4].map(|id| cluster.http_address(id).port());
     assert_eq!(addresses(fetch_members(&cluster).await), ports.map(|port| format!("localhost:{port}")));
     let (code, _, stderr) = cluster.run_client(&change_by_host_name("add").replace(" 4 ", " 5 ")).await;
-    assert!(code == 1 && stderr.contains("overlaps with node 4"), "{stderr}");
+    assert!(code == 1 && stderr.contains("conflicts with node 4"), "{stderr}");
     cluster.run_client_ok(&cluster.membership_command("replace", 4)).await;
     assert_eq!(addresses(fetch_members(&cluster).await)[3], cluster.http_address(4).to_string());
 

@@ -155,10 +155,7 @@ fn host_names_are_resolved_on_each_connection() {
         machines.set_dns_records(&[(1, "10.77.0.1")]);
         machines.spawn(1);
         wait_for("the node logs the pending DNS lookup", async || {
-            machines
-                .read_log(1)
-                .contains("node-2.example has no address: the resolver has not answered yet")
-                .then_some(())
+            machines.read_log(1).contains("cannot resolve node-2.example: DNS lookup is still pending").then_some(())
         })
         .await;
         let elapsed = machines.stop(1);
@@ -220,7 +217,7 @@ fn image_transfers_directly_and_via_relay() {
         let mut command = client(1, "serve --page-port 0");
         let mut server = command.stdout(Stdio::null()).stderr(File::create(&log).unwrap()).spawn().unwrap();
         wait_for("Alice's server is listening", async || {
-            fs::read_to_string(&log).unwrap().contains("alice is here for others, at 10.77.0.1:").then_some(())
+            fs::read_to_string(&log).unwrap().contains("serving alice's images on 10.77.0.1:").then_some(())
         })
         .await;
         run(2, "fetch 1 -o direct/").await;
@@ -228,10 +225,10 @@ fn image_transfers_directly_and_via_relay() {
             let mut ip_command = command_on(machine, "ip");
             assert!(ip_command.args(["route", "add", "blackhole", &address(peer)]).status().unwrap().success());
         }
-        run(2, "fetch 1 -o joined/").await;
+        run(2, "fetch 1 -o relayed/").await;
         server.kill().unwrap();
         server.wait().unwrap();
-        for directory in ["direct", "joined"] {
+        for directory in ["direct", "relayed"] {
             let fetched = fs::read(homes[1].join(directory).join("locked_photo.png")).unwrap();
             assert!(fetched == fs::read(homes[0].join("locked_photo.png")).unwrap(), "{directory}");
         }

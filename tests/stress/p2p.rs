@@ -21,61 +21,61 @@ use tokio_rustls::TlsAcceptor;
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_survives_leader_and_relay_crashes() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let mut story = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
-    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let contents = offer_large_file(&story, 16).await;
+    let mut fixture = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
+    fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+    let contents = offer_large_file(&fixture, 16).await;
     // The file is large enough that the remainder does not fit in the network buffers.
     let quarter = contents.len() as u64 / 4;
-    let alice = serve(&story, "alice").await;
-    let bob = open_session(&story, "bob").await;
-    let fetch_and_kill = async |story: &SharingFixture, directory: &str, node: u16| {
+    let alice = serve(&fixture, "alice").await;
+    let bob = open_session(&fixture, "bob").await;
+    let fetch_and_kill = async |fixture: &SharingFixture, directory: &str, node: u16| {
         let offer = IncomingOffer::from_inbox_item(&bob.inbox_item(2).await.unwrap(), bob.identity.user()).unwrap();
         let kill_once = Once::new();
         let kill_early = |downloaded| {
             if downloaded >= quarter {
-                kill_once.call_once(|| story.cluster.signal(node, Signal::KILL));
+                kill_once.call_once(|| fixture.cluster.signal(node, Signal::KILL));
             }
             ControlFlow::Continue(())
         };
-        fs::create_dir(story.path(directory)).unwrap();
-        fetch(&bob, &P2pHttpClients::default(), &offer, &story.path(directory), &kill_early).await
+        fs::create_dir(fixture.path(directory)).unwrap();
+        fetch(&bob, &P2pHttpClients::default(), &offer, &fixture.path(directory), &kill_early).await
     };
 
-    let leader = story.cluster.wait_until_stable().await.node.0;
-    let path = fetch_and_kill(&story, "direct", leader).await.unwrap();
+    let leader = fixture.cluster.wait_until_stable().await.node.0;
+    let path = fetch_and_kill(&fixture, "direct", leader).await.unwrap();
     assert!(fs::read(path).unwrap() == contents);
-    story.cluster.wait_for_exit(leader).await;
-    let inbox = story.run_ok("inbox --user alice --all").await;
+    fixture.cluster.wait_for_exit(leader).await;
+    let inbox = fixture.run_ok("inbox --user alice --all").await;
     assert!(inbox.contains("fetched"), "{inbox}");
 
-    story.cluster.spawn(leader);
-    story.cluster.wait_until_stable().await;
+    fixture.cluster.spawn(leader);
+    fixture.cluster.wait_until_stable().await;
     // Restart Alice's server, since its relay may have been the killed leader.
     drop(alice);
-    let _alice = serve(&story, "alice").await;
+    let _alice = serve(&fixture, "alice").await;
     let relay_node = wait_for("Alice is connected to a live relay node", async || {
         let node = bob.inbox_item(2).await.ok()?.letter.presence?.node?.0;
-        story.cluster.status(node).await.map(|_| node)
+        fixture.cluster.status(node).await.map(|_| node)
     })
     .await;
     announce_presence(
-        &story,
+        &fixture,
         "alice",
         UserPresence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(NodeId(relay_node)) },
     )
     .await;
-    let error = fetch_and_kill(&story, "joined", relay_node).await.unwrap_err();
+    let error = fetch_and_kill(&fixture, "relayed", relay_node).await.unwrap_err();
     assert!(matches!(error, P2pTransferError::NotReached { .. }), "{error}");
-    let partial_file = fs::read_dir(story.path("joined")).unwrap().next().unwrap().unwrap();
+    let partial_file = fs::read_dir(fixture.path("relayed")).unwrap().next().unwrap().unwrap();
     assert!(partial_file.metadata().unwrap().len() >= quarter, "{error}");
-    story.cluster.wait_for_exit(relay_node).await;
+    fixture.cluster.wait_for_exit(relay_node).await;
     wait_for("Alice is reachable again", async || {
-        let (code, _, stderr) = story.run_client("fetch 2 --user bob -o @joined/").await;
+        let (code, _, stderr) = fixture.run_client("fetch 2 --user bob -o @relayed/").await;
         assert!(matches!(code, 0 | 4), "{stderr}");
         (code == 0).then_some(())
     })
     .await;
-    assert!(story.read("joined/locked_photo.png") == contents);
+    assert!(fixture.read("relayed/locked_photo.png") == contents);
 }
 
 /// The owner's disk, or a peer with the owner's key, supplies a file that differs from the offer. The recipient
@@ -83,30 +83,31 @@ async fn transfer_survives_leader_and_relay_crashes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mismatched_download_is_discarded() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let story = SharingFixture::start(&["alice", "bob"]).await;
-    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let alice = serve(&story, "alice").await;
-    let intact = story.read("locked_photo.png");
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+    let alice = serve(&fixture, "alice").await;
+    let intact = fixture.read("locked_photo.png");
     let mut corrupted = intact.clone();
     corrupted[intact.len() / 2] ^= 1;
-    fs::write(story.path("locked_photo.png"), corrupted).unwrap();
-    let stderr = story.run_expecting(6, "fetch 1 --user bob -o @bob/").await;
-    assert!(stderr.contains("alice sent another file than was offered; the copy was deleted"), "{stderr}");
-    fs::write(story.path("locked_photo.png"), &intact[1..]).unwrap();
+    fs::write(fixture.path("locked_photo.png"), corrupted).unwrap();
+    let stderr = fixture.run_expecting(6, "fetch 1 --user bob -o @bob/").await;
+    let expected = "alice sent a file that does not match the offer, so the download was discarded";
+    assert!(stderr.contains(expected), "{stderr}");
+    fs::write(fixture.path("locked_photo.png"), &intact[1..]).unwrap();
     assert!(
-        story
+        fixture
             .run_expecting(3, "fetch 1 --user bob -o @bob/")
             .await
-            .contains("alice has moved, changed or deleted the file")
+            .contains("moved, changed or deleted on the computer that alice is serving from")
     );
     signal_and_wait(alice, Signal::INT).await;
 
     // A mock peer that has Alice's key but violates the protocol.
-    let secret = open_session(&story, "alice").await.signer().secret().clone();
+    let secret = open_session(&fixture, "alice").await.signer().secret().clone();
     let acceptor = TlsAcceptor::from(Arc::new(tls::server_config(&secret).unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addresses = vec![listener.local_addr().unwrap().into()];
-    announce_presence(&story, "alice", UserPresence { addresses, node: None }).await;
+    announce_presence(&fixture, "alice", UserPresence { addresses, node: None }).await;
     let response_head = |bytes: usize| format!("HTTP/1.1 200 OK\r\ncontent-length: {bytes}\r\n\r\n").into_bytes();
     let responses = [
         [response_head(intact.len() + 1), intact.clone(), vec![0]].concat(),
@@ -139,10 +140,10 @@ async fn mismatched_download_is_discarded() {
         }
     });
     for case in 0..count {
-        let stderr = story.run_expecting(6, "fetch 1 --user bob -o @bob/").await;
+        let stderr = fixture.run_expecting(6, "fetch 1 --user bob -o @bob/").await;
         assert!(stderr.contains("alice "), "{case}: {stderr}");
         println!("{case}: {stderr}");
-        assert_eq!(fs::read_dir(story.path("bob")).unwrap().count(), 0, "{case}");
+        assert_eq!(fs::read_dir(fixture.path("bob")).unwrap().count(), 0, "{case}");
     }
 }
 
@@ -150,10 +151,13 @@ async fn mismatched_download_is_discarded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_is_exempt_from_connection_age_limit() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let story = SharingFixture::start_with_config(&["alice", "bob", "carol"], "[http]\nconnection_s = 1\n").await;
-    story.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let (alice, bob, carol) =
-        (open_session(&story, "alice").await, open_session(&story, "bob").await, open_session(&story, "carol").await);
+    let fixture = SharingFixture::start_with_config(&["alice", "bob", "carol"], "[http]\nconnection_s = 1\n").await;
+    fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+    let (alice, bob, carol) = (
+        open_session(&fixture, "alice").await,
+        open_session(&fixture, "bob").await,
+        open_session(&fixture, "carol").await,
+    );
     let node = alice.cluster.pick_relay_node(alice.signer()).await.unwrap();
     let presence = UserPresence { addresses: Vec::new(), node: Some(node) };
     alice.send_inbox_request(&InboxRequest::Appear(presence)).await.unwrap();

@@ -32,7 +32,10 @@ async fn killed_node_is_restarted_and_rolling_restart_fails_no_requests() {
     assert_eq!((code, output.as_str()), (0, "node 2 stopped\n"));
     assert!(!is_listening(&cluster, 2) && is_listening(&cluster, 1) && cloud_node(&cluster, "ready 2").0 == 4);
     let (code, output) = cloud_node(&cluster, "up");
-    assert!(code == 0 && output.contains("node 1 runs already") && output.contains("node 2 ready on"), "{output}");
+    assert!(
+        code == 0 && output.contains("node 1 is already running") && output.contains("node 2 ready on"),
+        "{output}"
+    );
 
     let stop = Arc::new(AtomicBool::new(false));
     let writer = async {
@@ -71,7 +74,7 @@ async fn broken_node_does_not_affect_others() {
     fs::write(node_2_dir.join("node.toml"), "nonsense").unwrap();
     let (code, output) = cloud_node(&cluster, "up --detach");
     assert!(
-        code == 4 && output.contains("node 2 did not start; its last lines:") && output.contains("damaged"),
+        code == 4 && output.contains("node 2 failed to start; last log lines:") && output.contains("is damaged"),
         "{output}"
     );
     cluster.run_client_ok("get color").await;
@@ -97,7 +100,7 @@ async fn cluster_recovers_when_all_addresses_change() {
     cluster.reassign_ports();
     let _guard = ClusterShutdownGuard(&cluster);
     let (code, output) = cloud_node(&cluster, "up --detach");
-    assert!(code == 0 && output.contains("has moved: the members look for it at"), "{output}");
+    assert!(code == 0 && output.contains("the members will update its address"), "{output}");
     assert_eq!(cluster.run_client("get color").await.1.trim(), "blue");
     wait_for("the membership has the new addresses", async || {
         let (_, members, _) = cluster.run_client("members").await;

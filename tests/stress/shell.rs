@@ -44,12 +44,12 @@ async fn ctrl_c_returns_to_prompt() {
     stdin.write_all(b"stat\t--wat\t\r").unwrap();
     expect_output("[COORDINATOR]");
     stdin.write_all(b"\x03").unwrap();
-    expect_output("node 1 leads> ");
+    expect_output("node 1 (leader)> ");
     // Type both lines before the first command finishes.
     stdin.write_all(b"leader\rleader -o json\r").unwrap();
     expect_output("node 1 in term 1");
     expect_output("{\"term\":1");
-    expect_output("node 1 leads> ");
+    expect_output("node 1 (leader)> ");
     stdin.write_all(b"\x04").unwrap();
     assert!(terminal.wait().unwrap().success());
     reader.join().unwrap();

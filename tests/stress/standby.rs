@@ -17,7 +17,7 @@ async fn successive_leaders_shut_down_and_rejoin_with_all_data() {
         let target = (1..=5).find(|node| !standby_nodes.contains(node)).unwrap();
         let (code, _, stderr) = cluster.run_client(&format!("STORE color{round} blue --node {target}")).await;
         assert_eq!(code, 0, "{stderr}");
-        assert!(stderr.contains(&format!("node {target} answered; ")) && stderr.contains("lead"), "{stderr}");
+        assert!(stderr.contains(&format!("node {target} responded (coordinator")), "{stderr}");
 
         let (code, stdout, stderr) = cluster.run_client("SHUTDOWN coordinator -o json").await;
         assert_eq!(code, 0, "{stderr}");
@@ -35,13 +35,13 @@ async fn successive_leaders_shut_down_and_rejoin_with_all_data() {
     assert!(status.stands_by && status.node == NodeId(first), "{status:?}");
     assert!(TcpStream::connect(cluster.peer_address(first)).is_err());
     let (_, table, _) = cluster.run_client("status").await;
-    assert_eq!(table.matches("stands by").count(), 2, "{table}");
+    assert_eq!(table.matches("standby").count(), 2, "{table}");
     // `heal` does not need to reach nodes in standby.
     cluster.run_client_ok("heal").await;
 
     // Another node in standby would break the quorum.
     let (code, _, stderr) = cluster.run_client("shutdown coordinator").await;
-    assert!(code == 1 && stderr.contains("it takes 3") && stderr.contains("--yes"), "{code}: {stderr}");
+    assert!(code == 1 && stderr.contains("writes require 3") && stderr.contains("--yes"), "{code}: {stderr}");
     let (code, _, stderr) = cluster.run_client("shutdown 9").await;
     assert!(code == 3 && stderr.contains("1, 2, 3, 4, 5"), "{code}: {stderr}");
 
@@ -51,7 +51,7 @@ async fn successive_leaders_shut_down_and_rejoin_with_all_data() {
         assert_eq!(cluster.wait_for_status(node).await.state, NodeState::Active);
     }
     let (_, _, stderr) = cluster.run_client(&format!("restart {first}")).await;
-    assert!(stderr.contains("was not shut down"), "{stderr}");
+    assert!(stderr.contains("is already Active"), "{stderr}");
     cluster.assert_replicas_converge(&[1, 2, 3, 4, 5]).await;
     // The leader logs its activity once per second.
     let has_leader_stats = |node| {

@@ -107,7 +107,7 @@ async fn rolling_upgrade_supports_rollback_until_finalized() {
 
     restart_with(&mut cluster, first, TestCluster::spawn).await;
     let (code, _, stderr) = cluster.run_client("upgrade finish --yes").await;
-    assert!(code == 1 && stderr.contains("not yet: node"), "{code}: {stderr}");
+    assert!(code == 1 && stderr.contains("cannot finish the upgrade: node"), "{code}: {stderr}");
     restart_with(&mut cluster, second, TestCluster::spawn).await;
     restart_with(&mut cluster, second, spawn_old).await;
     restart_with(&mut cluster, second, TestCluster::spawn).await;
@@ -132,12 +132,14 @@ async fn rolling_upgrade_supports_rollback_until_finalized() {
     assert_eq!(cluster.run_client("get sum").await.1.trim(), acknowledged.to_string());
     cluster.run_client_ok("upgrade finish --yes").await;
 
-    // The old binary exits with a version error instead of reporting the data as corrupt.
+    // The old binary exits with a version error instead of reporting the data as corrupt. These checks
+    // must hold for the wording of both releases.
     cluster.stop(third).await;
     spawn_old(&mut cluster, third);
     assert_eq!(cluster.wait_for_exit(third).await.code(), Some(1));
     let log = cluster.log(third);
-    assert!(log.contains("the release that wrote it") && !log.contains("damaged"), "{log}");
+    assert!(log.contains("the release that wrote it"), "{log}");
+    assert!(!log.contains("damaged") && !log.contains("corrupt"), "{log}");
     cluster.spawn(third);
     cluster.wait_until_stable().await;
     cluster.assert_replicas_converge(&[1, 2, 3]).await;
@@ -166,7 +168,7 @@ async fn new_cluster_starts_at_highest_common_version() {
     })
     .await;
     let (_, stdout, _) = cluster.run_client("upgrade").await;
-    assert!(stdout.contains("no upgrade is under way"), "{stdout}");
+    assert!(stdout.contains("no upgrade is in progress"), "{stdout}");
 
     let mut cluster = TestCluster::configure(3, &[RELAXED_TIMINGS, SHORT_LOG].concat());
     spawn_old(&mut cluster, 1);
