@@ -1,10 +1,13 @@
 //! The `client` CLI definition: subcommands, help groups and dispatch.
 
+use std::any::TypeId;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use image_cloud_base::cli::with_generators;
+use image_cloud_base::cli::{split_hints, with_generators};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 
 use crate::commands::cluster::{backup, dashboard, events, hash, log, members, shutdown, status, upgrade};
@@ -15,42 +18,74 @@ use crate::commands::users::{join, keys, manage, register, whoami};
 use crate::commands::{kv, shell};
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::output::OutputFormat;
+use crate::support::report::Reporter;
 use crate::support::target::ClusterConnectionArguments;
 
-const EXAMPLES: &str = "Examples:\n  client 1 5                                Send 5 test images as client 1\n  client register \
-     alice                     Create keys and register alice\n  client invite bob                         Print an \
-     invitation code for bob\n  client encrypt --input cat.jpg --owner alice --to bob=3,carol=1 -o \
-     locked.png\n  client view --input locked.png --user bob            Use one of bob's views\n  client grant \
-     locked.png bob --views 2 --user alice\n  client encrypt --input cat.jpg            Encrypt with the cluster key \
-     only\n  client decrypt encrypted_lsb_image.png --cluster-key data/cluster/cluster.key\n  client label cat.jpg \
-     --to alice,bob --quota 5        Embed a label\n  client set color blue                     Write a key (read it \
-     with get)\n  client incr visits -1 --floor 0           Decrement a counter, down to 0\n  client status \
-     --watch                     Show all nodes every second\n  client members replace 2 127.0.0.1:8012   Replace \
-     node 2 with a new node\n  client shutdown coordinator               Put it on standby (undo: restart)\n  client \
-     fail coordinator --for 5s          Simulate a coordinator failure\n  client partition \
-     1,2/3                    Isolate node 3 (undo: heal)\n\n`client 1 5` is short for `client send 1 5`.";
+/// The part of `client -h` that follows the description. The whole text must fit a terminal of 24 rows and 80 columns.
+const SHORT_HELP: &str = "\
+Usage: client [OPTIONS] <COMMAND>
 
-const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 unavailable, 5 denied, 6 corrupt data, 130 \
-     interrupted. Results go to stdout, diagnostics to stderr. With -o json, errors other than argument parsing \
-     errors are printed as JSON on the last line of stderr. NO_COLOR and RUST_LOG are supported.";
+Common commands:
+  1 5               Send 5 test images for encryption as client 1
+  status            Show the status of all nodes
+  fail              Simulate a temporary node failure
+  explain-election  Explain an election: initiator, loads and votes
+  dashboard         Serve a live web dashboard of the cluster
+  encrypt           Encrypt an image for specific recipients
+  view              Decrypt an image, using one of your views
+  register          Create keys on this machine and register a user
+  share             Encrypt images and offer them to recipients
+  set, get          Write or read a key in the key-value store
+  shell             Start an interactive shell
+
+Common options:
+  --nodes <URL>     Comma-separated node addresses
+  --json            Print results and errors as JSON
+
+Run `client --help` for all commands, or `client <COMMAND> --help` for details.
+";
+
+const EXAMPLES: &str = "\
+Examples:
+  client 1 5                                Send 5 test images as client 1
+  client status --watch                     Show all nodes every second
+  client fail coordinator --for 5s          Simulate a coordinator failure
+  client partition 1,2/3                    Isolate node 3 (undo: heal)
+  client shutdown coordinator               Put it on standby (undo: restart)
+  client members replace 2 127.0.0.1:8012   Replace node 2 with a new node
+  client register alice                     Create keys and register alice
+  client invite bob                         Print an invitation code for bob
+  client encrypt --input cat.jpg --owner alice --to bob=3,carol=1 -o locked.png
+  client view --input locked.png --user bob            Use one of bob's views
+  client grant locked.png bob --views 2 --user alice
+  client encrypt --input cat.jpg --json     Encrypt with the cluster key only
+  client decrypt encrypted_lsb_image.png --cluster-key data/cluster/cluster.key
+  client label cat.jpg --to alice,bob --quota 5        Embed a label
+  client set color blue                     Write a key (read it with get)
+  client incr visits -1 --floor 0           Decrement a counter, down to 0
+
+`client 1 5` is short for `client send 1 5`.";
+
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 unavailable, 5 denied, 6 \
+     corrupt data, 130 interrupted.\n\nResults go to stdout, diagnostics to stderr. With --json or -o json, errors \
+     other than argument parsing errors are printed as JSON on the last line of stderr. NO_COLOR and RUST_LOG are \
+     supported.";
 
 /// Subcommand groups for the help text, since clap does not support grouping subcommands.
-const COMMAND_GROUPS: [(&str, &str); 6] = [
+const COMMAND_GROUPS: [(&str, &str); 7] = [
     (
         "Images",
-        "encrypt view rights grant quota revoke expire returns burn views images audit lease inspect decrypt label read-label capacity send",
+        "send encrypt view rights grant quota revoke expire returns burn views images audit lease inspect decrypt label read-label capacity",
     ),
     ("Sharing", "share album links serve inbox fetch request approve refuse withdraw"),
     ("Users", "join register whoami users invite expel keys"),
     ("Key-value store", "set get delete list cas incr watch"),
-    (
-        "Cluster",
-        "status dashboard leader log events explain-election members hash backup upgrade shutdown restart shell",
-    ),
+    ("Cluster", "status dashboard leader log events explain-election members hash backup upgrade shutdown restart"),
     ("Faults", "fail partition slow heal"),
+    ("Shell", "shell completions"),
 ];
 
-/// Encrypt and share images with view limits, and manage the cluster that enforces them
+/// Send images to an Image Cloud cluster for encryption, and manage the cluster
 #[derive(Debug, Parser)]
 #[command(name = "client", version, max_term_width = 100, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 pub struct ClientCli {
@@ -58,6 +93,9 @@ pub struct ClientCli {
     pub command: ClientSubcommand,
     #[command(flatten)]
     pub target: ClusterConnectionArguments,
+    /// Print results and errors as JSON, one value per line
+    #[arg(long, global = true)]
+    pub json: bool,
     /// The output format for results and errors.
     #[arg(skip)]
     pub format: OutputFormat,
@@ -193,17 +231,38 @@ pub enum ClientSubcommand {
 }
 
 impl ClientSubcommand {
-    pub async fn run(self, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    /// Returns where the command writes raw data such as an image, if the user chose the destination.
+    fn raw_output(&self) -> Option<&Path> {
         match self {
-            ClientSubcommand::Send(arguments) => send::run(arguments, target).await,
-            ClientSubcommand::Encrypt(arguments) => encrypt::run(arguments, target).await,
-            ClientSubcommand::Label(arguments) => label::run(arguments, target).await,
-            ClientSubcommand::Decrypt(arguments) => decrypt::run(&arguments, target).await,
+            ClientSubcommand::Encrypt(arguments) => arguments.output.output.as_deref(),
+            ClientSubcommand::Label(arguments) => arguments.output.output.as_deref(),
+            ClientSubcommand::Decrypt(arguments) => arguments.output.output.as_deref(),
+            ClientSubcommand::View(arguments) => arguments.output.as_deref(),
+            ClientSubcommand::Share(arguments) => arguments.output.as_deref(),
+            ClientSubcommand::Backup(arguments) => Some(arguments.file.as_path()),
+            ClientSubcommand::Get(arguments) if arguments.raw => Some(Path::new("-")),
+            ClientSubcommand::Keys(keys::UserKeysArguments {
+                command: keys::UserKeysSubcommand::Export { output, .. },
+            }) => Some(output.as_path()),
+            _ => None,
+        }
+    }
+
+    /// Runs the command. Commands with `-o json` need no reporter, because [`parse_with`] sets that flag for them.
+    pub async fn run(self, target: &ClusterConnectionArguments, reporter: Reporter) -> Result<(), CommandError> {
+        if let Some(destination) = self.raw_output() {
+            reporter.check_raw_output(destination)?;
+        }
+        match self {
+            ClientSubcommand::Send(arguments) => send::run(arguments, target, reporter).await,
+            ClientSubcommand::Encrypt(arguments) => encrypt::run(arguments, target, reporter).await,
+            ClientSubcommand::Label(arguments) => label::run(arguments, target, reporter).await,
+            ClientSubcommand::Decrypt(arguments) => decrypt::run(&arguments, target, reporter).await,
             ClientSubcommand::Inspect(arguments) => inspect::run(&arguments, target).await,
             ClientSubcommand::ReadLabel(arguments) => read_label::run(&arguments, target).await,
             ClientSubcommand::Capacity(arguments) => capacity::run(&arguments, target).await,
             ClientSubcommand::Status(arguments) => status::run(&arguments, target).await,
-            ClientSubcommand::Dashboard(arguments) => dashboard::run(&arguments, target).await,
+            ClientSubcommand::Dashboard(arguments) => dashboard::run(&arguments, target, reporter).await,
             ClientSubcommand::Fail(arguments) => fail::run(&arguments, target).await,
             ClientSubcommand::Shutdown(arguments) => shutdown::shutdown(&arguments, target).await,
             ClientSubcommand::Restart(arguments) => shutdown::restart(&arguments, target).await,
@@ -229,14 +288,14 @@ impl ClientSubcommand {
             ClientSubcommand::Members(arguments) => members::run(&arguments, target).await,
             ClientSubcommand::Partition(arguments) => partition::run(&arguments, target).await,
             ClientSubcommand::Slow(arguments) => slow::run(&arguments, target).await,
-            ClientSubcommand::Join(arguments) => join::run(&arguments, target).await,
+            ClientSubcommand::Join(arguments) => join::run(&arguments, target, reporter).await,
             ClientSubcommand::Register(arguments) => register::run(&arguments, target).await,
             ClientSubcommand::Whoami(arguments) => whoami::run(&arguments, target).await,
             ClientSubcommand::Users(arguments) => manage::users(&arguments, target).await,
             ClientSubcommand::Invite(arguments) => manage::invite(&arguments, target).await,
             ClientSubcommand::Expel(arguments) => manage::expel(&arguments, target).await,
-            ClientSubcommand::Keys(arguments) => keys::run(&arguments, target).await,
-            ClientSubcommand::View(arguments) => view::run(&arguments, target).await,
+            ClientSubcommand::Keys(arguments) => keys::run(&arguments, target, reporter).await,
+            ClientSubcommand::View(arguments) => view::run(&arguments, target, reporter).await,
             ClientSubcommand::Rights(arguments) => rights::rights(&arguments, target).await,
             ClientSubcommand::Grant(arguments) => rights::grant(&arguments, target).await,
             ClientSubcommand::Quota(arguments) => rights::quota(&arguments, target).await,
@@ -248,11 +307,11 @@ impl ClientSubcommand {
             ClientSubcommand::Images(arguments) => view_history::images(&arguments, target).await,
             ClientSubcommand::Audit(arguments) => view_history::audit(&arguments, target).await,
             ClientSubcommand::Lease(arguments) => lease::run(&arguments, target).await,
-            ClientSubcommand::Share(arguments) => share::run(arguments, target).await,
-            ClientSubcommand::Album(arguments) => album::run(arguments, target).await,
+            ClientSubcommand::Share(arguments) => share::run(arguments, target, reporter).await,
+            ClientSubcommand::Album(arguments) => album::run(arguments, target, reporter).await,
             ClientSubcommand::Links(arguments) => share_links::run(&arguments, target).await,
-            ClientSubcommand::Serve(arguments) => serve::run(&arguments, target).await,
-            ClientSubcommand::Fetch(arguments) => fetch::run(&arguments, target).await,
+            ClientSubcommand::Serve(arguments) => serve::run(&arguments, target, reporter).await,
+            ClientSubcommand::Fetch(arguments) => fetch::run(&arguments, target, reporter).await,
             ClientSubcommand::Request(arguments) => inbox::request(&arguments, target).await,
             ClientSubcommand::Inbox(arguments) => inbox::inbox(&arguments, target).await,
             ClientSubcommand::Approve(arguments) => inbox::approve(&arguments, target).await,
@@ -277,8 +336,7 @@ pub fn build_command() -> clap::Command {
         }
         commands.push('\n');
     }
-    let template =
-        "{before-help}{about-with-newline}\n{usage-heading} {usage}\n\nCOMMANDSOptions:\n{options}{after-help}";
+    let template = "{about-with-newline}\n{usage-heading} {usage}\n\nCOMMANDSOptions:\n{options}{after-help}";
     root.help_template(template.replace("COMMANDS", &commands))
 }
 
@@ -296,10 +354,54 @@ pub fn parse_with(
     if let Some(position) = find_implicit_send(&arguments) {
         arguments.insert(position, "send".into());
     }
-    let matches = root.try_get_matches_from_mut(arguments)?;
+    // Clap cannot list fewer subcommands for `-h` than for `--help`. This override does not affect subcommands.
+    if !arguments.iter().any(|argument| argument == "--help" || argument == "help") {
+        let about = root.get_about().map(ToString::to_string).unwrap_or_default();
+        root = root.override_help(format!("{about}\n\n{SHORT_HELP}"));
+    }
+    if arguments.len() == 1 {
+        // Clap shows help only if there are no arguments, and counts environment variables as arguments.
+        root = root.mut_args(|flag| flag.env(None));
+    }
+    let mut matches = root.clone().try_get_matches_from(&arguments)?;
+    if let Some(name) = matches.subcommand_name().filter(|name| !ClientSubcommand::has_subcommand(name)) {
+        let message = format!(
+            "`{name}` takes no options and is not available in `client shell`; hint: run `client {name} --help` for usage\n"
+        );
+        return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, message));
+    }
+    if matches.get_flag("json") {
+        matches = with_json_default(root.clone()).try_get_matches_from(&arguments)?;
+    }
     let cli = ClientCli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
+    let format =
+        find_output_format(&matches).unwrap_or(if cli.json { OutputFormat::Json } else { OutputFormat::Table });
+    // In `client --json shell`, the flag is only a default, which `-o table` overrides.
+    if format == OutputFormat::Table && matches.value_source("json") == Some(ValueSource::CommandLine) {
+        let message = "--json cannot be used with `-o table`; hint: omit one of them\n";
+        return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
+    }
     let target = ClusterConnectionArguments { keys: find_keys_flag(&matches), ..cli.target };
-    Ok(ClientCli { format: find_output_format(&matches), target, ..cli })
+    Ok(ClientCli { json: cli.json && format == OutputFormat::Json, format, target, ..cli })
+}
+
+/// Prints help to stdout, or a usage error to stderr. `prefix` locates the error, e.g. "line 3: ".
+pub fn print_parse_error(error: &clap::Error, prefix: &str) {
+    let text = error.to_string();
+    match text.strip_prefix("error: ").map(|message| format!("error: {prefix}{}", split_hints(message))) {
+        Some(reformatted) if reformatted != text => eprint!("{reformatted}"),
+        // Keep clap's colors, and ignore a broken pipe.
+        _ => drop(error.print()),
+    }
+}
+
+/// Makes JSON the default wherever `-o` selects a format rather than a file.
+fn with_json_default(command: clap::Command) -> clap::Command {
+    let with_default = |flag: clap::Arg| {
+        let is_format = flag.get_value_parser().type_id() == TypeId::of::<OutputFormat>();
+        if is_format { flag.default_value("json") } else { flag }
+    };
+    command.mut_args(with_default).mut_subcommands(with_json_default)
 }
 
 /// Returns the value of `--keys`, if the subcommand has that flag.
@@ -309,13 +411,9 @@ fn find_keys_flag(matches: &ArgMatches) -> Option<PathBuf> {
 }
 
 /// Returns the value of `-o` if the subcommand uses it for a format rather than a file.
-fn find_output_format(matches: &ArgMatches) -> OutputFormat {
+fn find_output_format(matches: &ArgMatches) -> Option<OutputFormat> {
     let format = matches.try_get_one::<OutputFormat>("output").ok().flatten();
-    match (format, matches.subcommand()) {
-        (Some(format), _) => *format,
-        (None, Some((_, sub_matches))) => find_output_format(sub_matches),
-        (None, None) => OutputFormat::default(),
-    }
+    format.copied().or_else(|| find_output_format(matches.subcommand()?.1))
 }
 
 /// Returns the index of the first positional argument if it is a number, which implies the `send` subcommand.
@@ -485,6 +583,13 @@ mod tests {
             ("client audit verify a.png -o json", OutputFormat::Json),
             ("client encrypt cat.jpg -o json", OutputFormat::Table),
             ("client 1 5", OutputFormat::Table),
+            ("client --json 1 5", OutputFormat::Json),
+            ("client encrypt cat.jpg -o out.png --json", OutputFormat::Json),
+            ("client --json get color", OutputFormat::Json),
+            ("client get color --json -o json", OutputFormat::Json),
+            ("client --json members remove 2", OutputFormat::Json),
+            ("client lease return a.png --views 1 --json", OutputFormat::Json),
+            ("client audit --json verify a.png", OutputFormat::Json),
         ] {
             assert_eq!(parse(line.split_whitespace().map(OsString::from)).unwrap().format, expected, "{line}");
         }
@@ -577,17 +682,41 @@ mod tests {
             "client incr views many",
             "client set color blue --request-id 7",
             "client status --frobnicate",
+            "client --json status -o table",
+            "client members remove 2 -o table --json",
+            "client --json completions bash",
         ] {
             assert_eq!(parse_line(line).map(|command| format!("{command:?}")).unwrap_err().exit_code(), 2, "{line}");
         }
     }
 
     #[test]
-    fn help_starts_with_examples_and_exits_with_zero() {
-        let error = parse_line("client --help").unwrap_err();
-        assert_eq!(error.exit_code(), 0);
-        assert!(error.to_string().starts_with("Examples:\n  client 1 5"), "{error}");
+    fn long_help_has_description_commands_options_and_examples() {
+        for line in ["client --help", "client help"] {
+            let error = parse_line(line).unwrap_err();
+            assert_eq!(error.exit_code(), 0);
+            let help = error.to_string();
+            let sections =
+                ["Send images", "\nUsage:", "\nFaults:", "\nOptions:", "\nExamples:\n  client 1 5", "\nExit codes:"];
+            let positions = sections.map(|section| help.find(section).expect(section));
+            assert!(positions[0] == 0 && positions.is_sorted(), "{help}");
+        }
         assert!(parse_line("client encrpyt").unwrap_err().to_string().contains("'encrypt'"));
+    }
+
+    #[test]
+    fn short_help_fits_one_screen() {
+        let help = parse_line("client -h").unwrap_err().to_string();
+        assert_eq!(parse_line("client").unwrap_err().to_string(), help);
+        // The next prompt needs the last row.
+        assert!(help.lines().count() < 24 && help.lines().all(|line| line.chars().count() <= 80), "{help}");
+        assert!(help.starts_with("Send images") && help.contains("client --help"), "{help}");
+        let root = build_command();
+        let commands = help.lines().filter_map(|line| line.strip_prefix("  ")?.split_once("  "));
+        for (name, about) in commands.filter(|(name, _)| !name.contains(' ') && !name.starts_with('-')) {
+            assert_eq!(root.find_subcommand(name).expect(name).get_about().unwrap().to_string(), about.trim());
+        }
+        assert!(parse_line("client status -h").unwrap_err().to_string().contains("Usage: client status"));
     }
 
     /// Clap does not wrap the subcommand list, so each line must fit in 80 columns.
@@ -596,8 +725,9 @@ mod tests {
         let help = parse_line("client --help").unwrap_err().to_string();
         let mut listed: Vec<&str> = COMMAND_GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
         listed.sort_unstable();
-        let cli = ClientCli::command();
-        let mut subcommands: Vec<&str> = cli.get_subcommands().map(clap::Command::get_name).collect();
+        let cli = build_command();
+        let visible = cli.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut subcommands: Vec<&str> = visible.map(clap::Command::get_name).collect();
         subcommands.sort_unstable();
         assert_eq!(listed, subcommands);
         for name in subcommands {

@@ -14,20 +14,23 @@ use tokio::signal::unix::SignalKind;
 
 use args::{ClientCli, ClientSubcommand};
 use support::exit::{CliExitCode, CommandError};
+use support::report::Reporter;
 use support::signals::{force_exit_after_signal, listen_for_signal};
 
 fn main() -> ExitCode {
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("error")).init();
     image_cloud_base::config::secrets::disable_core_dumps();
-    if let Some(exit_code) = image_cloud_base::cli::run_generator(args::build_command) {
+    // The generators do not print JSON, so let the parser reject `--json`.
+    if !std::env::args_os().any(|argument| argument == "--json")
+        && let Some(exit_code) = image_cloud_base::cli::run_generator(args::build_command)
+    {
         return exit_code;
     }
     let cli = match args::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version go to stdout with exit code 0, usage errors to stderr with exit code 2. Ignore a broken
-            // pipe.
-            let _ = error.print();
+            // Help and version go to stdout with exit code 0, usage errors to stderr with exit code 2.
+            args::print_parse_error(&error, "");
             return ExitCode::from(error.exit_code() as u8);
         }
     };
@@ -48,11 +51,12 @@ fn main() -> ExitCode {
 }
 
 async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
+    let reporter = Reporter { is_json: cli.json };
     if let ClientSubcommand::Shell(arguments) = &cli.command
         && shell::is_interactive()
     {
         // In an interactive shell, Ctrl-C cancels the running command instead of exiting.
-        return shell::run_interactive(arguments, &cli.target).await;
+        return shell::run_interactive(arguments, &cli.target, reporter).await;
     }
     let (mut interrupt, mut terminate) =
         (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
@@ -71,8 +75,8 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
     };
     let command = async {
         match cli.command {
-            ClientSubcommand::Shell(arguments) => shell::run_piped(&arguments, &cli.target).await,
-            command => command.run(&cli.target).await,
+            ClientSubcommand::Shell(arguments) => shell::run_piped(&arguments, &cli.target, reporter).await,
+            command => command.run(&cli.target, reporter).await,
         }
     };
     tokio::select! {

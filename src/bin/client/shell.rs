@@ -16,6 +16,7 @@ use crate::args;
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::identity::UserIdentityArguments;
 use crate::support::output::OutputFormat;
+use crate::support::report::Reporter;
 use crate::support::target::ClusterConnectionArguments;
 
 /// Returns whether stdin and stdout are both terminals.
@@ -24,8 +25,12 @@ pub fn is_interactive() -> bool {
 }
 
 /// Runs commands from stdin, continuing after failures.
-pub async fn run_piped(arguments: &ShellArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let shell = InteractiveShell::new(arguments, target);
+pub async fn run_piped(
+    arguments: &ShellArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
+    let shell = InteractiveShell::new(arguments, target, reporter);
     let mut last_failure = None;
     for number in 1_u64.. {
         let mut line = Vec::new();
@@ -50,6 +55,8 @@ pub async fn run_piped(arguments: &ShellArguments, target: &ClusterConnectionArg
 struct InteractiveShell {
     /// The CLI definition, with the shell's flags as defaults for every command.
     command_line: clap::Command,
+    /// The default output format of every command.
+    format: OutputFormat,
 }
 
 /// The result of running one line.
@@ -63,7 +70,7 @@ enum ShellLineOutcome {
 }
 
 impl InteractiveShell {
-    fn new(arguments: &ShellArguments, target: &ClusterConnectionArguments) -> InteractiveShell {
+    fn new(arguments: &ShellArguments, target: &ClusterConnectionArguments, reporter: Reporter) -> InteractiveShell {
         let path = |path: &Option<PathBuf>| path.clone().map(OsString::from);
         let UserIdentityArguments { user, keys } = &arguments.user;
         let flags = [
@@ -71,13 +78,15 @@ impl InteractiveShell {
             ("config", path(&target.config)),
             ("ca", path(&target.ca)),
             ("admin-token-file", path(&target.admin_token_file)),
+            ("json", reporter.is_json.then(|| "true".into())),
             ("user", user.clone().map(OsString::from)),
             ("keys", path(&keys.store.keys)),
             ("passphrase-file", path(&keys.passphrase_file)),
         ];
         // Clap requires `'static` defaults, so they are leaked once per shell.
         let defaults = flags.into_iter().filter_map(|(name, value)| Some((name, &*value?.leak())));
-        InteractiveShell { command_line: with_defaults(args::build_command(), &defaults.collect::<Vec<_>>()) }
+        let format = if reporter.is_json { OutputFormat::Json } else { OutputFormat::Table };
+        InteractiveShell { command_line: with_defaults(args::build_command(), &defaults.collect::<Vec<_>>()), format }
     }
 
     /// Runs the command on `line`, if any. Errors are prefixed with `prefix`, e.g. "line 3: ".
@@ -90,7 +99,7 @@ impl InteractiveShell {
             ShellLineOutcome::Failed(error.exit)
         };
         let Some(mut words) = split_words(line) else {
-            return fail(CommandError::new(CliExitCode::Usage, "unterminated quote"), OutputFormat::Table);
+            return fail(CommandError::new(CliExitCode::Usage, "unterminated quote"), self.format);
         };
         // Accept an optional leading `client`, as in the documentation's examples.
         if words.first().is_none_or(|word| word != "client") {
@@ -105,16 +114,17 @@ impl InteractiveShell {
             Ok(cli) => cli,
             Err(error) => {
                 let is_help = !error.use_stderr();
-                if !is_help {
-                    eprint!("{prefix}");
+                if is_help && self.format == OutputFormat::Json {
+                    // Only JSON goes to stdout.
+                    eprint!("{error}");
+                } else {
+                    args::print_parse_error(&error, prefix);
                 }
-                // Ignore a broken pipe.
-                let _ = error.print();
                 return if is_help { ShellLineOutcome::Done } else { ShellLineOutcome::Failed(CliExitCode::Usage) };
             }
         };
         let format = cli.format;
-        let result = Box::pin(cli.command.run(&cli.target)).await;
+        let result = Box::pin(cli.command.run(&cli.target, Reporter { is_json: cli.json })).await;
         result.map_or_else(|error| fail(error, format), |()| ShellLineOutcome::Done)
     }
 }
@@ -164,7 +174,7 @@ mod tests {
         let line = "client shell --nodes 127.0.0.1:1,127.0.0.1:2 --ca my.pem --user alice --keys k";
         let cli = ClientCli::parse_from(line.split(' '));
         let ClientSubcommand::Shell(arguments) = &cli.command else { panic!("expected the shell command") };
-        let shell = InteractiveShell::new(arguments, &cli.target);
+        let shell = InteractiveShell::new(arguments, &cli.target, Reporter { is_json: cli.json });
         let parse = |line: &str| args::parse_with(shell.command_line.clone(), line.split(' ').map(OsString::from));
         let parse_user = |line: &str| match parse(line).unwrap().command {
             ClientSubcommand::Whoami(arguments) => {

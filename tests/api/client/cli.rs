@@ -23,7 +23,8 @@ pub fn client_command(directory: &Path, nodes: &[&FakeNode], arguments: &[&str])
     command
 }
 
-fn run(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> (i32, String, String) {
+/// Runs `client` and returns its exit code, stdout and stderr.
+pub fn run(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> (i32, String, String) {
     let Output { status, stdout, stderr } = client_command(directory, nodes, arguments).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (status.code().unwrap(), text(stdout), text(stderr))
@@ -38,7 +39,10 @@ fn positional_form_sends_requests_and_prints_output_directory() {
     let lines: Vec<&str> = stdout.lines().collect();
     assert_eq!(lines.len(), 6, "{stdout}");
     assert!(lines[4].starts_with("request 5/5: picture-1-5.png"), "{stdout}");
-    assert!(lines[5].contains("5 of 5 answered") && lines[5].ends_with("results in results/client-1"), "{stdout}");
+    assert!(
+        lines[5].contains("5 of 5 requests succeeded") && lines[5].ends_with("results in results/client-1"),
+        "{stdout}"
+    );
     let results = std::fs::read_dir(directory.path().join("results/client-1")).unwrap().count();
     assert_eq!(results, 5);
     let ids: std::collections::BTreeSet<_> = node.received().uploads.iter().map(|upload| upload.0).collect();
@@ -67,12 +71,8 @@ fn help_fits_terminal_width() {
     let mut command_count = 0;
     while let Some(command) = commands.pop() {
         let (narrow, wide) = (help(&command, "80"), help(&command, "1000"));
-        let first_paragraph = |text: &str| text.split("\n\n").next().unwrap().to_owned();
-        assert!(
-            !wide.starts_with("Examples:") || first_paragraph(&narrow) == first_paragraph(&wide),
-            "{command}: {}",
-            first_paragraph(&narrow)
-        );
+        let examples = |text: &str| text.split("\n\n").find(|part| part.starts_with("Examples:")).map(str::to_owned);
+        assert_eq!(examples(&narrow), examples(&wide), "{command}");
         let too_wide = narrow.lines().find(|line| line.chars().count() > 80);
         assert_eq!(too_wide, None, "{command}");
         command_count += 1;
@@ -102,7 +102,7 @@ fn encrypt_numbers_default_output_and_requires_force_to_overwrite() {
     let before = node.received().uploads.len();
     let (code, _, stderr) = run(directory.path(), &[&node], &with_output);
     assert_eq!(code, 1);
-    assert!(stderr.contains("encrypted_lsb_image.png exists") && stderr.contains("--force"), "{stderr}");
+    assert!(stderr.contains("encrypted_lsb_image.png already exists") && stderr.contains("--force"), "{stderr}");
     assert_eq!(node.received().uploads.len(), before, "the command must fail before uploading");
     assert_eq!(run(directory.path(), &[&node], &[&with_output[..], &["--force"]].concat()).0, 0);
     let (code, _, stderr) = run(directory.path(), &[&node], &[&encrypt[..], &["-o", "json"]].concat());
@@ -126,10 +126,10 @@ fn each_error_kind_has_a_message_and_exit_code() {
     let check = |arguments: &[&str], expected: i32, fragment: &str| {
         let (code, stdout, stderr) = run(directory.path(), &[&node], arguments);
         assert_eq!(code, expected, "{arguments:?}: {stderr}");
-        assert!(
-            stderr.contains(fragment) && stderr.lines().count() == 1 && stdout.is_empty(),
-            "{arguments:?}: {stderr}"
-        );
+        let mut lines = stderr.lines();
+        assert!(lines.next().is_some_and(|line| line.starts_with("error: ") && line.contains(fragment)), "{stderr}");
+        assert!(lines.all(|line| line.starts_with("hint: ")) && !stderr.contains("; hint: "), "{stderr}");
+        assert_eq!(stdout, "", "{arguments:?}");
     };
     let encrypt = ["encrypt", "--input", "cat.jpg"];
     check(&["encrypt", "--input", "dog.jpg"], 3, "dog.jpg");
@@ -145,6 +145,13 @@ fn each_error_kind_has_a_message_and_exit_code() {
     check(&["label", "cat.jpg", "--to", "a,,b", "--quota", "1"], 2, "user name");
     check(&["decrypt", "cat.jpg", "--cluster-key", "no.key"], 3, "no.key");
     assert!(!directory.path().join("encrypted_lsb_image.png").exists());
+
+    let problem = ProblemDetails::new(ProblemCode::TooLarge, "too large; hint: resize it");
+    node.configure(|script| script.uploads = vec![FakeUploadBehavior::Reject(Box::new(problem)); 9].into());
+    let (_, _, stderr) = run(directory.path(), &[&node], &encrypt);
+    assert!(stderr.contains("(node 1)") && stderr.ends_with("\nhint: resize it\n"), "{stderr}");
+    let (code, _, stderr) = run(directory.path(), &[&node], &["register", &"a".repeat(64)]);
+    assert!(code == 2 && stderr.contains("\nhint: choose a different name\n"), "{stderr}");
 }
 
 /// With `-o json`, errors are written to stderr as JSON with a stable code.
@@ -173,19 +180,19 @@ fn json_mode_prints_errors_as_one_json_line() {
     });
     let no_quorum = json!({"code": "no_quorum", "exit_code": 4, "retryable": true, "retry_after_ms": 50});
     check(&["get", "color", "--timeout", "300ms", "-o", "json"], no_quorum);
-    reject_kv_requests(ProblemDetails::new(ProblemCode::OutcomeUnknown, "it may be done later"));
+    reject_kv_requests(ProblemDetails::new(ProblemCode::OutcomeUnknown, "the outcome is unknown"));
     check(
         &[&add[..], &["--timeout", "300ms"]].concat(),
         json!({"code": "outcome_unknown", "exit_code": 4, "retryable": false, "request_id": id}),
     );
-    reject_kv_requests(ProblemDetails::new(ProblemCode::Conflict, "views is no number"));
+    reject_kv_requests(ProblemDetails::new(ProblemCode::Conflict, "views is not a number"));
     check(&add, json!({"code": "conflict", "exit_code": 1, "retryable": false, "request_id": null}));
     reject_kv_requests(ProblemDetails::new(ProblemCode::NotFound, "no such key"));
     check(&["get", "color", "-o", "json"], json!({"code": "not_found", "exit_code": 3, "retryable": false}));
     check(&["leader", "-o", "json"], json!({"code": "unavailable", "exit_code": 4, "retryable": true}));
     check(&["fail", "9", "--for", "1s", "-o", "json"], json!({"code": "not_found", "exit_code": 3}));
     let (_, _, text) = run(directory.path(), &[&node], &["get", "color"]);
-    assert!(text.starts_with("client: there is no key"), "{text}");
+    assert!(text.starts_with("error: key \"color\" not found"), "{text}");
 }
 
 #[test]
@@ -241,7 +248,7 @@ fn hash_reports_partitioned_node_without_waiting() {
     let before = nodes[2].received().hash_calls;
     let (code, table, stderr) = hash();
     assert_eq!(code, 0, "{table}{stderr}");
-    assert!(table.contains("no answer within 1000 ms") && table.contains("equal, 2 of 3 nodes answer"), "{table}");
+    assert!(table.contains("no response within 1000 ms") && table.contains("equal, 2 of 3 nodes responded"), "{table}");
     assert_eq!(nodes[2].received().hash_calls, before, "an unresponsive node must not be queried again");
 }
 
@@ -270,7 +277,7 @@ fn status_shows_all_nodes_as_a_table_and_as_json() {
     let node_refs = [&nodes[0], &nodes[1], &nodes[2]];
     let (code, table, _) = run(directory.path(), &node_refs, &["status"]);
     assert_eq!(code, 0);
-    for fragment in ["coordinator: node 2 since term 4", "[COORDINATOR]", "no answer", "1.2 s ago"] {
+    for fragment in ["coordinator: node 2 since term 4", "[COORDINATOR]", "unreachable", "1.2 s ago"] {
         assert!(table.contains(fragment), "{fragment} is missing from\n{table}");
     }
     let (_, json, _) = run(directory.path(), &node_refs, &["status", "-o", "json"]);
@@ -344,10 +351,10 @@ fn decrypt_requires_cluster_key_and_inspect_shows_only_public_fields() {
     let (code, _, error) = run(directory.path(), &[], &["inspect", "chat.jpg"]);
     assert_eq!(code, 6, "{error}");
     assert!(
-        error.contains("this copy was changed on its way") && error.contains("ask for the original file"),
+        error.contains("this copy was altered in transit") && error.contains("ask for the original file"),
         "{error}"
     );
-    std::fs::write(path("text.png"), b"no picture").unwrap();
+    std::fs::write(path("text.png"), b"not an image").unwrap();
     assert_eq!(exit_code(&["inspect", "text.png"]), 6);
     std::fs::write(path("torn.png"), &sealed[..sealed.len() / 2]).unwrap();
     assert_eq!(exit_code(&["decrypt", "torn.png", "--cluster-key", "cluster/cluster.key"]), 6);

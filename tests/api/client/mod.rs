@@ -2,6 +2,7 @@
 
 mod cli;
 mod fake_node;
+mod json;
 mod shell;
 
 use std::collections::BTreeSet;

@@ -177,21 +177,21 @@ mod tests {
     #[test]
     fn description_explains_why_coordinator_won() {
         let describe = |standings| describe_coordinator(&election_result(standings));
-        let prefix = "Node 3 leads since term 4, because node 2 fell silent, and node 3 ";
+        let prefix = "Node 3 became coordinator in term 4 because node 2 stopped responding; node 3 ";
         for (standings, suffix) in [
-            (vec![standing(3, 12, 5), standing(1, 50, 5)], "had the lowest load, 0.12 against 0.50."),
-            (vec![standing(3, 12, 5)], "was the only one left to lead."),
-            (vec![standing(3, 0, 5), standing(4, 0, 5)], "was the first of those with the lowest load, 0.00."),
-            (vec![standing(3, 12, 5), standing(1, 3, 4)], "had all the data, which a less loaded node lacked."),
-            (vec![standing(3, 12, 5), standing(1, 3, 5)], "was preferred, with a load of 0.12 against 0.03."),
-            (vec![standing(1, 3, 5), standing(3, 12, 5)], "got the votes, which a less loaded node did not."),
+            (vec![standing(3, 12, 5), standing(1, 50, 5)], "had the lowest load (0.12 vs. 0.50)."),
+            (vec![standing(3, 12, 5)], "was the only eligible candidate."),
+            (vec![standing(3, 0, 5), standing(4, 0, 5)], "won the tie for the lowest load (0.00)."),
+            (vec![standing(3, 12, 5), standing(1, 3, 4)], "had a more up-to-date log than a less loaded node."),
+            (vec![standing(3, 12, 5), standing(1, 3, 5)], "was the preferred node (load 0.12 vs. 0.03)."),
+            (vec![standing(1, 3, 5), standing(3, 12, 5)], "won the vote over a less loaded node."),
         ] {
             assert_eq!(describe(standings), format!("{prefix}{suffix}"));
         }
-        assert_eq!(describe(vec![]), "Node 3 leads since term 4, because node 2 fell silent.");
+        assert_eq!(describe(vec![]), "Node 3 became coordinator in term 4 because node 2 stopped responding.");
         assert_eq!(
             describe_election(&election_result(vec![])),
-            "Node 1 called the election; 2 of 3 voted for node 3, and it took 144 ms."
+            "Node 1 started the election; 2 of 3 voted for node 3, and it took 144 ms."
         );
     }
 

@@ -128,12 +128,12 @@ mod tests {
         assert_eq!(
             table.lines(None),
             [
-                "ENTRY  TERM  WHAT IT DOES              NODE 1  2  3",
+                "ENTRY  TERM  OPERATION                 NODE 1  2  3",
                 "    7     1  set color = red                ✓  ✓  ✓",
                 "    8     1  set side = here                ?  –  –",
                 "    8     2  a leader begins its term       –  ✓  ✓",
                 "    9     2  set side = there               –  ✓  ?",
-                "✓ committed  ? not known to be committed  – not there",
+                "✓ committed  ? not known to be committed  – missing",
             ]
         );
         assert_eq!(table.lines(Some(50))[3], "    8     2  a leader begins its te…       –  ✓  ✓");

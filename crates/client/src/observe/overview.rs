@@ -82,8 +82,11 @@ impl ClusterOverview {
             format!("node {node} is on standby: run `client restart {node}` to reactivate it")
         });
         let clock_warnings = statuses().flat_map(|status| &status.wrong_clocks).map(ToString::to_string);
-        let upgrade = self.upgrade().and_then(|upgrade| upgrade.describe());
+        // A new cluster reports the oldest cluster version until its first election, which is not an upgrade.
+        let upgrade =
+            self.upgrade().filter(|_| !self.is_before_first_election()).and_then(|upgrade| upgrade.describe());
         outsider_advice
+            .chain(self.bootstrap_advice())
             .chain(self.partition_warnings())
             .chain(self.link_warnings())
             .chain(standby_advice)
@@ -92,6 +95,35 @@ impl ClusterOverview {
             .chain(self.warnings())
             .chain(upgrade)
             .collect()
+    }
+
+    /// Whether nodes are reachable, and none of them has seen an election.
+    fn is_before_first_election(&self) -> bool {
+        let mut statuses = self.nodes.iter().filter_map(|row| row.status.as_ref()).peekable();
+        statuses.peek().is_some() && statuses.all(|status| status.term.0 == 0)
+    }
+
+    /// Whether the reachable nodes are waiting to form a new cluster, rather than to join an existing one.
+    fn is_bootstrapping(&self) -> bool {
+        self.is_before_first_election()
+            && self.nodes.iter().filter_map(|row| row.status.as_ref()).any(|status| !status.is_outsider)
+    }
+
+    /// Returns the nodes that neither this client nor a peer can reach.
+    fn missing_nodes(&self) -> Vec<NodeId> {
+        let is_missing =
+            |row: &&NodeOverview| !row.answers && row.last_seen_ms.is_none_or(|age| age >= RECENT_CONTACT_WINDOW_MS);
+        self.nodes.iter().filter(is_missing).filter_map(|row| row.node).collect()
+    }
+
+    /// Explains why a new cluster has not started yet.
+    fn bootstrap_advice(&self) -> Option<String> {
+        let missing = self.missing_nodes();
+        let hint = missing.first().map_or_else(String::new, |node| {
+            format!("; hint: start {}, e.g. with `cloud-node {node}`", describe::format_nodes(&missing))
+        });
+        self.is_bootstrapping()
+            .then(|| format!("a new cluster starts once all configured nodes can reach each other{hint}"))
     }
 
     /// Formats the nodes' health warnings with their start times, merging identical warnings.
@@ -237,10 +269,12 @@ impl ClusterOverview {
     /// Returns the text that follows "coordinator: none".
     fn no_coordinator_reason(&self) -> String {
         let statuses: Vec<&NodeStatus> = self.nodes.iter().filter_map(|row| row.status.as_ref()).collect();
-        if !statuses.is_empty() && statuses.iter().all(|status| status.term.0 == 0) {
-            return ", and none was ever elected on the reachable nodes: a new cluster starts once all configured nodes \
-                 can reach each other"
-                .to_owned();
+        if self.is_before_first_election() {
+            return match &self.missing_nodes()[..] {
+                _ if !self.is_bootstrapping() => " known to the reachable nodes".to_owned(),
+                [] => " elected yet".to_owned(),
+                missing => format!(" elected yet. Waiting for {}", describe::format_nodes(missing)),
+            };
         }
         match statuses.iter().filter_map(|status| status.without_quorum_ms).min() {
             Some(no_quorum_ms) => format!(" confirmed, no quorum for {:.1} s", no_quorum_ms as f64 / 1000.0),

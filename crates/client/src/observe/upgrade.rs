@@ -164,28 +164,31 @@ mod tests {
             (
                 7,
                 [new, old, old],
-                "node 1 runs release 0.2.0, nodes 2 and 3 run release 0.1.0; the cluster works like 0.1.0, so each can go back. Next: \
-                 restart node 3 with release 0.2.0",
+                "node 1 runs release 0.2.0, nodes 2 and 3 run release 0.1.0; the cluster version is 0.1.0, so \
+                 every node can still be rolled back. Next: restart node 3 with release 0.2.0",
             ),
             (
                 7,
                 [new, new, new],
-                "all nodes run release 0.2.0; the cluster works like 0.1.0, so each can go back. Next: when you are content, \
-                 `client upgrade finish`",
+                "all nodes run release 0.2.0; the cluster version is 0.1.0, so every node can still be rolled back. \
+                 Next: verify the cluster, then run `client upgrade finish`",
             ),
             (8, [new, new, new], ""),
             (
                 8,
                 [new, new, old],
-                "node 3 takes part in nothing: nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0, and the cluster works like \
-                 0.2.0. Install 0.2.0 on node 3",
+                "node 3 is incompatible: nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0, and the cluster \
+                 version is 0.2.0. Install 0.2.0 on node 3",
             ),
             (8, [new, new, ("0.2.1", 8)], "node 3 runs release 0.2.1, nodes 1 and 2 run release 0.2.0"),
         ] {
             assert_eq!(upgrade(version, &nodes(releases)).describe().unwrap_or_default(), expected);
         }
         let blocker = upgrade(7, &nodes([new, old, old])).blocker().unwrap();
-        assert!(blocker.starts_with("not yet: nodes 3 and 2 run a release older than 0.2.0."), "{blocker}");
+        assert!(
+            blocker.starts_with("cannot finish the upgrade: nodes 3 and 2 run a release older than 0.2.0;"),
+            "{blocker}"
+        );
     }
 
     /// With one node down, stopping a second would lose quorum.
@@ -194,7 +197,7 @@ mod tests {
         let upgrade = ClusterUpgradeStatus { away: vec![NodeId(3)], ..upgrade(7, &[(1, "0.2.0", 8), (2, "0.1.0", 7)]) };
         let description = upgrade.describe().unwrap();
         assert!(
-            description.ends_with("Next: start node 3 again, and stop no other node before it is ready"),
+            description.ends_with("Next: start node 3, and do not stop another node until it is ready"),
             "{description}"
         );
         assert!(!upgrade.is_finished());

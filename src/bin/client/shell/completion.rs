@@ -63,10 +63,11 @@ fn find_candidates(preceding: &str, prefix: &str) -> Option<Vec<String>> {
     Some(completions)
 }
 
-/// Returns the CLI definition plus the shell-only `exit` command.
+/// Returns the CLI definition plus the shell-only `exit` command, hiding commands that do not run in the shell.
 fn command_line() -> clap::Command {
     let exit = clap::Command::new("exit").visible_alias("quit");
-    args::build_command().subcommand(exit).mut_subcommand("shell", |shell| shell.hide(true))
+    let hide = |command: clap::Command| command.hide(true);
+    args::build_command().subcommand(exit).mut_subcommand("shell", hide).mut_subcommand("completions", hide)
 }
 
 /// Escapes `text` so that it parses as a single word.
@@ -111,8 +112,9 @@ mod tests {
             assert_eq!(complete_line(line), expected);
         }
         let all = suggestions("");
-        for command in args::build_command().get_subcommands().filter(|command| command.get_name() != "shell") {
-            assert!(all.iter().any(|suggestion| suggestion == command.get_name()), "{}", command.get_name());
+        for name in args::build_command().get_subcommands().map(clap::Command::get_name) {
+            let is_available = !["shell", "completions", "manpages"].contains(&name);
+            assert_eq!(all.iter().any(|suggestion| suggestion == name), is_available, "{name}");
         }
     }
 

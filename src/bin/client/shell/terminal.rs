@@ -18,6 +18,7 @@ use super::completion::ShellCompleter;
 use super::{InteractiveShell, ShellArguments, ShellLineOutcome};
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::keystore::KeyStorePathArguments;
+use crate::support::report::{Reporter, warn};
 use crate::support::target::ClusterConnectionArguments;
 
 const MAX_HISTORY_LINES: usize = 1000;
@@ -32,8 +33,9 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn run_interactive(
     arguments: &ShellArguments,
     target: &ClusterConnectionArguments,
+    reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let shell = InteractiveShell::new(arguments, target);
+    let shell = InteractiveShell::new(arguments, target, reporter);
     // Once a command installs a SIGTERM handler, the default action is gone, so the shell must handle the signal
     // itself.
     tokio::spawn(exit_on_sigterm(crate::support::signals::listen_for_signal(SignalKind::terminate())?));
@@ -142,7 +144,7 @@ async fn exit_on_sigterm(mut terminate: Signal) {
 async fn exit_on_second_interrupt(mut interrupt: Signal) {
     interrupt.recv().await;
     sleep(crate::support::signals::EXIT_TIMEOUT).await;
-    eprintln!("client: waiting for the command to stop; press Ctrl-C again to exit the shell");
+    warn("waiting for the command to stop; hint: press Ctrl-C again to exit the shell");
     interrupt.recv().await;
     std::process::exit(CliExitCode::Interrupted as i32);
 }

@@ -1,6 +1,7 @@
 //! Batch execution: runs a command on multiple images with bounded concurrency and a progress bar, then reports all
 //! failures.
 
+use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 
 use futures::{StreamExt, stream};
@@ -10,19 +11,33 @@ use serde_json::Value;
 
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line, print_values};
+use crate::support::report::{Report, Reporter, notify};
 
 /// Enough to keep a cluster busy while bounding memory use.
 const MAX_CONCURRENT_IMAGES: usize = 4;
 
-/// Calls `work` for each item and prints the line it returns. `verb` is the verb for the summary, e.g. "encrypted".
+/// Calls `work` for each item and prints its report as it completes. `verb` is the verb for the summary, e.g.
+/// "encrypted".
 ///
 /// # Errors
 /// See [`BatchOutcome::summarize`].
-pub async fn run_each<'a, T, F>(items: &'a [T], verb: &str, work: impl Fn(&'a T) -> F) -> Result<(), CommandError>
+pub async fn run_each<'a, T, F>(
+    items: &'a [T],
+    verb: &str,
+    reporter: Reporter,
+    work: impl Fn(&'a T) -> F,
+) -> Result<(), CommandError>
 where
-    F: Future<Output = Result<String, CommandError>>,
+    F: Future<Output = Result<Report, CommandError>>,
 {
-    run_batch(items, work, |line| eprintln!("{line}")).await.summarize(verb, "images")
+    let print_error = OnceCell::new();
+    let print = |report: &Report| {
+        if let Err(error) = reporter.print(report) {
+            print_error.get_or_init(|| error);
+        }
+    };
+    let outcome = run_batch(items, work, print).await;
+    print_error.into_inner().map_or_else(|| outcome.summarize(verb, "images"), Err)
 }
 
 /// The results and failures of a batch.
@@ -90,9 +105,9 @@ impl<R> BatchOutcome<R> {
         };
         let has_common_exit_code = succeeded == 0 && self.failures.iter().all(|error| error.exit == first.exit);
         let exit = if has_common_exit_code { first.exit } else { CliExitCode::Failure };
-        let messages: Vec<&str> = self.failures.iter().filter_map(|error| error.message.as_deref()).collect();
-        let text = format!("{verb} {succeeded} of {total} {noun}; failed:\n  {}", messages.join("\n  "));
-        Err(CommandError::new(exit, text))
+        let text = format!("{verb} {succeeded} of {total} {noun}; {} failed", self.failures.len());
+        let causes = self.failures.into_iter().filter_map(|error| error.message).collect();
+        Err(CommandError { causes, ..CommandError::new(exit, text) })
     }
 }
 
@@ -152,8 +167,8 @@ pub async fn run_and_print<'a, A: Serialize>(
 ) -> Result<(), CommandError> {
     let on_result = |(path, (_, line)): &(&Path, (A, String))| match paths {
         _ if format == OutputFormat::Json => {}
-        [_] => eprintln!("{line}"),
-        _ => eprintln!("{}: {line}", path.display()),
+        [_] => notify(line),
+        _ => notify(format!("{}: {line}", path.display())),
     };
     let outcome = run_per_image(paths, work, on_result).await.map(|(value, _)| value);
     if format == OutputFormat::Json { outcome.print_json(verb) } else { outcome.summarize(verb, "images") }

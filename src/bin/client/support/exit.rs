@@ -70,6 +70,24 @@ pub struct CommandError {
     pub is_retryable: bool,
     /// Set if the request may have been applied despite the error. Retrying with the same ID is idempotent.
     pub request_id: Option<RequestId>,
+    /// The individual errors that the message summarizes, e.g. one per image.
+    pub causes: Vec<String>,
+    /// Whether the command failed because this machine has no keys for the user.
+    pub is_unregistered: bool,
+}
+
+/// Separates a message from its next step.
+const HINT_SEPARATOR: &str = "; hint: ";
+
+/// Returns the part of a message that says what failed, for embedding in another message.
+pub fn without_hints(message: &str) -> &str {
+    message.split_once(HINT_SEPARATOR).map_or(message, |(failure, _)| failure)
+}
+
+/// Appends `detail` to the part of a message that says what failed, so that its hints remain last.
+pub fn insert_before_hints(message: &str, detail: &str) -> String {
+    let (failure, hints) = message.split_at(without_hints(message).len());
+    format!("{failure}{detail}{hints}")
 }
 
 impl CommandError {
@@ -84,6 +102,8 @@ impl CommandError {
             problem: None,
             is_retryable: exit == CliExitCode::Unavailable,
             request_id: None,
+            causes: Vec::new(),
+            is_unregistered: false,
         }
     }
 
@@ -112,23 +132,39 @@ impl CommandError {
         self
     }
 
+    /// Adds where the Access Denied image was saved, or why it could not be saved.
+    pub fn with_cover(self, cover: Result<Option<String>, OutputWriteError>) -> Self {
+        let detail = match cover {
+            Ok(Some(path)) => format!("; saved the Access Denied image as {path}"),
+            Ok(None) => return self,
+            Err(error) => format!("; {}", without_hints(&error.to_string())),
+        };
+        CommandError { message: self.message.map(|message| insert_before_hints(&message, &detail)), ..self }
+    }
+
     /// Renders the error for stderr in the command's output format.
     pub fn render(&self, format: OutputFormat) -> Option<String> {
         let message = self.message.as_ref()?;
         if format == OutputFormat::Table {
-            return Some(format!("client: {message}"));
+            return Some(self.causes.iter().chain([message]).map(format_error).collect::<Vec<_>>().join("\n"));
         }
+        Some(json!({ "error": self.to_json() }).to_string())
+    }
+
+    /// Returns the value of the `error` field in JSON output.
+    pub fn to_json(&self) -> serde_json::Value {
+        let causes: String = self.causes.iter().map(|cause| format!("\n  {cause}")).collect();
+        let separator = if causes.is_empty() { "" } else { ":" };
         let problem = self.problem.as_deref();
-        let error = json!({
+        json!({
             "code": problem.map_or_else(|| self.exit.name().to_owned(), |problem| problem.code.name()),
-            "message": message,
+            "message": self.message.as_ref().map(|message| format!("{message}{separator}{causes}")),
             "exit_code": self.exit as u8,
             // A blind retry would use a new ID and could apply the request twice.
             "retryable": self.is_retryable && self.request_id.is_none(),
             "request_id": self.request_id,
             "retry_after_ms": problem.and_then(|problem| problem.retry_after_ms),
-        });
-        Some(json!({ "error": error }).to_string())
+        })
     }
 
     /// Wraps a file system error. `context` describes the failed operation, e.g. "cannot read cat.jpg".
@@ -189,7 +225,10 @@ fn exit_for_attempt(error: &NodeRequestError) -> CliExitCode {
 
 impl From<JobError> for CommandError {
     fn from(error: JobError) -> Self {
-        CommandError::from_attempt(&error.last, error.to_string())
+        // The node and the number of attempts follow the last error, which may end with a hint.
+        let (last, message) = (error.last.to_string(), error.to_string());
+        let reordered = message.strip_prefix(&last).map(|attempts| insert_before_hints(&last, attempts));
+        CommandError::from_attempt(&error.last, reordered.unwrap_or(message))
     }
 }
 
@@ -304,18 +343,21 @@ impl From<SharingError> for CommandError {
                 let error = CommandError::from(error);
                 return CommandError { message: error.message.map(|_| message), ..error };
             }
-            SharingError::NoSuchUser { .. }
-            | SharingError::NoSuchLetter { .. }
-            | SharingError::NoReader(_)
-            | SharingError::NoKeysOf { .. }
-            | SharingError::NoKeys => CliExitCode::NotFound,
+            SharingError::NoKeysOf { .. } | SharingError::NoKeys => {
+                return CommandError { is_unregistered: true, ..CommandError::new(CliExitCode::NotFound, message) };
+            }
+            SharingError::Denied { why, cover } => {
+                return CommandError::new(CliExitCode::Denied, why).with_cover(cover);
+            }
+            SharingError::NoSuchUser { .. } | SharingError::NoSuchLetter { .. } | SharingError::NoReader(_) => {
+                CliExitCode::NotFound
+            }
             SharingError::NamedTwice { .. }
             | SharingError::KeysOfSeveral { .. }
             | SharingError::UnfinishedLease { .. } => CliExitCode::Usage,
             SharingError::NeedsInvitation
             | SharingError::InvitationEnded { .. }
             | SharingError::JoinedAlready { .. }
-            | SharingError::Denied { .. }
             | SharingError::NotTheOwner => CliExitCode::Denied,
             SharingError::Expelled { .. }
             | SharingError::Registered { .. }
@@ -395,7 +437,7 @@ mod tests {
             "request_id": null, "retry_after_ms": 60
         });
         assert_eq!(to_json(&rejection(busy)), expected);
-        let conflict = to_json(&rejection(ProblemDetails::new(ProblemCode::Conflict, "it is another value")));
+        let conflict = to_json(&rejection(ProblemDetails::new(ProblemCode::Conflict, "compare failed")));
         assert_eq!((&conflict["code"], &conflict["retryable"]), (&json!("conflict"), &json!(false)));
         for (exit, code, is_retryable) in [
             (CliExitCode::Failure, "failed", false),
@@ -413,9 +455,28 @@ mod tests {
     }
 
     #[test]
+    fn causes_and_hints_get_their_own_lines() {
+        let denied = CommandError::new(CliExitCode::Denied, "no views left; hint: request more");
+        assert_eq!(
+            denied.with_cover(Ok(Some("a.png".into()))).render(OutputFormat::Table).unwrap(),
+            "error: no views left; saved the Access Denied image as a.png\nhint: request more"
+        );
+        let causes = vec!["a.png is corrupt; hint: download it again".to_owned(), "b.png is empty".to_owned()];
+        let batch = CommandError { causes, ..CommandError::new(CliExitCode::Failure, "2 failed") };
+        assert_eq!(
+            batch.render(OutputFormat::Table).unwrap(),
+            "error: a.png is corrupt\nhint: download it again\nerror: b.png is empty\nerror: 2 failed"
+        );
+        assert_eq!(
+            to_json(&batch)["message"],
+            "2 failed:\n  a.png is corrupt; hint: download it again\n  b.png is empty"
+        );
+    }
+
+    #[test]
     fn unknown_outcome_hint_is_added_once() {
         let id = RequestId([7; 16]);
-        let error = rejection(ProblemDetails::new(ProblemCode::OutcomeUnknown, "it may be done later"))
+        let error = rejection(ProblemDetails::new(ProblemCode::OutcomeUnknown, "the outcome is unknown"))
             .with_unknown_outcome(id);
         assert_eq!(to_json(&error)["request_id"], id.to_string());
         let message = error.render(OutputFormat::Table).unwrap();

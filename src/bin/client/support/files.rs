@@ -75,16 +75,13 @@ fn read_prefix(path: &Path) -> io::Result<Vec<u8>> {
     Ok(prefix)
 }
 
-/// Returns a message suffix if the written file's extension does not match its format.
-pub fn extension_mismatch_note(sink: &OutputDestination) -> String {
-    let note = || {
-        let path = sink.file()?;
-        let extension = path.extension()?.to_str()?;
-        let format = ImageFileFormat::detect(&read_prefix(path).ok()?)?;
-        let is_match = format.extensions().iter().any(|known| known.eq_ignore_ascii_case(extension));
-        (!is_match).then(|| format!("; note: the format is {format}, but the extension is .{extension}"))
-    };
-    note().unwrap_or_default()
+/// Returns a warning if the written file's extension does not match its format.
+pub fn extension_warning(sink: &OutputDestination) -> Option<String> {
+    let path = sink.file()?;
+    let extension = path.extension()?.to_str()?;
+    let format = ImageFileFormat::detect(&read_prefix(path).ok()?)?;
+    let is_match = format.extensions().iter().any(|known| known.eq_ignore_ascii_case(extension));
+    (!is_match).then(|| format!("{}: the format is {format}, but the extension is .{extension}", path.display()))
 }
 
 /// A predicate on a file's leading bytes.
@@ -205,7 +202,7 @@ impl InputImagesArgument {
     /// Fails early, before contacting the cluster, if the only input cannot be opened. With several inputs, the others
     /// can still be processed.
     pub fn check(&self) -> Result<(), CommandError> {
-        reject_directories(self.paths(), "picture")?;
+        reject_directories(self.paths(), "images")?;
         match self.paths() {
             [path] if !is_pipe(path) => open(path).map(drop),
             _ => Ok(()),

@@ -14,6 +14,7 @@ use image_cloud_client::sharing::{UserSession, load_identity};
 
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::keystore::KeyStorePathArguments;
+use crate::support::report::warn;
 use crate::support::target::ClusterConnectionArguments;
 
 /// The clock skew that triggers a warning: half of what the nodes accept.
@@ -119,11 +120,12 @@ pub async fn fetch_cluster_identity(cluster: &Cluster) -> Result<ClusterIdentity
     let cluster_identity = cluster.identity().await?;
     let skew_ms = cluster_identity.now.0.abs_diff(unix_millis());
     if skew_ms > CLOCK_SKEW_WARNING_MS {
-        eprintln!(
-            "warning: the local clock differs from the cluster's by {} s; signed requests are rejected beyond {} s",
+        warn(format!(
+            "the local clock differs from the cluster's by {} s, and signed requests are rejected beyond {} s; hint: \
+             synchronize the clocks",
             skew_ms / 1000,
             MAX_SIGNATURE_SKEW_MS / 1000
-        );
+        ));
     }
     Ok(cluster_identity)
 }

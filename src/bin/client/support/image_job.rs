@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use image_cloud_base::id::{ImageId, NodeId};
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::pluralize;
@@ -13,10 +14,13 @@ use image_cloud_client::api::new_request_id;
 use image_cloud_client::observe::ClusterOverview;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy, ensure_output_directory};
 use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
+use image_cloud_image::ImageSizeLimits;
+use serde_json::json;
 
 use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::files::extension_mismatch_note;
+use crate::support::files::extension_warning;
 use crate::support::output::format_size;
+use crate::support::report::{Report, warn};
 
 /// Delay before a notice explains why the command is still waiting.
 const SLOW_NOTICE_DELAY: Duration = Duration::from_secs(3);
@@ -38,17 +42,22 @@ impl From<ForceOverwriteArgument> for OverwritePolicy {
 /// Rejects `-o json` and `-o table` where `-o` is an output file. In other commands `-o` selects the format, and mixing
 /// them up must not cost a view.
 pub fn reject_format_as_file_name(output: &Path) -> Result<(), CommandError> {
-    let is_format = |format_name: &&str| output.as_os_str().eq_ignore_ascii_case(format_name);
-    match ["json", "table"].into_iter().find(is_format) {
+    match as_format_name(output) {
         None => Ok(()),
         Some(format_name) => {
+            let alternative = if format_name == "json" { "--json for JSON output, or " } else { "" };
             let text = format!(
-                "this command has no \"{format_name}\" output format: -o specifies the output file; hint: use -o ./{format_name} \
-                 to write a file with that name"
+                "-o specifies this command's output file, not its output format; hint: use {alternative}-o \
+                 ./{format_name} to write a file with that name"
             );
             Err(CommandError::new(CliExitCode::Usage, text))
         }
     }
+}
+
+/// Returns the output format that `output` names, if any.
+pub fn as_format_name(output: &Path) -> Option<&'static str> {
+    ["json", "table"].into_iter().find(|format_name| output.as_os_str().eq_ignore_ascii_case(format_name))
 }
 
 /// Returns the error for a single `-o` file with multiple input images.
@@ -140,7 +149,7 @@ async fn print_if_slow(cluster: &Cluster) -> Infallible {
         true => format!(" ({}{unreachable_note})", ClusterOverview::from_reports(&reports).heading()),
         false => String::new(),
     };
-    eprintln!("no response yet, waiting until --deadline expires{cluster_state}");
+    warn(format!("no response yet, waiting until --deadline expires{cluster_state}"));
     std::future::pending().await
 }
 
@@ -154,8 +163,7 @@ pub struct WrittenOutputImage {
     /// Contents of the output file.
     pub image: Bytes,
     pub output: OutputDestination,
-    /// Status line for the user.
-    pub line: String,
+    pub report: Report,
 }
 
 /// Submits the image read from `input` as a job and writes the result.
@@ -168,32 +176,38 @@ pub async fn run_job(
     verb: &str,
 ) -> Result<WrittenOutputImage, CommandError> {
     let start = now();
-    let input_size = format_size(image.len());
+    let input_bytes = image.len();
     let job = Job { id: new_request_id(), image, name: file_name(input), work };
-    let job_output = cluster.run(job).await?;
-    write_result(verb, input, &input_size, job_output, now().since(start), sink)
+    let JobOutput { image, node, .. } = cluster.run(job).await?;
+    write_result(verb, (input, input_bytes), image, Some(node), now().since(start), sink)
 }
 
-/// Writes a job's output and returns it with a status line.
+/// Writes the image that `node`, or this machine if `None`, produced from `input`. `verb` is also the report's type.
 pub fn write_result(
     verb: &str,
-    input: &Path,
-    input_size: &str,
-    job_output: JobOutput,
+    (input, input_bytes): (&Path, usize),
+    image: Bytes,
+    node: Option<NodeId>,
     elapsed: Duration,
     sink: &OutputDestination,
 ) -> Result<WrittenOutputImage, CommandError> {
-    let output = sink.write(&job_output.image)?;
-    let line = format!(
-        "{verb} {} ({input_size}) on node {} in {} ms: {} ({}){}",
-        input.display(),
-        job_output.node,
-        elapsed.as_millis(),
-        output.name(),
-        format_size(job_output.image.len()),
-        extension_mismatch_note(&output)
-    );
-    Ok(WrittenOutputImage { image: job_output.image, output, line })
+    let output = sink.write(&image)?;
+    let (input, name, duration_ms) = (input.to_string_lossy(), output.name(), elapsed.as_millis() as u64);
+    let location = node.map_or_else(|| "locally".to_owned(), |node| format!("on node {node} in {duration_ms} ms"));
+    let (input_size, output_size) = (format_size(input_bytes), format_size(image.len()));
+    let fields = json!({
+        "input": input, "input_bytes": input_bytes, "output": name, "output_bytes": image.len(), "node": node,
+        "duration_ms": duration_ms
+    });
+    let report = Report::new(verb, fields)
+        .message(format!("{verb} {input} ({input_size}) {location}: {name} ({output_size})"))
+        .warnings(extension_warning(&output));
+    Ok(WrittenOutputImage { image, output, report })
+}
+
+/// Returns the ID of a sealed image, or `None` if its header cannot be read.
+pub fn image_id(sealed: &[u8], limits: &ImageSizeLimits) -> Option<ImageId> {
+    image_cloud_image::read_header(sealed, limits).ok().map(|header| header.image_id())
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ pub mod image_job;
 pub mod keystore;
 pub mod output;
 mod output_format;
+pub mod report;
 pub mod seal;
 pub mod sealed_files;
 pub mod signals;

@@ -16,15 +16,16 @@ use image_cloud_client::sharing::output_file::{
 use image_cloud_client::sharing::{self, ShareOptions, UserSession};
 use image_cloud_client::{Cluster, SealedImageFile, UserRequestSigner};
 use image_cloud_image::ImageSizeLimits;
+use serde_json::{Value, json};
 
 use crate::support::batch::run_each;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::files::extension_mismatch_note;
+use crate::support::exit::{CliExitCode, CommandError, insert_before_hints};
 use crate::support::image_job::{
     ImageOutputArguments, WrittenOutputImage, file_name, reject_format_as_file_name, single_output_error,
     with_slow_notice, write_result,
 };
-use crate::support::output::{date, format_size};
+use crate::support::output::date;
+use crate::support::report::{Report, Reporter, warn};
 
 /// The recipients of an image, each with a view quota.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,30 +75,28 @@ pub fn resolve_outputs(
     Ok(inputs.iter().map(resolve).collect())
 }
 
-/// Reads each image and passes it to `work`, which returns the line to print.
+/// Reads each image and passes it to `work`, then prints the report that it returns.
 pub async fn for_each_image(
     targets: &[(PathBuf, OutputDestination)],
     read: impl Fn(&Path) -> Result<Bytes, CommandError>,
     cluster: &Cluster,
-    work: impl AsyncFn(&Path, Bytes, &OutputDestination) -> Result<String, CommandError>,
+    reporter: Reporter,
+    work: impl AsyncFn(&Path, Bytes, &OutputDestination) -> Result<Report, CommandError>,
 ) -> Result<(), CommandError> {
-    let process =
-        async |(input, sink): &(PathBuf, OutputDestination)| {
-            let contents = read(input)?;
-            let damage = image_cloud_image::detect_corruption(&contents);
-            let line = work(input, contents, sink).await?;
-            // Warn if the image is corrupt: the user may have a better copy.
-            Ok::<_, CommandError>(damage.map_or_else(
-                || line.clone(),
-                |damage| format!("{line}\nwarning: {damage}; the image was encrypted as is"),
-            ))
-        };
+    let process = async |(input, sink): &(PathBuf, OutputDestination)| {
+        let contents = read(input)?;
+        // Warn if the image is corrupt: the user may have a better copy.
+        let warning = image_cloud_image::detect_corruption(&contents)
+            .map(|damage| insert_before_hints(&damage.to_string(), "; the image was encrypted as is"));
+        Ok::<_, CommandError>(work(input, contents, sink).await?.warnings(warning))
+    };
     if let [target] = targets {
-        eprintln!("{}", with_slow_notice(cluster, process(target)).await?);
-        return Ok(());
+        return reporter.print(&with_slow_notice(cluster, process(target)).await?);
     }
-    run_each(targets, "encrypted", async |target| process(target).await.map_err(|error| error.with_path(&target.0)))
-        .await
+    run_each(targets, "encrypted", reporter, async |target| {
+        process(target).await.map_err(|error| error.with_path(&target.0))
+    })
+    .await
 }
 
 /// Where an image is sealed.
@@ -118,6 +117,8 @@ pub struct OwnerImageSealer {
     signer: Arc<UserRequestSigner>,
     encryption: EncryptionLocation,
     limits: ImageSizeLimits,
+    /// Warnings about the recipients. They are printed once, before any image is sealed.
+    warnings: Vec<String>,
 }
 
 impl OwnerImageSealer {
@@ -128,17 +129,30 @@ impl OwnerImageSealer {
         limits: ImageSizeLimits,
     ) -> Result<OwnerImageSealer, CommandError> {
         let recipients = session.resolve_recipients(&options.to).await?;
+        let mut warnings = Vec::new();
         for (name, _) in &options.to {
             if let Some(reset_at) = session.get_user(name).await.ok().and_then(|user| user.reset) {
-                eprintln!(
-                    "warning: {name}'s keys were reset on {} with an administrator's approval; if this is \
-                     unexpected, check with {name}",
+                warnings.push(format!(
+                    "{name}'s keys were reset on {} with an administrator's approval; hint: if this is unexpected, \
+                     check with {name}",
                     date(reset_at)
-                );
+                ));
             }
         }
+        warnings.iter().for_each(warn);
         let signer = Arc::new(session.signer().clone());
-        Ok(OwnerImageSealer { session, options, recipients, signer, encryption, limits })
+        Ok(OwnerImageSealer { session, options, recipients, signer, encryption, limits, warnings })
+    }
+
+    /// Adds the owner, the recipients and the warnings about them to an image's report.
+    pub fn add_permissions(&self, report: Report) -> Report {
+        let recipients: Vec<Value> =
+            self.options.to.iter().map(|(user, views)| json!({ "user": user, "views": views })).collect();
+        report
+            .field("owner", self.session.identity.name())
+            .field("recipients", recipients)
+            .field("expires_unix_ms", self.options.expires)
+            .printed_warnings(self.warnings.iter().cloned())
     }
 
     /// Seals an image and writes the sealed file.
@@ -148,21 +162,19 @@ impl OwnerImageSealer {
         original: Bytes,
         sink: &OutputDestination,
     ) -> Result<WrittenOutputImage, CommandError> {
-        let OwnerImageSealer { session, options, recipients, signer, encryption, limits } = self;
-        let (name, input_size, start) = (file_name(input), format_size(original.len()), now());
-        if *encryption == EncryptionLocation::Local {
-            let image = session.seal_locally((&name, &original), recipients, options, limits).await?;
-            let output = sink.write(&image)?;
-            let (input, output_name, output_size) = (input.display(), output.name(), format_size(image.len()));
-            let line = format!(
-                "encrypted {input} ({input_size}) locally: {output_name} ({output_size}){}",
-                extension_mismatch_note(&output)
-            );
-            return Ok(WrittenOutputImage { image, output, line });
-        }
-        let job_output =
-            sharing::seal_on_node(&session.cluster, signer, (&name, original), options, new_request_id()).await?;
-        write_result("encrypted", input, &input_size, job_output, now().since(start), sink)
+        let OwnerImageSealer { session, options, recipients, signer, encryption, limits, .. } = self;
+        let (name, input_bytes, start) = (file_name(input), original.len(), now());
+        let (image, node) = match encryption {
+            EncryptionLocation::Local => {
+                (session.seal_locally((&name, &original), recipients, options, limits).await?, None)
+            }
+            EncryptionLocation::Cluster => {
+                let id = new_request_id();
+                let output = sharing::seal_on_node(&session.cluster, signer, (&name, original), options, id).await?;
+                (output.image, Some(output.node))
+            }
+        };
+        write_result("encrypted", (input, input_bytes), image, node, now().since(start), sink)
     }
 
     /// Adds the sealed image to the local catalog so that commands can find it by ID.

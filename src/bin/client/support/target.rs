@@ -16,6 +16,7 @@ use image_cloud_image::ImageSizeLimits;
 
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::keystore::KeyStorePathArguments;
+use crate::support::report::{warn, warn_waiting};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ClusterConnectionArguments {
@@ -49,14 +50,14 @@ impl ClusterConnectionArguments {
     pub fn open(&self, request_deadline: Option<Duration>) -> Result<Cluster, CommandError> {
         let mut settings = self.settings()?;
         if let Some(node) = settings.nodes.iter().find(|node| settings.credentials.withholds_token(node)) {
-            eprintln!(
-                "warning: not sending the admin token to {} because the connection is not encrypted; use an https \
+            warn(format!(
+                "not sending the admin token to {} because the connection is not encrypted; hint: use an https \
                  address, or the loopback address on the node's machine",
                 node.url
-            );
+            ));
         }
         settings.request_deadline = request_deadline.unwrap_or(settings.request_deadline);
-        settings.on_wait = |reason| eprintln!("client: waiting: {reason}");
+        settings.on_wait = warn_waiting;
         Ok(Cluster::new(settings)?)
     }
 

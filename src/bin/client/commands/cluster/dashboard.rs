@@ -9,9 +9,10 @@ use image_cloud_client::runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::web::dashboard::actions::{DashboardButtonSet, KillNodeFn};
 use image_cloud_client::web::dashboard::replay::{RecordedRun, RecordedRunError};
 use image_cloud_client::web::dashboard::{self, DashboardError};
+use serde_json::json;
 
 use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::output::print_line;
+use crate::support::report::{Report, Reporter};
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -33,7 +34,11 @@ pub struct DashboardArguments {
     pub port: u16,
 }
 
-pub async fn run(arguments: &DashboardArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: &DashboardArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let page = match &arguments.run {
         Some(run) => dashboard::open_recorded(arguments.port, load_run(run)?),
         None => {
@@ -51,8 +56,8 @@ pub async fn run(arguments: &DashboardArguments, target: &ClusterConnectionArgum
             CommandError::new(CliExitCode::Failure, format!("{error}; hint: choose another port with --port"))
         }
     })?;
-    print_line(&page.address)?;
-    eprintln!("open this URL in a browser on this machine; press Ctrl-C to stop");
+    let report = Report::new("dashboard", json!({ "url": page.address })).output(&page.address);
+    reporter.print(&report.message("open this URL in a browser on this machine; press Ctrl-C to stop"))?;
     std::future::pending().await
 }
 

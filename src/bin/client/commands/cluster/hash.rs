@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use image_cloud_base::cli::split_hints;
 use image_cloud_base::time::now;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::{Cluster, NodeStatusResult};
@@ -112,7 +113,7 @@ pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArgu
                 for row in &hash_report.nodes {
                     let commit = row.commit.map_or_else(|| "-".to_owned(), |commit| commit.to_string());
                     let hash = row.hash.as_ref().map(|hash| layout.id(hash));
-                    let hash = hash.or_else(|| row.problem.clone()).unwrap_or_default();
+                    let hash = hash.or_else(|| row.problem.as_ref().map(split_hints)).unwrap_or_default();
                     table.add_row([row.address.clone(), commit, hash]);
                 }
                 table
@@ -221,7 +222,7 @@ mod tests {
         };
         let healing = [row(Some(5), None), row(Some(5), None), row(Some(3), Some("no quorum for 3.0 s"))];
         assert!(!have_caught_up(&healing, Duration::ZERO) && have_caught_up(&healing, REJOIN_TIMEOUT));
-        assert!(have_caught_up(&[row(Some(5), None), row(None, Some("silent"))], Duration::ZERO));
+        assert!(have_caught_up(&[row(Some(5), None), row(None, Some("no response"))], Duration::ZERO));
         assert!(!have_caught_up(&[row(Some(5), None), row(Some(4), None)], REJOIN_TIMEOUT));
     }
 

@@ -8,6 +8,7 @@ use image_cloud_client::observe::LogComparisonTable;
 
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::report::warn;
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -52,10 +53,10 @@ pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArgu
         if let Some(rejection) = cluster.non_retryable_error() {
             return Err(rejection.into());
         }
-        return Err(CommandError::new(
-            CliExitCode::Unavailable,
-            format!("no node is reachable: {}", errors.join("; ")),
-        ));
+        return Err(CommandError {
+            causes: errors,
+            ..CommandError::new(CliExitCode::Unavailable, "no node is reachable")
+        });
     }
     let table = LogComparisonTable::from_tails(&tails, *last);
     match output {
@@ -63,7 +64,7 @@ pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArgu
         OutputFormat::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
     }
     for line in errors.iter().filter(|_| node.is_none()) {
-        eprintln!("warning: cannot get the log from {line}");
+        warn(format!("cannot get the log from {line}"));
     }
     Ok(())
 }

@@ -13,6 +13,7 @@ use image_cloud_client::{Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
 
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, new_table, print_line, print_table};
+use crate::support::report::{notify, warn};
 use crate::support::target::ClusterConnectionArguments;
 
 /// How often the progress of a new member is printed.
@@ -89,10 +90,8 @@ pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArgumen
         response = cluster.change_members(&request) => response?,
         never = print_progress(&cluster, request.node) => match never {},
     };
-    eprintln!("{}", response.done);
-    for warning in &response.members.warnings {
-        eprintln!("warning: {warning}");
-    }
+    notify(&response.done);
+    response.members.warnings.iter().for_each(warn);
     print_members(&response.members, arguments.output)
 }
 
@@ -151,8 +150,7 @@ fn print_members(members: &MemberList, format: OutputFormat) -> Result<(), Comma
         print_line("a membership change is in progress")?;
     }
     if !members.leads {
-        let text = format!("reported by node {}, which is not the leader", members.node);
-        eprintln!("{text}");
+        warn(format!("this list was reported by node {}, which is not the leader", members.node));
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::support::confirm;
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::report::notify;
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -70,7 +71,9 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionA
         || "there is no coordinator, so writes are unavailable".to_owned(),
         |coordinator| format!("node {} is the coordinator in term {}", coordinator.node, coordinator.term),
     );
-    eprintln!("node {node} is on standby; {coordinator_status}. Run `client restart {node}` to bring it back.");
+    notify(format!(
+        "node {node} is on standby; {coordinator_status}; hint: run `client restart {node}` to bring it back"
+    ));
     Ok(())
 }
 

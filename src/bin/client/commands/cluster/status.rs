@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use comfy_table::{Cell, CellAlignment, Color};
+use image_cloud_base::cli::split_hints;
 use image_cloud_base::protocol::network_faults;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::terminal::terminal_width;
@@ -102,7 +103,7 @@ fn render(overview: &ClusterOverview, width: Option<u16>) -> String {
         Some(format!("\nnode {}: {}", status.node, network_faults::format_faults(&status.faults)))
     });
     let footer = problems.chain(faults).chain(overview.advice().into_iter().map(|line| format!("\n{line}")));
-    format!("{}\n{table}{}", overview.heading(), footer.collect::<String>())
+    format!("{}\n{table}{}", overview.heading(), split_hints(footer.collect::<String>()))
 }
 
 fn node_row(row: &NodeOverview, coordinator: Option<ElectedCoordinator>, layout: TableLayout) -> Vec<Cell> {

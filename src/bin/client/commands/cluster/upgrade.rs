@@ -1,5 +1,6 @@
 //! `client upgrade`: shows the progress of a rolling upgrade and finalizes it, which is irreversible.
 
+use image_cloud_base::cli::split_hints;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_client::observe::{ClusterOverview, ClusterUpgradeStatus};
 use serde_json::json;
@@ -74,7 +75,7 @@ fn not_started_message(upgrade: &ClusterUpgradeStatus) -> Option<String> {
     let (client_version, releases) = (ClusterVersion::NEWEST, upgrade.releases());
     (upgrade.newest < client_version).then(|| {
         format!(
-            "{releases}, but this client is version {client_version}; install {client_version} on one machine at a time"
+            "{releases}, but this client is version {client_version}; hint: install {client_version} on one machine at a time"
         )
     })
 }
@@ -88,5 +89,5 @@ fn print_upgrade(upgrade: &ClusterUpgradeStatus, format: OutputFormat) -> Result
         return print_line(&json_line(&value)?);
     }
     let suffix = if is_finished { "; no upgrade is in progress" } else { "" };
-    print_line(&next.unwrap_or_else(|| upgrade.releases() + suffix))
+    print_line(&split_hints(next.unwrap_or_else(|| upgrade.releases() + suffix)))
 }

@@ -7,8 +7,9 @@ use std::str::FromStr;
 use futures::future::join_all;
 use serde_json::json;
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::exit::{CliExitCode, CommandError, without_hints};
 use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::report::notify;
 use image_cloud_base::id::NodeId;
 pub use image_cloud_client::NetworkLinkFaults as Faults;
 use image_cloud_client::{ClientError, Cluster, NodeStatusResult};
@@ -169,7 +170,7 @@ impl LinkFaultEditor {
         let text = format!(
             "{change} was only partially applied: some nodes could not be updated ({}); hint: run the command again \
              when they are reachable",
-            failed.join("; ")
+            failed.iter().map(|error| without_hints(error)).collect::<Vec<_>>().join("; ")
         );
         Err(CommandError::new(CliExitCode::Unavailable, text))
     }
@@ -181,7 +182,7 @@ impl LinkFaultEditor {
                 self.nodes.keys().map(|&node| json!({ "node": node, "faults": self.faults.for_node(node) })).collect();
             return print_line(&json_line(&json!({ "nodes": nodes }))?);
         }
-        eprintln!("{message}");
+        notify(message);
         Ok(())
     }
 }

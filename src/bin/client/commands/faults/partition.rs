@@ -59,5 +59,5 @@ pub async fn run(arguments: &PartitionArguments, target: &ClusterConnectionArgum
     }
     editor.apply(&cluster, &nodes, "the partition").await?;
     let action = if arguments.one_way { "one-way partition applied" } else { "partition applied" };
-    editor.print_result(&format!("{action}: {groups}; run `client heal` to undo it"), arguments.output)
+    editor.print_result(&format!("{action}: {groups}; hint: run `client heal` to undo it"), arguments.output)
 }

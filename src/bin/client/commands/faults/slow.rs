@@ -84,7 +84,8 @@ pub async fn run(arguments: &SlowNetworkArguments, target: &ClusterConnectionArg
         editor.faults.slow(to, from, fault);
     }
     editor.apply(&cluster, &groups.nodes(), "the slowdown").await?;
-    editor.print_result(&format!("link faults applied: {groups}; run `client heal` to undo them"), arguments.output)
+    editor
+        .print_result(&format!("link faults applied: {groups}; hint: run `client heal` to undo them"), arguments.output)
 }
 
 #[cfg(test)]

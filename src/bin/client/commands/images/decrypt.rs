@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::config::secrets::{self, ClusterKeyRing};
 use image_cloud_client::sharing::output_file::ensure_output_directory;
 use image_cloud_image::{ClusterKey, KeyRing, UnsealedImage};
+use serde_json::json;
 
-use crate::support::batch::run_per_image;
+use crate::support::batch::run_each;
 use crate::support::exit::CommandError;
 use crate::support::files::InputImagesArgument;
-use crate::support::image_job::{ImageOutputArguments, single_output_error};
+use crate::support::image_job::{ImageOutputArguments, image_id, single_output_error};
 use crate::support::keystore::KeyStorePathArguments;
 use crate::support::output::format_size;
+use crate::support::report::{Report, Reporter};
 use crate::support::sealed_files;
 use crate::support::target::ClusterConnectionArguments;
 
@@ -35,7 +37,11 @@ pub struct DecryptArguments {
     pub store: KeyStorePathArguments,
 }
 
-pub async fn run(arguments: &DecryptArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: &DecryptArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     // Also loads the old and retired keys stored next to the current one.
     let ClusterKeyRing { current, old, retired } = secrets::read_cluster_keys(&arguments.cluster_key)?;
     let old = old.into_iter().map(|key| ClusterKey::new(key.0));
@@ -51,9 +57,16 @@ pub async fn run(arguments: &DecryptArguments, target: &ClusterConnectionArgumen
         let file = sealed_files::read_bytes(path, &arguments.store, target)?;
         let unsealed = image_cloud_image::unseal_with_key_ring(&file, &keys, &limits)?;
         let destination = arguments.output.sink(&default_name(&unsealed))?.write(&unsealed.original)?;
-        Ok(format!("decrypted {}: {} ({})", path.display(), destination.name(), format_size(unsealed.original.len())))
+        let (input, output, bytes) = (path.to_string_lossy(), destination.name(), unsealed.original.len());
+        let image = image_id(&file, &limits);
+        let fields = json!({ "input": input, "output": output, "output_bytes": bytes, "image": image });
+        let message = format!("decrypted {input}: {output} ({})", format_size(bytes));
+        Ok::<_, CommandError>(Report::new("decrypted", fields).message(message))
     };
-    run_per_image(&inputs, decrypt, |(_, line)| eprintln!("{line}")).await.summarize("decrypted", "images")
+    run_each(&inputs, "decrypted", reporter, async |path| {
+        decrypt(path).await.map_err(|error| if inputs.len() > 1 { error.with_path(path) } else { error })
+    })
+    .await
 }
 
 /// Returns the default output name. The embedded name is untrusted, so it is sanitized.

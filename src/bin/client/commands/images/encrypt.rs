@@ -14,7 +14,8 @@ use crate::commands::sharing::rights::timestamp_after;
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files::{self, InputImagesArgument};
 use crate::support::identity::KeyUnlockArguments;
-use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument, ImageOutputArguments, run_job};
+use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument, ImageOutputArguments, image_id, run_job};
+use crate::support::report::Reporter;
 use crate::support::seal::{
     EncryptionLocation, OwnerImageSealer, RecipientQuotas, for_each_image, merge_recipients, parse_recipients,
     resolve_outputs,
@@ -63,7 +64,11 @@ pub struct EncryptArguments {
     pub keys: KeyUnlockArguments,
 }
 
-pub async fn run(arguments: EncryptArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: EncryptArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let EncryptArguments { pictures, owner, to, expires, leases_returnable, local, output, form, deadline, keys } =
         arguments;
     let destinations = match (pictures.single(), &output.output) {
@@ -85,9 +90,10 @@ pub async fn run(arguments: EncryptArguments, target: &ClusterConnectionArgument
         let cluster = target.open(deadline)?;
         cluster.ping_any().await?;
         let encrypt = async |input: &Path, original: Bytes, sink: &OutputDestination| {
-            Ok(run_job(input, original, JobSpec::Seal(form.into()), sink, &cluster, "encrypted").await?.line)
+            let sealed = run_job(input, original, JobSpec::Seal(form.into()), sink, &cluster, "encrypted").await?;
+            Ok(sealed.report.field("image", image_id(&sealed.image, &limits)))
         };
-        return for_each_image(&destinations, read, &cluster, encrypt).await;
+        return for_each_image(&destinations, read, &cluster, reporter, encrypt).await;
     };
     let session = keys.open(Some(&name), target, deadline).await?;
     let options = ShareOptions {
@@ -101,14 +107,14 @@ pub async fn run(arguments: EncryptArguments, target: &ClusterConnectionArgument
     let encrypt = async |input: &Path, original: Bytes, sink: &OutputDestination| {
         let sealed = owner.seal(input, original.clone(), sink).await?;
         // The image is already sealed, so failing to save its catalog entry is only a warning.
-        if let Err(error) = owner.add_to_catalog(input, &original, &sealed) {
-            eprintln!(
-                "warning: cannot record the ID of {}, so you will need the file to change its permissions: {}",
+        let warning = owner.add_to_catalog(input, &original, &sealed).err().map(|error| {
+            format!(
+                "cannot record the ID of {}, so you will need the file to change its permissions: {}",
                 input.display(),
                 error.message.unwrap_or_default()
-            );
-        }
-        Ok(sealed.line)
+            )
+        });
+        Ok(owner.add_permissions(sealed.report.field("image", image_id(&sealed.image, &limits))).warnings(warning))
     };
-    for_each_image(&destinations, read, &owner.session.cluster, encrypt).await
+    for_each_image(&destinations, read, &owner.session.cluster, reporter, encrypt).await
 }

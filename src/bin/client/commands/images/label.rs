@@ -12,6 +12,7 @@ use crate::support::exit::CommandError;
 use crate::support::files::{self, InputImageArgument};
 use crate::support::identity::UserIdentityArguments;
 use crate::support::image_job::{DeadlineArguments, ImageOutputArguments, run_job, with_slow_notice};
+use crate::support::report::Reporter;
 use crate::support::target::ClusterConnectionArguments;
 
 const DEFAULT_OUTPUT: &str = "labelled_image.png";
@@ -38,7 +39,11 @@ pub struct EmbedLabelArguments {
     pub user: UserIdentityArguments,
 }
 
-pub async fn run(arguments: EmbedLabelArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: EmbedLabelArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let sink = arguments.output.sink(Path::new(DEFAULT_OUTPUT))?;
     let names = arguments.to.iter().flat_map(|names| names.split([',', ';']));
     let usernames = names.map(|name| name.trim().to_owned()).collect();
@@ -48,8 +53,7 @@ pub async fn run(arguments: EmbedLabelArguments, target: &ClusterConnectionArgum
     let submit = async |cluster: &Cluster, work| {
         let processed =
             with_slow_notice(cluster, run_job(input, image.clone(), work, &sink, cluster, "labeled")).await?;
-        eprintln!("{}", processed.line);
-        Ok(())
+        reporter.print(&processed.report.field("usernames", &label.usernames).field("quota", label.quota))
     };
     if arguments.user.user.is_none() {
         let cluster = target.open(deadline)?;
@@ -61,5 +65,5 @@ pub async fn run(arguments: EmbedLabelArguments, target: &ClusterConnectionArgum
         }
     }
     let session = arguments.user.open(target, deadline).await?;
-    submit(&session.cluster, JobSpec::SignedLabel(label, Arc::new(session.signer().clone()))).await
+    submit(&session.cluster, JobSpec::SignedLabel(label.clone(), Arc::new(session.signer().clone()))).await
 }

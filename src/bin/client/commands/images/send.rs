@@ -9,11 +9,14 @@ use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::{Cluster, Job, JobError, JobOutput, JobSpec};
+use image_cloud_image::ImageSizeLimits;
+use serde_json::json;
 
 use crate::commands::images::test_images;
 use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument};
-use crate::support::output::{format_size, print_line};
+use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument, image_id};
+use crate::support::output::format_size;
+use crate::support::report::{Report, Reporter};
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -38,11 +41,15 @@ pub struct SendTestImagesArguments {
     pub deadline: DeadlineArguments,
 }
 
-pub async fn run(arguments: SendTestImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: SendTestImagesArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let SendTestImagesArguments { client, requests, .. } = arguments;
     let cluster = target.open(Some(arguments.deadline.deadline))?;
     cluster.ping_any().await?;
-    let directory = arguments.out.unwrap_or_else(|| PathBuf::from(format!("results/client-{client}")));
+    let directory = arguments.out.clone().unwrap_or_else(|| PathBuf::from(format!("results/client-{client}")));
     std::fs::create_dir_all(&directory).map_err(|error| {
         CommandError::from_io(
             format!("cannot create {}", directory.display()),
@@ -51,34 +58,50 @@ pub async fn run(arguments: SendTestImagesArguments, target: &ClusterConnectionA
         )
     })?;
 
+    let limits = target.limits();
     let start = now();
     let mut jobs_by_node: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut last_failure = None;
     for number in 1..=requests {
-        match send_one(&cluster, client, number, arguments.form, &directory).await? {
-            Ok((line, node)) => {
+        let report = match send_one(&cluster, &arguments, number, &directory, &limits).await? {
+            Ok((report, node)) => {
                 *jobs_by_node.entry(node).or_default() += 1;
-                print_line(&format!("request {number}/{requests}: {line}"))?;
+                report
             }
             Err(failure) => {
-                print_line(&format!("request {number}/{requests}: failed: {failure}"))?;
+                let failure = CommandError::from(failure);
+                let message = failure.message.as_deref().unwrap_or_default();
+                let report = Report::new("failed", json!({ "error": failure.to_json() }))
+                    .output(format!("request {number}/{requests}: failed: {message}"));
                 last_failure = Some(failure);
+                report
             }
-        }
+        };
+        reporter.print(&report.field("client", client).field("request", number))?;
     }
-    let succeeded: u32 = jobs_by_node.values().sum();
+    let (succeeded, elapsed): (u32, _) = (jobs_by_node.values().sum(), now().since(start));
     let per_node: Vec<String> = jobs_by_node.iter().map(|(node, jobs)| format!("node {node}: {jobs}")).collect();
-    print_line(&format!(
+    let nodes: Vec<_> = jobs_by_node.iter().map(|(node, jobs)| json!({ "node": node, "requests": jobs })).collect();
+    let fields = json!({
+        "client": client, "requests": requests, "succeeded": succeeded, "failed": requests - succeeded,
+        "duration_ms": elapsed.as_millis() as u64, "nodes": nodes, "output": directory.to_string_lossy()
+    });
+    reporter.print(&Report::new("summary", fields).output(format!(
         "client {client}: {succeeded} of {requests} requests succeeded in {:.2} s ({}); results in {}",
-        now().since(start).as_secs_f64(),
+        elapsed.as_secs_f64(),
         if per_node.is_empty() { "no node".into() } else { per_node.join(", ") },
         directory.display()
-    ))?;
+    )))?;
     match last_failure {
         None => Ok(()),
         // If every request failed, exit with the code of the last failure. If only some failed, exit with code 1.
-        Some(failure) if succeeded == 0 => Err(CommandError { message: None, ..failure.into() }),
-        Some(_) => Err(CommandError::silent(CliExitCode::Failure)),
+        Some(failure) => {
+            let error = if succeeded == 0 { failure } else { CommandError::silent(CliExitCode::Failure) };
+            Err(CommandError {
+                message: Some(format!("{} of {requests} requests failed", requests - succeeded)),
+                ..error
+            })
+        }
     }
 }
 
@@ -86,14 +109,15 @@ pub async fn run(arguments: SendTestImagesArguments, target: &ClusterConnectionA
 /// command.
 async fn send_one(
     cluster: &Cluster,
-    client: u32,
+    arguments: &SendTestImagesArguments,
     number: u32,
-    form: ImageEncodingArgument,
     directory: &Path,
-) -> Result<Result<(String, NodeId), JobError>, CommandError> {
+    limits: &ImageSizeLimits,
+) -> Result<Result<(Report, NodeId), JobError>, CommandError> {
+    let SendTestImagesArguments { client, requests, form, .. } = *arguments;
     let image = test_images::generate(client, number)
         .map_err(|error| CommandError::new(CliExitCode::Failure, format!("cannot generate a test image: {error}")))?;
-    let description = format!("{} ({})", image.name, format_size(image.file.len()));
+    let (input, input_bytes) = (image.name.clone(), image.file.len());
     let work = JobSpec::Seal(form.into());
     let job = Job { id: new_request_id(), image: image.file.into(), name: image.name, work };
     let start = now();
@@ -104,24 +128,21 @@ async fn send_one(
     let elapsed = now().since(start);
     let path = directory.join(format!("request-{number}.png"));
     OutputDestination::check(&path, OverwritePolicy::Replace)?.write(&job_output.image)?;
+    let JobOutput { image, node, attempts, .. } = job_output;
+    let placed_by = attempts.last().map_or("client", |attempt| attempt.placed_by.as_str());
+    let failures: Vec<&str> = attempts.iter().filter_map(|attempt| attempt.failure.as_deref()).collect();
+    let retries = if failures.is_empty() { String::new() } else { format!(" after {}", failures.join(", ")) };
     let line = format!(
-        "{description} -> {} ({}), node {}, {}, {:.1} ms",
+        "request {number}/{requests}: {input} ({}) -> {} ({}), node {node}, placed by the {placed_by}{retries}, {:.1} ms",
+        format_size(input_bytes),
         path.display(),
-        format_size(job_output.image.len()),
-        job_output.node,
-        describe_placement(&job_output),
+        format_size(image.len()),
         elapsed.as_secs_f64() * 1e3
     );
-    Ok(Ok((line, job_output.node)))
-}
-
-/// Describes how the request was placed and which attempts failed, e.g. "placed by the coordinator after busy,
-/// timeout".
-fn describe_placement(job_output: &JobOutput) -> String {
-    let placed_by = job_output.attempts.last().map_or("client", |attempt| attempt.placed_by.as_str());
-    let failures: Vec<&str> = job_output.attempts.iter().filter_map(|attempt| attempt.failure.as_deref()).collect();
-    match failures.is_empty() {
-        true => format!("placed by the {placed_by}"),
-        false => format!("placed by the {placed_by} after {}", failures.join(", ")),
-    }
+    let fields = json!({
+        "input": input, "input_bytes": input_bytes, "output": path.to_string_lossy(), "output_bytes": image.len(),
+        "node": node, "duration_ms": elapsed.as_millis() as u64, "image": image_id(&image, limits),
+        "placed_by": placed_by, "failed_attempts": failures
+    });
+    Ok(Ok((Report::new("encrypted", fields).output(line), node)))
 }

@@ -19,19 +19,21 @@ use image_cloud_client::sharing::{
 };
 use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::{ImageSizeLimits, PreviewKind};
+use serde_json::json;
 
 use crate::commands::sharing::rights::timestamp_after;
 use crate::commands::sharing::seal_and_offer::{ExtraShareOptions, ImageSharer, reject_owner_as_recipient};
 use crate::commands::sharing::share::PreviewSharpnessArgument;
 use crate::commands::sharing::share_links::{
-    DEFAULT_LINK_TTL, LinkRecipientArgument, parse_display_name, print_link, warn_if_unchanged,
+    DEFAULT_LINK_TTL, LinkRecipientArgument, link_report, parse_display_name, unchanged_warning,
 };
 use crate::support::batch::run_batch;
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::exit::{CliExitCode, CommandError, without_hints};
 use crate::support::files::{collect_images, is_pipe, read};
 use crate::support::identity::UserIdentityArguments;
 use crate::support::image_job::{ForceOverwriteArgument, ImageOutputArguments};
 use crate::support::output::{OutputFormat, json_line, new_table, print_line, print_table};
+use crate::support::report::{Report, Reporter, warn};
 use crate::support::seal::{
     EncryptionLocation, OwnerImageSealer, RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs,
 };
@@ -74,12 +76,16 @@ pub struct AlbumArguments {
     pub preview: Option<PreviewSharpnessArgument>,
     #[command(flatten)]
     pub user: UserIdentityArguments,
-    /// Output format
+    /// Output format for listing albums (use --json for edits)
     #[arg(short, long, value_enum, default_value_t)]
     pub output: OutputFormat,
 }
 
-pub async fn run(arguments: AlbumArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: AlbumArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let AlbumArguments { name, pictures, to, link, expires, remove, delete, preview, user, output } = arguments;
     if let Some(missing) = pictures.iter().find(|path| !path.exists()) {
         let message = format!(
@@ -119,7 +125,7 @@ pub async fn run(arguments: AlbumArguments, target: &ClusterConnectionArguments)
     for (name, views) in to {
         recipients.push((session.get_user(&name).await?.name, views));
     }
-    let mut editor = AlbumEditor { album, albums, session: Arc::new(session), limits: target.limits() };
+    let mut editor = AlbumEditor { album, albums, session: Arc::new(session), limits: target.limits(), reporter };
     if delete {
         return editor.delete().await;
     }
@@ -144,9 +150,14 @@ struct AlbumEditor {
     albums: Vec<Album>,
     session: Arc<UserSession>,
     limits: ImageSizeLimits,
+    reporter: Reporter,
 }
 
 impl AlbumEditor {
+    fn report(&self, report: Report) -> Result<(), CommandError> {
+        self.reporter.print(&report.field("album", &self.album.name))
+    }
+
     fn save(&self) -> Result<(), CommandError> {
         Ok(self.session.identity.save_album(&self.album)?)
     }
@@ -203,14 +214,17 @@ impl AlbumEditor {
             OwnerImageSealer::new(self.session.clone(), options, EncryptionLocation::Local, self.limits.clone())
                 .await?;
         let sharer = ImageSharer::new(owner, extras, self.limits.clone()).await?;
-        let result = sharer.share(&destinations).await;
+        let result = sharer.share(&destinations, self.reporter).await;
         self.album.pictures.extend(sharer.shared_images());
         self.save()?;
         result
     }
 
-    /// Creates the share link renditions of the given images.
-    async fn renditions(&self, entries: &[CatalogEntry]) -> Result<Vec<ShareLinkImageCopy>, CommandError> {
+    /// Creates the share link renditions of the given images. Also prints and returns the warnings about them.
+    async fn renditions(
+        &self,
+        entries: &[CatalogEntry],
+    ) -> Result<(Vec<ShareLinkImageCopy>, Vec<String>), CommandError> {
         let to_rendition = async |entry: &CatalogEntry| {
             let file = read_sealed_file(entry.clone(), &self.limits)?;
             let original = self.session.open_as_owner(&file).await?;
@@ -220,11 +234,13 @@ impl AlbumEditor {
                     ..entry.clone()
                 })?;
             }
-            let rendition = ShareLinkImageCopy::from_original(&entry.name, original.into(), false, &self.limits)?;
-            warn_if_unchanged(&entry.name, &rendition);
-            Ok(rendition)
+            Ok(ShareLinkImageCopy::from_original(&entry.name, original.into(), false, &self.limits)?)
         };
-        run_batch(entries, to_rendition, |_| ()).await.into_results()
+        let renditions = run_batch(entries, to_rendition, |_| ()).await.into_results()?;
+        let warnings: Vec<String> =
+            entries.iter().zip(&renditions).filter_map(|(entry, copy)| unchanged_warning(&entry.name, copy)).collect();
+        warnings.iter().for_each(warn);
+        Ok((renditions, warnings))
     }
 
     /// Creates a share link. If the recipient already has one, resets its view quotas instead.
@@ -235,10 +251,15 @@ impl AlbumEditor {
             self.apply_to_link(share_link.id, ImageRightsAction::SetQuota { user: share_link.id, left }).await?;
             self.album.links.entry(share_link.number).or_default().views = link.views;
             self.save()?;
-            eprintln!("{} already has a share link to {}; its views were reset:", link.name, self.album.name);
-            return print_line(&share_link.url.unwrap_or_default());
+            let DecryptedShareLink { number, url, until, .. } = share_link;
+            let fields = json!({
+                "link": number, "recipient": link.name, "url": url, "views": link.views, "expires_unix_ms": until
+            });
+            let message =
+                format!("{} already has a share link to {}; its views were reset:", link.name, self.album.name);
+            return self.report(Report::new("link_reset", fields).message(message).output(url.unwrap_or_default()));
         }
-        let (renditions, until) =
+        let ((renditions, warnings), until) =
             (self.renditions(&entries).await?, timestamp_after(expires.unwrap_or(DEFAULT_LINK_TTL)));
         let options = ShareLinkOptions { name: link.name.clone(), views: link.views, until };
         let created = self.session.create_share_link(&options, &renditions, &self.limits).await?;
@@ -250,7 +271,7 @@ impl AlbumEditor {
         }
         self.album.links.insert(created.number, AlbumLink { views: link.views, pictures: images });
         self.save()?;
-        print_link(&options, &created)
+        self.report(link_report(&options, &created, renditions.len()).printed_warnings(warnings))
     }
 
     /// Returns the album's active share links.
@@ -287,13 +308,16 @@ impl AlbumEditor {
             if missing.is_empty() {
                 continue;
             }
-            let renditions = self.renditions(&missing).await?;
+            let (renditions, warnings) = self.renditions(&missing).await?;
             self.session.add_to_share_link(link, views, &renditions, &self.limits).await?;
             let album_link = self.album.links.entry(link.number).or_default();
             album_link.pictures.extend(missing.iter().map(|entry| entry.image));
             self.save()?;
             let added = pluralize(missing.len() as u64, "image", "images");
-            eprintln!("updated the share link for {}: added {added}", link.name.as_deref().unwrap_or("?"));
+            let message = format!("updated the share link for {}: added {added}", link.name.as_deref().unwrap_or("?"));
+            let images: Vec<ImageId> = missing.iter().map(|entry| entry.image).collect();
+            let fields = json!({ "link": link.number, "recipient": link.name, "url": link.url, "images": images });
+            self.report(Report::new("link_updated", fields).message(message).printed_warnings(warnings))?;
         }
         self.save()
     }
@@ -314,8 +338,9 @@ impl AlbumEditor {
             removed = true;
         }
         if removed {
-            eprintln!("revoked {name}'s access to album {}", self.album.name);
-            return self.save();
+            self.save()?;
+            let message = format!("revoked {name}'s access to album {}", self.album.name);
+            return self.report(Report::new("recipient_removed", json!({ "recipient": name })).message(message));
         }
         let mut entries = self.catalog_entries()?;
         entries.retain(|entry| {
@@ -334,8 +359,9 @@ impl AlbumEditor {
         // Save first, so that the next edit finishes the removal if this one is interrupted.
         self.save()?;
         self.prune_links().await?;
-        eprintln!("removed {name} from album {}", self.album.name);
-        Ok(())
+        let images: Vec<ImageId> = entries.iter().map(|entry| entry.image).collect();
+        let message = format!("removed {name} from album {}", self.album.name);
+        self.report(Report::new("images_removed", json!({ "input": name, "images": images })).message(message))
     }
 
     /// Removes every image that is not in the album from the album's share links.
@@ -367,11 +393,12 @@ impl AlbumEditor {
             self.session.revoke_link_images_except(link, &retained, &self.limits).await?;
             // A rejection must not block other edits: the images no longer open, and the next edit tries again.
             match self.session.erase_link_images_except(link, &retained, &self.limits).await {
-                Err(error) if error.problem_code().is_some_and(|code| !code.is_retryable()) => eprintln!(
-                    "warning: link {} no longer opens removed images, but still lists their names ({error})\n\
-                     hint: run `client upgrade` to check for outdated nodes; the next edit of this album removes the names",
-                    link.number
-                ),
+                Err(error) if error.problem_code().is_some_and(|code| !code.is_retryable()) => warn(format!(
+                    "link {} no longer opens removed images, but still lists their names ({}); hint: run `client \
+                     upgrade` to check for outdated nodes; the next edit of this album removes the names",
+                    link.number,
+                    without_hints(&error.to_string())
+                )),
                 result => result?,
             }
         }
@@ -400,8 +427,8 @@ impl AlbumEditor {
             self.revoke_images(&recipient, &entries).await?;
         }
         self.session.identity.delete_album(&self.album.name)?;
-        eprintln!("deleted album {}; its image files were not removed", self.album.name);
-        Ok(())
+        let message = format!("deleted album {}; its image files were not removed", self.album.name);
+        self.report(Report::new("album_deleted", json!({})).message(message))
     }
 
     /// Applies `action` to each image of a share link.

@@ -1,19 +1,22 @@
 //! `client fetch`: downloads offered images.
 
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::inbox::{InboxItemKind, InboxItemState};
 use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, fetch};
-use image_cloud_client::sharing::UserSession;
 use image_cloud_client::sharing::output_file::ensure_output_directory;
+use image_cloud_client::sharing::{DecryptedInboxItem, UserSession};
 use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::json;
 
 use crate::support::batch::run_each;
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::identity::UserIdentityArguments;
 use crate::support::output::format_size;
+use crate::support::report::{Report, Reporter};
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -51,7 +54,11 @@ impl FromStr for OfferSelector {
     }
 }
 
-pub async fn run(arguments: &FetchImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: &FetchImagesArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let directory = arguments.output.clone().unwrap_or_default();
     if arguments.output.is_some() && !ensure_output_directory(&directory)? {
         let message = format!("{0} is not a directory; hint: use -o {0}/ to create it", directory.display());
@@ -61,7 +68,7 @@ pub async fn run(arguments: &FetchImagesArguments, target: &ClusterConnectionArg
     let mut offers = find_offers(&arguments.offers, &session).await?;
     let clients = P2pHttpClients::default();
     if offers.len() == 1 {
-        let offer = &offers.remove(0)?;
+        let (offer, image) = &offers.remove(0)?;
         let style = ProgressStyle::with_template("{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left");
         // `indicatif` hides the bar if stderr is not a terminal.
         let bar = ProgressBar::new(offer.bytes).with_style(style.unwrap_or(ProgressStyle::default_bar()));
@@ -71,36 +78,45 @@ pub async fn run(arguments: &FetchImagesArguments, target: &ClusterConnectionArg
         })
         .await;
         bar.finish_and_clear();
-        eprintln!("{}", format_result(offer, &result?));
-        return Ok(());
+        return reporter.print(&build_report(offer, *image, &result?));
     }
     // An invalid offer number must not abort the other downloads.
-    let fetch_one = async |offer: &Result<IncomingOffer, CommandError>| {
-        let offer = offer.as_ref().map_err(CommandError::clone)?;
+    let fetch_one = async |offer: &OfferLookup| {
+        let (offer, image) = offer.as_ref().map_err(CommandError::clone)?;
         let download = fetch(&session, &clients, offer, &directory, &|_| ControlFlow::Continue(()));
         let path = download.await.map_err(|error| {
             let error = CommandError::from(error);
             CommandError { message: error.message.map(|text| format!("{}: {text}", offer.number)), ..error }
         })?;
-        Ok(format_result(offer, &path))
+        Ok(build_report(offer, *image, &path))
     };
-    run_each(&offers, "fetched", fetch_one).await
+    run_each(&offers, "fetched", reporter, fetch_one).await
 }
 
-fn format_result(offer: &IncomingOffer, path: &std::path::Path) -> String {
-    format!("fetched {} from {}: {}", format_size(offer.bytes as usize), offer.owner.name, path.display())
+fn build_report(offer: &IncomingOffer, image: ImageId, path: &Path) -> Report {
+    let (IncomingOffer { number, owner, bytes, .. }, output) = (offer, path.to_string_lossy());
+    let fields =
+        json!({ "offer": number, "owner": owner.name, "output": output, "output_bytes": bytes, "image": image });
+    Report::new("fetched", fields).message(format!(
+        "fetched {} from {}: {output}",
+        format_size(*bytes as usize),
+        owner.name
+    ))
 }
 
-async fn find_offers(
-    selectors: &[OfferSelector],
-    session: &UserSession,
-) -> Result<Vec<Result<IncomingOffer, CommandError>>, CommandError> {
+/// An offer and its image, or the reason it cannot be fetched.
+type OfferLookup = Result<(IncomingOffer, ImageId), CommandError>;
+
+async fn find_offers(selectors: &[OfferSelector], session: &UserSession) -> Result<Vec<OfferLookup>, CommandError> {
     let user_id = session.identity.user();
+    let to_offer = |item: &DecryptedInboxItem| -> OfferLookup {
+        Ok((IncomingOffer::from_inbox_item(item, user_id)?, item.letter.image))
+    };
     if !selectors.contains(&OfferSelector::All) {
         let mut offers = Vec::new();
         for selector in selectors {
             if let OfferSelector::One(number) = selector {
-                let offer = async { Ok(IncomingOffer::from_inbox_item(&session.inbox_item(*number).await?, user_id)?) };
+                let offer = async { to_offer(&session.inbox_item(*number).await?) };
                 offers.push(offer.await);
             }
         }
@@ -113,7 +129,7 @@ async fn find_offers(
             && item.from.id != user_id
             && matches!(item.matter, InboxItemKind::Offer { .. })
     });
-    let offers: Vec<_> = pending.map(|decrypted| Ok(IncomingOffer::from_inbox_item(decrypted, user_id)?)).collect();
+    let offers: Vec<_> = pending.map(to_offer).collect();
     if offers.is_empty() {
         return Err(CommandError::new(CliExitCode::NotFound, "no pending offers to fetch"));
     }

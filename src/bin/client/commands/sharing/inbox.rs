@@ -15,6 +15,7 @@ use crate::support::files::InputImagesArgument;
 use crate::support::identity::UserIdentityArguments;
 use crate::support::image_job::file_name;
 use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::report::notify;
 use crate::support::sealed_files;
 use crate::support::target::ClusterConnectionArguments;
 
@@ -110,7 +111,7 @@ pub async fn request(
             _ => String::new(),
         };
         let message = format!(
-            "request {number} is waiting for the owner's response{replaced_note}; check it with `client inbox`"
+            "request {number} is waiting for the owner's response{replaced_note}; hint: check it with `client inbox`"
         );
         Ok((response, message))
     };
@@ -237,7 +238,7 @@ async fn respond_to_each(
     };
     let show = |(_, line): &(InboxResponse, String)| {
         if format == OutputFormat::Table {
-            eprintln!("{line}");
+            notify(line);
         }
     };
     let outcome = run_batch(numbers, respond, show).await;
@@ -281,12 +282,12 @@ pub async fn inbox(
     }
     if has_pending(|kind| matches!(kind, InboxItemKind::Request { .. })) {
         eprintln!(
-            "To respond to a request, run `client approve NUMBER{user_flag}` or `client refuse NUMBER{user_flag}`."
+            "hint: to respond to a request, run `client approve NUMBER{user_flag}` or `client refuse NUMBER{user_flag}`"
         );
     }
     if has_pending(|kind| matches!(kind, InboxItemKind::Offer { .. })) {
         eprintln!(
-            "To respond to an offer, run `client fetch NUMBER{user_flag}` or `client decline NUMBER{user_flag}`."
+            "hint: to respond to an offer, run `client fetch NUMBER{user_flag}` or `client decline NUMBER{user_flag}`"
         );
     }
     Ok(())

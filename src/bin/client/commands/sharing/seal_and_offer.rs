@@ -13,10 +13,12 @@ use image_cloud_client::keystore::{CatalogEntry, OriginalImageHash};
 use image_cloud_client::sharing::output_file::OutputDestination;
 use image_cloud_client::sharing::{PreviewMetadata, UserSession};
 use image_cloud_image::{ImageFileFormat, ImageSizeLimits, PreviewKind};
+use serde_json::json;
 
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::files;
 use crate::support::image_job::file_name;
+use crate::support::report::{Report, Reporter};
 use crate::support::seal::{OwnerImageSealer, for_each_image};
 
 /// Sharing options beyond view quotas.
@@ -82,12 +84,20 @@ impl ImageSharer {
         self.extras.stores_in_cluster
     }
 
-    /// Shares each image and prints a status line. An image that this user has already sealed is offered as is.
-    pub async fn share(&self, targets: &[(PathBuf, OutputDestination)]) -> Result<(), CommandError> {
-        let share =
-            async |input: &Path, contents: Bytes, sink: &OutputDestination| self.share_one(input, contents, sink).await;
+    /// Shares each image and prints its report. An image that this user has already sealed is offered as is.
+    pub async fn share(
+        &self,
+        targets: &[(PathBuf, OutputDestination)],
+        reporter: Reporter,
+    ) -> Result<(), CommandError> {
+        let share = async |input: &Path, contents: Bytes, sink: &OutputDestination| {
+            let report = self.share_one(input, contents, sink).await?;
+            let report = report.field("type", "shared").field("input", input.to_string_lossy());
+            Ok(self.sealer.add_permissions(report).field("album", &self.extras.album))
+        };
         // Inputs may already be sealed, so they may exceed the size limit for originals.
-        for_each_image(targets, |input| files::read(input, &self.limits), &self.sealer.session.cluster, share).await
+        for_each_image(targets, |input| files::read(input, &self.limits), &self.sealer.session.cluster, reporter, share)
+            .await
     }
 
     /// Returns the IDs of the images shared so far.
@@ -95,7 +105,7 @@ impl ImageSharer {
         self.shared_images.borrow().clone()
     }
 
-    async fn share_one(&self, input: &Path, contents: Bytes, sink: &OutputDestination) -> Result<String, CommandError> {
+    async fn share_one(&self, input: &Path, contents: Bytes, sink: &OutputDestination) -> Result<Report, CommandError> {
         let ImageSharer { sealer, limits, .. } = self;
         // Only these formats can hold a sealed image. Probing a photo for one takes longer than sealing it.
         if matches!(ImageFileFormat::detect(&contents), Some(ImageFileFormat::Png | ImageFileFormat::WebP))
@@ -118,7 +128,7 @@ impl ImageSharer {
         let file = sealer
             .add_to_catalog(input, &contents, &sealed)
             .map_err(|error| self.offer_error(&location, &sealer.options.to, error))?;
-        Ok(format!("{}{}", sealed.line, self.offer(&file, Some(&contents), &location).await?))
+        self.offer(&file, Some(&contents), &location, sealed.report.field("already_encrypted", false)).await
     }
 
     /// Returns the sealed file for `original` if one already exists at the output path.
@@ -139,7 +149,7 @@ impl ImageSharer {
         file: &SealedImageFile,
         original: Option<&Bytes>,
         input: &Path,
-    ) -> Result<String, CommandError> {
+    ) -> Result<Report, CommandError> {
         let OwnerImageSealer { session: person, options: sharing, recipients, .. } = &self.sealer;
         let location = input.display().to_string();
         if sharing.expires.is_some() {
@@ -153,29 +163,35 @@ impl ImageSharer {
         let entry = person.identity.catalog_entry(file.image)?;
         let name = entry.map_or_else(|| file_name(input), |entry| entry.name);
         person.identity.save_catalog_entry(&file.to_catalog_entry(name, absolute(input).ok()))?;
-        Ok(format!("{location} is already encrypted{}", self.offer(file, original, &location).await?))
+        let fields = json!({ "output": location, "output_bytes": file.bytes.len(), "already_encrypted": true });
+        let report = Report::new("shared", fields).message(format!("{location} is already encrypted"));
+        self.offer(file, original, &location, report).await
     }
 
-    /// Offers the sealed image at `location` to the recipients. Returns the suffix for the status line.
+    /// Offers the sealed image at `location` to the recipients, and adds the offers to `report`.
     async fn offer(
         &self,
         file: &SealedImageFile,
         original: Option<&Bytes>,
         location: &str,
-    ) -> Result<String, CommandError> {
+        report: Report,
+    ) -> Result<Report, CommandError> {
         let OwnerImageSealer { session: person, options: sharing, .. } = &self.sealer;
         let metadata = self.build_preview(file.image, original)?;
+        let report = report.field("image", file.image);
         if sharing.to.is_empty() {
             self.shared_images.borrow_mut().push(file.image);
-            return Ok(String::new());
+            return Ok(report.field("offers", json!([])).field("stored_in_cluster", false));
         }
         let blob = if self.extras.stores_in_cluster { person.upload_blob(file, &metadata).await } else { Ok(None) };
         let blob = blob.map_err(|error| self.offer_error(location, &sharing.to, error.into()))?;
-        let mut failed = Vec::new();
+        let (mut offers, mut failed) = (Vec::new(), Vec::new());
         for (quota, recipient) in sharing.to.iter().zip(&self.recipients) {
             // Offer sequentially so that the offers follow the order of the names.
-            let result = person.offer_with_blob(file, recipient, blob.as_ref()).await;
-            failed.extend(result.err().map(|error| (quota.clone(), error)));
+            match person.offer_with_blob(file, recipient, blob.as_ref()).await {
+                Ok(response) => offers.push(json!({ "user": recipient.name, "offer": response.number })),
+                Err(error) => failed.push((quota.clone(), error)),
+            }
         }
         let (remaining, errors): (Vec<_>, Vec<_>) = failed.into_iter().unzip();
         if let Some(error) = errors.into_iter().next() {
@@ -183,7 +199,8 @@ impl ImageSharer {
         }
         self.shared_images.borrow_mut().push(file.image);
         let names: Vec<&str> = sharing.to.iter().map(|(name, _)| name.as_str()).collect();
-        Ok(format!("; offered to {}", names.join(", ")))
+        let report = report.field("offers", offers).field("stored_in_cluster", blob.is_some());
+        Ok(report.append(&format!("; offered to {}", names.join(", "))))
     }
 
     /// Builds the preview metadata. Recipients added to an album later get the same preview as existing ones.

@@ -7,11 +7,12 @@ use std::sync::atomic::Ordering;
 use image_cloud_client::p2p::P2pServer;
 use image_cloud_client::sharing::DecryptedInboxItem;
 use image_cloud_client::web::gallery::GalleryAppState;
+use serde_json::json;
 use tokio::signal::unix::SignalKind;
 
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::identity::UserIdentityArguments;
-use crate::support::output::print_line;
+use crate::support::report::{Report, Reporter};
 use crate::support::signals::{IS_SERVING, listen_for_signal};
 use crate::support::target::ClusterConnectionArguments;
 
@@ -36,7 +37,11 @@ pub struct ServeImagesArguments {
     pub user: UserIdentityArguments,
 }
 
-pub async fn run(arguments: &ServeImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: &ServeImagesArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let (mut interrupt, mut terminate) =
         (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
     let ServeImagesArguments { port, page_port, pictures, user } = arguments;
@@ -63,13 +68,14 @@ pub async fn run(arguments: &ServeImagesArguments, target: &ClusterConnectionArg
     let was_online = session.inbox().await?.iter().any(|item| is_outgoing(item) && item.letter.presence.is_some());
     let server = P2pServer::open(session, *port).await?;
     IS_SERVING.store(true, Ordering::Relaxed);
-    print_line(&page.address)?;
     let addresses: Vec<String> = server.addresses().await.iter().map(ToString::to_string).collect();
-    eprintln!("open this URL in a browser on this machine");
-    eprintln!("serving {name}'s images on {}; press Ctrl-C to stop", addresses.join(", "));
-    if was_online {
-        eprintln!("warning: another process was recently serving {name}'s images; stop it if it is still running");
-    }
+    let warning = was_online
+        .then(|| format!("another process was recently serving {name}'s images; hint: stop it if it is still running"));
+    let report = Report::new("serving", json!({ "url": page.address, "owner": name, "addresses": addresses }))
+        .output(&page.address)
+        .message("open this URL in a browser on this machine")
+        .message(format!("serving {name}'s images on {}; press Ctrl-C to stop", addresses.join(", ")));
+    reporter.print(&report.warnings(warning))?;
     let result = tokio::select! {
         error = server.run() => Err(error.into()),
         _ = interrupt.recv() => Ok(()),

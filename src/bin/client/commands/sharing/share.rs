@@ -17,6 +17,7 @@ use crate::support::identity::UserIdentityArguments;
 use crate::support::image_job::{
     DeadlineArguments, ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments,
 };
+use crate::support::report::Reporter;
 use crate::support::seal::{
     EncryptionLocation, OwnerImageSealer, RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs,
 };
@@ -84,7 +85,11 @@ pub struct ShareArguments {
     pub user: UserIdentityArguments,
 }
 
-pub async fn run(arguments: ShareArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: ShareArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let ShareArguments {
         pictures,
         to,
@@ -109,7 +114,7 @@ pub async fn run(arguments: ShareArguments, target: &ClusterConnectionArguments)
     let limits = target.limits();
     let session = user.open(target, Some(deadline.deadline)).await?;
     if !link.is_empty() {
-        share_links::create_links(pictures.paths(), &link, (expires, original), &session, &limits).await?;
+        share_links::create_links(pictures.paths(), &link, (expires, original), &session, &limits, reporter).await?;
         if to.is_empty() {
             return Ok(());
         }
@@ -124,7 +129,7 @@ pub async fn run(arguments: ShareArguments, target: &ClusterConnectionArguments)
     let extras =
         ExtraShareOptions { stores_in_cluster: !no_keep, preview: preview.map(PreviewKind::from), album: None };
     let sharer = ImageSharer::new(sealer, extras, limits).await?;
-    sharer.share(&targets).await?;
+    sharer.share(&targets, reporter).await?;
     let user_flag = user.user.map_or_else(String::new, |user_flag| format!(" --user {user_flag}"));
     match sharer.stores_in_cluster() {
         true => eprintln!(

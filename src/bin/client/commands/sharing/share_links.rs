@@ -11,6 +11,7 @@ use image_cloud_client::sharing::{
     CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, ShareLinkImageCopy, ShareLinkOptions, UserSession,
 };
 use image_cloud_image::ImageSizeLimits;
+use serde_json::json;
 
 use crate::commands::sharing::rights::timestamp_after;
 use crate::support::batch::run_batch;
@@ -19,6 +20,7 @@ use crate::support::files::read_original;
 use crate::support::identity::UserIdentityArguments;
 use crate::support::image_job::file_name;
 use crate::support::output::{OutputFormat, date, json_line, new_table, print_line, print_table};
+use crate::support::report::{Report, Reporter, warn};
 use crate::support::target::ClusterConnectionArguments;
 
 /// Default lifetime of a share link, the same as that of an offer.
@@ -60,31 +62,39 @@ pub async fn create_links(
     (expires, send_originals): (Option<Duration>, bool),
     session: &UserSession,
     limits: &ImageSizeLimits,
+    reporter: Reporter,
 ) -> Result<(), CommandError> {
     let renditions =
         run_batch(paths, async |path| load_rendition(path, send_originals, limits), |_| ()).await.into_results()?;
+    let warning =
+        |(path, rendition): (&PathBuf, &ShareLinkImageCopy)| unchanged_warning(&path.to_string_lossy(), rendition);
+    let warnings: Vec<String> = paths.iter().zip(&renditions).filter(|_| !send_originals).filter_map(warning).collect();
+    warnings.iter().for_each(warn);
     let until = timestamp_after(expires.unwrap_or(DEFAULT_LINK_TTL));
     for LinkRecipientArgument { name, views } in links {
         let options = ShareLinkOptions { name: name.clone(), views: *views, until };
-        print_link(&options, &session.create_share_link(&options, &renditions, limits).await?)?;
+        let link = session.create_share_link(&options, &renditions, limits).await?;
+        reporter.print(&link_report(&options, &link, renditions.len()).printed_warnings(warnings.iter().cloned()))?;
     }
     Ok(())
 }
 
-/// Prints a newly created share link.
-pub fn print_link(
-    ShareLinkOptions { name, views, until }: &ShareLinkOptions,
-    link: &CreatedShareLink,
-) -> Result<(), CommandError> {
+/// Describes a newly created share link.
+pub fn link_report(options: &ShareLinkOptions, link: &CreatedShareLink, image_count: usize) -> Report {
+    let ShareLinkOptions { name, views, until } = options;
     let view_limit = views.map_or_else(|| "unlimited views".to_owned(), |views| pluralize(views, "view", "views"));
-    eprintln!("Share link for {name} ({view_limit}, expires {}). Anyone who has this link can use it:", date(*until));
-    print_line(&link.url)?;
-    if !link.is_public {
-        eprintln!(
-            "warning: this link works only on the node's machine; set links.address on the node (see docs/links.md)"
-        );
-    }
-    Ok(())
+    let warning = "this link works only on the node's machine; hint: set links.address on the node (see docs/links.md)";
+    let fields = json!({
+        "link": link.number, "recipient": name, "url": link.url, "views": views, "expires_unix_ms": until,
+        "image_count": image_count
+    });
+    Report::new("link_created", fields)
+        .message(format!(
+            "Share link for {name} ({view_limit}, expires {}). Anyone who has this link can use it:",
+            date(*until)
+        ))
+        .output(&link.url)
+        .warnings((!link.is_public).then(|| warning.to_owned()))
 }
 
 /// Reads an image and builds the rendition that the share link serves.
@@ -100,18 +110,13 @@ fn load_rendition(
         return Err(CommandError::new(CliExitCode::Usage, text));
     }
     let rendition = ShareLinkImageCopy::from_original(&file_name(path), original, send_original, limits);
-    let rendition = rendition.map_err(|error| CommandError::from(error).with_path(path))?;
-    if !send_original {
-        warn_if_unchanged(&path.to_string_lossy(), &rendition);
-    }
-    Ok(rendition)
+    rendition.map_err(|error| CommandError::from(error).with_path(path))
 }
 
-/// Warns if a share link sends the original file, because its format cannot be converted.
-pub fn warn_if_unchanged(name: &str, rendition: &ShareLinkImageCopy) {
-    if !rendition.is_smaller {
-        eprintln!("warning: {name} is sent unchanged, including any location data; some browsers can only download it");
-    }
+/// Returns a warning if a share link sends the original file, because its format cannot be converted.
+pub fn unchanged_warning(name: &str, rendition: &ShareLinkImageCopy) -> Option<String> {
+    (!rendition.is_smaller)
+        .then(|| format!("{name} is sent unchanged, including any location data; some browsers can only download it"))
 }
 
 #[derive(Clone, Debug, clap::Args)]

@@ -4,19 +4,24 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::rights::ViewBalance;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::SealedImageFile;
 use image_cloud_client::keystore::UserIdentity;
-use image_cloud_client::sharing::output_file::{OverwritePolicy, ensure_output_directory};
+use image_cloud_client::sharing::output_file::{
+    OutputDestination, OutputWriteError, OverwritePolicy, ensure_output_directory,
+};
 use image_cloud_client::sharing::{self, PreparedImageView, UserSession, ViewOutputTarget};
+use serde_json::json;
 
 use crate::support::batch::run_each;
 use crate::support::exit::CommandError;
-use crate::support::files::{InputImagesArgument, extension_mismatch_note};
+use crate::support::files::{InputImagesArgument, extension_warning};
 use crate::support::identity::UserIdentityArguments;
 use crate::support::image_job::{ForceOverwriteArgument, reject_format_as_file_name, single_output_error};
 use crate::support::output::format_size;
+use crate::support::report::{Report, Reporter};
 use crate::support::sealed_files;
 use crate::support::target::ClusterConnectionArguments;
 
@@ -26,8 +31,9 @@ use crate::support::target::ClusterConnectionArguments;
      locked.png --user bob -o cat.jpg\n  client view --input locked.png --user bob --offline   use a leased \
      view\n  client view received/ --user bob -o holiday/          keep the original names\n\nOnly the file's header \
      is sent to the cluster; with --offline, no node is contacted (see `client lease`). If you do not have \
-     permission, the Access Denied image is saved as a .png and the exit code is 5. If a response is lost, run the \
-     command again: the view is not counted twice. `client view locked.png` is equivalent to using --input."
+     permission, the Access Denied image is saved as a .png and the exit code is 5 (3 if you are not registered). If \
+     a response is lost, run the command again: the view is not counted twice. `client view locked.png` is \
+     equivalent to using --input."
 )]
 pub struct ViewImageArguments {
     #[command(flatten)]
@@ -45,7 +51,11 @@ pub struct ViewImageArguments {
     pub user: UserIdentityArguments,
 }
 
-pub async fn run(arguments: &ViewImageArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: &ViewImageArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let ViewImageArguments { pictures, output, force, user, .. } = arguments;
     output.iter().try_for_each(|output| reject_format_as_file_name(output))?;
     let existing = OverwritePolicy::from(*force);
@@ -53,9 +63,12 @@ pub async fn run(arguments: &ViewImageArguments, target: &ClusterConnectionArgum
     if let Some(sealed_path) = pictures.single() {
         let file = find(sealed_path)?;
         let prepared = ViewOutputTarget::new(output.as_deref(), existing, sealed_path)?.prepare(&file)?;
-        let viewer = ViewerSession::new(&file, arguments, target).await?;
-        eprintln!("{}", viewer.view(sealed_path, prepared).await?);
-        return Ok(());
+        let viewer =
+            ViewerSession::new(&file, arguments, target).await.map_err(|error| match error.is_unregistered {
+                true => error.with_cover(write_cover(&file, output.as_deref())),
+                false => error,
+            })?;
+        return reporter.print(&viewer.view(sealed_path, file.image, prepared).await?);
     }
     let paths = pictures.sealed_paths()?;
     let directory = output.as_deref().unwrap_or(Path::new(""));
@@ -69,15 +82,33 @@ pub async fn run(arguments: &ViewImageArguments, target: &ClusterConnectionArgum
         let file = find(sealed_path)?;
         // Two copies of the same image count as one view. The second would also deadlock waiting for the first.
         if !seen_images.borrow_mut().insert(file.image) {
-            return Ok(format!("skipped {}: duplicate of another input image", sealed_path.display()));
+            let input = sealed_path.to_string_lossy();
+            let report = Report::new("skipped", json!({ "input": input, "image": file.image, "reason": "duplicate" }));
+            return Ok(report.message(format!("skipped {input}: duplicate of another input image")));
         }
         let prepared = ViewOutputTarget::with_original_name(directory, existing, sealed_path).prepare(&file)?;
-        viewer.view(sealed_path, prepared).await
+        viewer.view(sealed_path, file.image, prepared).await
     };
-    run_each(&paths, "opened", async |sealed_path| {
+    run_each(&paths, "opened", reporter, async |sealed_path| {
         view_one(sealed_path).await.map_err(|error| error.with_path(sealed_path))
     })
     .await
+}
+
+/// Saves the Access Denied image (the sealed file itself) for a user without keys, under the same name as when the
+/// cluster denies a view. Never overwrites a file or writes to a pipe. Returns the name of the new file.
+fn write_cover(file: &SealedImageFile, output: Option<&Path>) -> Result<Option<String>, OutputWriteError> {
+    let requested = match output {
+        Some(path) if !path.is_dir() => path.to_owned(),
+        directory => directory.unwrap_or(Path::new("")).join("viewable_image.png"),
+    };
+    let path = requested.with_extension("png");
+    if OutputDestination::check(&requested, OverwritePolicy::Replace)?.file().is_none()
+        || (path.is_file() && std::fs::read(&path).is_ok_and(|contents| contents == file.bytes))
+    {
+        return Ok(None);
+    }
+    Ok(Some(OutputDestination::Numbered(path).write(&file.bytes)?.name()))
 }
 
 /// The user who opens the images, and how their views are counted.
@@ -102,21 +133,32 @@ impl ViewerSession {
         Ok(ViewerSession::Online(Box::new(user.open(target, None).await?)))
     }
 
-    /// Unseals an image and returns the status line.
-    async fn view(&self, sealed_path: &Path, prepared: PreparedImageView<'_>) -> Result<String, CommandError> {
-        let (destination, bytes, remaining) = match self {
+    /// Unseals an image and saves it.
+    async fn view(
+        &self,
+        sealed_path: &Path,
+        image: ImageId,
+        prepared: PreparedImageView<'_>,
+    ) -> Result<Report, CommandError> {
+        let (destination, bytes, left, granted, remaining) = match self {
             ViewerSession::Online(session) => {
                 let viewed = session.view(prepared).await?;
-                (viewed.place, viewed.bytes, format_views_left(viewed.right))
+                let (left, granted) = viewed.right.map(|right| (right.left, right.granted)).unzip();
+                (viewed.place, viewed.bytes, left, granted, format_views_left(viewed.right))
             }
             ViewerSession::Offline(identity) => {
                 let viewed = sharing::view_offline(identity, prepared)?;
                 let remaining = format!("{} left", pluralize(viewed.left, "leased view", "leased views"));
-                (viewed.place, viewed.bytes, remaining)
+                (viewed.place, viewed.bytes, Some(viewed.left), None, remaining)
             }
         };
-        let (sealed_path, remark) = (sealed_path.display(), extension_mismatch_note(&destination));
-        Ok(format!("opened {sealed_path} as {} ({}): {remaining}{remark}", destination.name(), format_size(bytes)))
+        let (input, output) = (sealed_path.to_string_lossy(), destination.name());
+        let fields = json!({
+            "input": input, "output": output, "output_bytes": bytes, "image": image, "views_left": left,
+            "views_granted": granted, "offline": matches!(self, ViewerSession::Offline(_))
+        });
+        let message = format!("opened {input} as {output} ({}): {remaining}", format_size(bytes));
+        Ok(Report::new("viewed", fields).message(message).warnings(extension_warning(&destination)))
     }
 }
 

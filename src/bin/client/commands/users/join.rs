@@ -9,10 +9,12 @@ use image_cloud_client::sharing::{self, RegistrationOptions};
 use image_cloud_client::{ClientSettings, Cluster};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::termios::{QueueSelector, tcflush};
+use serde_json::json;
 
-use crate::commands::users::register::print_backup_reminder;
+use crate::commands::users::register::backup_hint;
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::identity::{KeyUnlockArguments, fetch_cluster_identity};
+use crate::support::report::{Report, Reporter, warn_waiting};
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -34,11 +36,14 @@ pub struct JoinClusterArguments {
 /// The maximum amount of input searched for an invitation code.
 const MAX_INPUT_BYTES: u64 = 64 << 10;
 
-pub async fn run(arguments: &JoinClusterArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: &JoinClusterArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let invitation = read_invitation(arguments.file.as_deref())?;
     let settings = ClientSettings::from_invitation(&invitation).await?;
-    let cluster =
-        Cluster::new(ClientSettings { on_wait: |reason| eprintln!("client: waiting: {reason}"), ..settings })?;
+    let cluster = Cluster::new(ClientSettings { on_wait: warn_waiting, ..settings })?;
     let cluster_identity = fetch_cluster_identity(&cluster).await?;
     let (keys, name) = (&arguments.keys, &*invitation.name);
     let store = keys.store()?;
@@ -50,22 +55,27 @@ pub async fn run(arguments: &JoinClusterArguments, target: &ClusterConnectionArg
         options.passphrase = Some(keys.new_passphrase(name)?);
     }
     let prompt = |name: &str| keys.passphrase(name);
-    sharing::join(&cluster, &cluster_identity, &store, options, invitation.until, &prompt).await?;
+    let identity = sharing::join(&cluster, &cluster_identity, &store, options, invitation.until, &prompt).await?;
     store.remember_cluster(&cluster, &cluster_identity)?;
-    eprintln!("{name} joined the cluster; {}", connection_hint(&invitation, target));
-    print_backup_reminder(name);
-    Ok(())
+    let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
+    let warning = connection_warning(&urls, target);
+    let connection = if warning.is_none() { "; `client` will now connect to it automatically" } else { "" };
+    let fields =
+        json!({ "name": name, "user": identity.user(), "cluster": cluster_identity.cluster_id, "nodes": urls });
+    let message = format!("{name} joined the cluster{connection}; hint: {}", backup_hint(name));
+    reporter.print(&Report::new("joined", fields).message(message).warnings(warning))
 }
 
-/// Explains how later commands reach the cluster. Another cluster, such as a local one, may take precedence.
-fn connection_hint(invitation: &InvitationCode, target: &ClusterConnectionArguments) -> String {
-    let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
+/// Returns a warning if later commands will not use the cluster at `urls` by default. Another cluster, such as a local
+/// one, may take precedence.
+fn connection_warning(urls: &[String], target: &ClusterConnectionArguments) -> Option<String> {
     match target.settings() {
-        Ok(settings) if settings.nodes.iter().any(|node| urls.contains(&node.url)) => {
-            "`client` will now connect to it automatically".to_owned()
-        }
-        Ok(_) => format!("`client` defaults to a different cluster here, so pass --nodes {} to use this one", urls[0]),
-        Err(error) => error.message.unwrap_or_default(),
+        Ok(settings) if settings.nodes.iter().any(|node| urls.contains(&node.url)) => None,
+        Ok(_) => Some(format!(
+            "`client` defaults to a different cluster here; hint: pass --nodes {} to use this one",
+            urls.first()?
+        )),
+        Err(error) => error.message,
     }
 }
 

@@ -9,10 +9,13 @@ use image_cloud_base::fs::sync_parent_directory;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::sharing::{SharingError, UserSession};
+use serde_json::json;
 
 use crate::support::confirm::confirm;
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::identity::{KeyUnlockArguments, UserIdentityArguments};
+use crate::support::image_job::as_format_name;
+use crate::support::report::{Report, Reporter};
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -57,9 +60,13 @@ pub enum UserKeysSubcommand {
     },
 }
 
-pub async fn run(arguments: &UserKeysArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+pub async fn run(
+    arguments: &UserKeysArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     match &arguments.command {
-        UserKeysSubcommand::Rotate(user) => rotate(user, target).await,
+        UserKeysSubcommand::Rotate(user) => rotate(user, target, reporter).await,
         UserKeysSubcommand::Export { output, user } => {
             if output.is_file() {
                 let message = format!(
@@ -78,25 +85,39 @@ pub async fn run(arguments: &UserKeysArguments, target: &ClusterConnectionArgume
                 OutputDestination::New(path) => write_private_file(path, &contents)?,
                 pipe => drop(pipe.write(contents.as_bytes())?),
             }
-            let warning = if identity.file().is_encrypted() {
-                ""
-            } else {
-                ". Keep this file secret: anyone who has it can impersonate you."
-            };
-            eprintln!("exported the keys for {} to {}{warning}", identity.name(), sink.name());
-            Ok(())
+            let (name, file, has_passphrase) = (identity.name(), sink.name(), identity.file().is_encrypted());
+            let name_warning = as_format_name(output).map(|_| {
+                format!(
+                    "your private keys were written to a file named \"{file}\" because -o specifies this command's \
+                     output file, not its output format; hint: rename or delete ./{file}"
+                )
+            });
+            let secrecy_warning =
+                (!has_passphrase).then(|| "keep this file secret: anyone who has it can impersonate you".to_owned());
+            let fields =
+                json!({ "name": name, "user": identity.user(), "output": file, "has_passphrase": has_passphrase });
+            let report =
+                Report::new("keys_exported", fields).message(format!("exported the keys for {name} to {file}"));
+            reporter.print(&report.warnings(secrecy_warning).warnings(name_warning))
         }
         UserKeysSubcommand::Import { input, keys } => {
             let input = if input == Path::new("-") { Path::new("/dev/stdin") } else { input };
             let file = keys.store()?.import(input)?;
-            eprintln!("imported the keys for {} (user {}) in cluster {}", file.name, file.user, file.cluster);
-            Ok(())
+            let fields = json!({ "name": file.name, "user": file.user, "cluster": file.cluster });
+            let message =
+                format!("imported the keys for {} (user {}) in cluster {}", file.name, file.user, file.cluster);
+            reporter.print(&Report::new("keys_imported", fields).message(message))
         }
-        UserKeysSubcommand::Reset { user, yes } => reset(user, *yes, target).await,
+        UserKeysSubcommand::Reset { user, yes } => reset(user, *yes, target, reporter).await,
     }
 }
 
-async fn reset(name: &str, yes: bool, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+async fn reset(
+    name: &str,
+    yes: bool,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let no_such_user = || SharingError::NoSuchUser { name: name.to_owned() };
     let user = cluster.user(None, new_request_id(), name).await?.ok_or_else(no_such_user)?;
@@ -108,19 +129,28 @@ async fn reset(name: &str, yes: bool, target: &ClusterConnectionArguments) -> Re
         confirm(&consequence, "Have you verified the identity of the person requesting the reset?").await?;
     }
     cluster.reset_user_keys(new_request_id(), user.id).await?;
-    eprintln!(
-        "{name} can register new keys within a week. On the cluster's machine, run `client register {name}`. For \
-         another machine, run `client invite {name}` and then `client join` there. Permissions are restored, but \
-         images stored in the cluster for {name} are encrypted for the old keys and must be offered again."
+    let warning = format!(
+        "{name}'s permissions are restored, but images stored in the cluster for {name} are encrypted for the old keys \
+         and must be offered again"
     );
-    Ok(())
+    let message = format!(
+        "{name} can register new keys within a week; hint: on the cluster's machine, run `client register {name}`; \
+         hint: for another machine, run `client invite {name}` and then `client join` there"
+    );
+    let report = Report::new("keys_reset", json!({ "name": name, "user": user.id }));
+    reporter.print(&report.message(message).warnings([warning]))
 }
 
-async fn rotate(user: &UserIdentityArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+async fn rotate(
+    user: &UserIdentityArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let mut session = user.open(target, None).await?;
     let keys = session.rotate_keys().await?;
-    eprintln!("rotated the keys for {} (new key ID: {})", session.identity.name(), keys.id());
-    Ok(())
+    let (name, key) = (session.identity.name(), keys.id());
+    let report = Report::new("keys_rotated", json!({ "name": name, "user": session.identity.user(), "key": key }));
+    reporter.print(&report.message(format!("rotated the keys for {name} (new key ID: {key})")))
 }
 
 fn write_private_file(path: &Path, contents: &str) -> Result<(), CommandError> {

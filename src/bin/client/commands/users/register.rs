@@ -12,6 +12,7 @@ use image_cloud_client::sharing::{self, RegistrationOptions};
 use crate::support::exit::{CliExitCode, CommandError};
 use crate::support::identity::{KeyUnlockArguments, fetch_cluster_identity};
 use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::report::notify;
 use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -70,8 +71,7 @@ pub async fn run(arguments: &RegisterUserArguments, target: &ClusterConnectionAr
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&registration)?);
     }
-    eprintln!("registered {name} as user {}", identity.user());
-    print_backup_reminder(name);
+    notify(format!("registered {name} as user {}; hint: {}", identity.user(), backup_hint(name)));
     Ok(())
 }
 
@@ -92,12 +92,12 @@ fn read_invitation(path: &Path) -> Result<String, CommandError> {
     })
 }
 
-/// Reminds a new user to back up their keys.
-pub fn print_backup_reminder(name: &str) {
-    eprintln!(
-        "Back up your keys now: run `client keys export --user {name} -o {name}.toml` and store the file elsewhere. \
-         Without them you cannot open the images stored for you."
-    );
+/// Returns the hint that reminds a new user to back up their keys.
+pub fn backup_hint(name: &str) -> String {
+    format!(
+        "back up your keys now with `client keys export --user {name} -o {name}.toml` and store the file elsewhere; \
+         without them you cannot open the images stored for you"
+    )
 }
 
 #[cfg(test)]
@@ -110,10 +110,10 @@ mod tests {
         for text in [
             invitation.clone(),
             format!("\"{invitation}\"\r\n"),
-            format!("{invitation}\nwhoever shows this may register once"),
+            format!("{invitation}\nAnyone who has this secret can register once"),
         ] {
             assert_eq!(find_invitation(&text).as_ref(), Some(&invitation), "{text}");
         }
-        assert_eq!(find_invitation("whoever shows this may register once"), None);
+        assert_eq!(find_invitation("Anyone who has this secret can register once"), None);
     }
 }

@@ -63,7 +63,7 @@ fn reachable_report(node: u16, applied: u64, coordinator: (u64, u16), peers: Vec
 }
 
 fn unreachable_report(node: Option<u16>) -> NodeStatusResult {
-    NodeStatusResult { address: "http://127.0.0.1:9".into(), node: node.map(NodeId), result: Err("no answer".into()) }
+    NodeStatusResult { address: "http://127.0.0.1:9".into(), node: node.map(NodeId), result: Err("no response".into()) }
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn unreachable_node_shows_last_observed_state() {
     assert_eq!(rows, [(1, true, None, Some(0)), (2, false, Some(700), None), (3, true, None, Some(2))]);
     assert_eq!(overview.nodes[1].load, Some(NodeLoad::from(0.75)));
     let table = render(&overview, None);
-    let heading = "coordinator: node 1 since term 4 (the one before was told to stop)";
-    for expected in [heading, "no answer (was Active)", "0.7 s ago", "[COORDINATOR]", "2+3"] {
+    let heading = "coordinator: node 1 since term 4 (the previous coordinator was shut down)";
+    for expected in [heading, "unreachable (was Active)", "0.7 s ago", "[COORDINATOR]", "2+3"] {
         assert!(table.contains(expected), "{expected} in\n{table}");
     }
     assert_eq!(table.matches("[COORDINATOR]").count(), 1);
@@ -130,7 +130,7 @@ fn heading_explains_missing_coordinator() {
     );
     let fresh_cluster = ClusterOverview::from_reports(&[without_coordinator(1, 0, 3_200), unreachable_report(Some(2))]);
     assert!(
-        render(&fresh_cluster, None).starts_with("coordinator: none, and no node that answers knows"),
+        render(&fresh_cluster, None).starts_with("coordinator: none elected yet. Waiting for node 2\n"),
         "{}",
         render(&fresh_cluster, None)
     );
@@ -143,10 +143,10 @@ fn heading_explains_missing_coordinator() {
     );
     assert!(render(&one_partitioned, None).contains("no coordinator for 3 s"), "{}", render(&one_partitioned, None));
     let mut report = without_coordinator(1, 4, 3_200);
-    let problem = Some("10.0.0.2:9001 did not answer within 1500 ms".to_owned());
+    let problem = Some("10.0.0.2:9001 did not respond within 1500 ms".to_owned());
     report.result.as_mut().unwrap().peers = vec![PeerStatus { problem, ..peer(2, Some(3_300), 0.0) }];
     let output = render(&ClusterOverview::from_reports(&[report, reachable_report(2, 40, (5, 2), Vec::new())]), None);
-    let reason = "\nnode 1 has had no coordinator for 3 s, as it cannot reach node 2: 10.0.0.2:9001 did not answer within 1500 ms";
+    let reason = "\nnode 1 has had no coordinator for 3 s because it cannot reach node 2: 10.0.0.2:9001 did not respond within 1500 ms";
     assert!(output.contains(reason), "{output}");
     // Two of five nodes remain. One still follows the other, which has already stepped down.
     let two_of_five =
@@ -156,6 +156,26 @@ fn heading_explains_missing_coordinator() {
         "{}",
         render(&two_of_five, None)
     );
+}
+
+/// Until its first election, a new cluster reports the oldest cluster version.
+#[test]
+fn new_cluster_waits_for_missing_nodes_and_mentions_no_upgrade() {
+    let output = |term, peers| {
+        let mut report = without_coordinator(1, term, 3_200);
+        let status = report.result.as_mut().unwrap();
+        (status.version, status.newest_level, status.peers) = ("0.2.0".into(), ClusterVersion::NEWEST, peers);
+        render(
+            &ClusterOverview::from_reports(&[report, unreachable_report(Some(2)), unreachable_report(Some(3))]),
+            None,
+        )
+    };
+    let alone = output(0, Vec::new());
+    assert!(alone.contains("Waiting for nodes 2 and 3\n") && alone.contains("\nhint: start nodes 2 and 3"), "{alone}");
+    assert!(!alone.contains("0.1.0") && !alone.contains("rolled back"), "{alone}");
+    assert!(output(0, vec![peer(2, Some(5), 0.0)]).contains("Waiting for node 3\n"));
+    let upgrading = output(4, Vec::new());
+    assert!(upgrading.contains("rolled back") && !upgrading.contains("Waiting for"), "{upgrading}");
 }
 
 /// A node that lost its data appears to be catching up, but the cluster never admits it automatically.
@@ -185,8 +205,9 @@ fn footer_lists_recovery_steps_for_stale_data() {
     let position = |length| LogPosition { term: Term(4), length };
     (status.is_outsider, status.old_copy) = (true, Some(StaleData { has: position(30), had: position(40) }));
     let table = render(&ClusterOverview::from_reports(&[reachable_report(1, 40, (4, 1), Vec::new()), report]), None);
-    assert!(table.contains("\nnode 2 has an older copy of its data (its log ends at 4-30"), "{table}");
-    let commands = ["Stop it", "cloud-node reset 2 --yes", "start it", "client members replace 2 127.0.0.1:8002"];
+    assert!(table.contains("\nnode 2 cannot join the cluster because its data is stale (log ends at 4-30"), "{table}");
+    let commands =
+        ["\nhint: stop the node", "cloud-node reset 2 --yes", "start it", "client members replace 2 127.0.0.1:8002"];
     let positions: Vec<_> = commands.iter().map(|command| table.find(command).expect(command)).collect();
     assert!(positions.is_sorted(), "{table}");
 }
@@ -207,9 +228,9 @@ fn footer_reports_removed_node_still_in_config() {
         )
     };
     let output = table(&[1, 2]);
-    assert!(output.contains("\nnode 3 does not answer, and is no member"), "{output}");
+    assert!(output.contains("\nnode 3 is unreachable and not a member"), "{output}");
     assert!(output.contains("`export CLOUD_NODES=http://127.0.0.1:8001,http://127.0.0.1:8002`"), "{output}");
-    assert!(!table(&[1, 2, 3]).contains("no member"), "{}", table(&[1, 2, 3]));
+    assert!(!table(&[1, 2, 3]).contains("not a member"), "{}", table(&[1, 2, 3]));
 }
 
 /// `members replace` needs a quorum, so it is not suggested when a majority has lost its data.
@@ -240,7 +261,7 @@ fn stale_leader_is_not_shown_as_leader() {
         let table = render(&overview, None);
         assert_eq!(table.matches("leader").count(), 1, "{table}");
         let row = table.lines().find(|line| line.contains("127.0.0.1:8003")).unwrap();
-        assert!(row.contains("cut off, commits nothing"), "{table}");
+        assert!(row.contains("partitioned, cannot commit"), "{table}");
         let json = serde_json::to_string(&overview).unwrap();
         assert_eq!(
             json.matches("\"role\":\"leader\"").count(),
@@ -258,6 +279,6 @@ fn footer_lists_cut_links() {
     report.result.as_mut().unwrap().faults = vec![cut];
     let overview = ClusterOverview::from_reports(&[report, reachable_report(2, 40, (4, 1), Vec::new())]);
     let table = render(&overview, None);
-    assert!(table.ends_with("\nnode 1: link to node 3: cut both ways"), "{table}");
+    assert!(table.ends_with("\nnode 1: link to node 3: cut in both directions"), "{table}");
     assert!(serde_json::to_string(&overview).unwrap().contains("\"faults\":[{\"peer\":3,\"cut_in\":true"));
 }

@@ -13,7 +13,7 @@ fn parse_groups(text: &str) -> PartitionGroups {
 }
 
 fn unreachable_report(node: Option<NodeId>) -> NodeStatusResult {
-    NodeStatusResult { address: "http://127.0.0.1:9".into(), node, result: Err("no answer within 500 ms".into()) }
+    NodeStatusResult { address: "http://127.0.0.1:9".into(), node, result: Err("no response within 500 ms".into()) }
 }
 
 #[test]
@@ -26,15 +26,15 @@ fn slashes_separate_groups() {
 #[test]
 fn invalid_groups_have_specific_errors() {
     for (text, expected) in [
-        ("1,2", "is one group"),
+        ("1,2", "has only one group"),
         ("1,2/", "has an empty group"),
         ("/1", "has an empty group"),
         ("", "has an empty group"),
-        ("1,2/2,3", "node 2 is named twice"),
-        ("1,1/2", "node 1 is named twice"),
-        ("1,x/2", "\"x\" is not a node id"),
-        ("1,/2", "\"\" is not a node id"),
-        ("0/1", "\"0\" is not a node id"),
+        ("1,2/2,3", "node 2 is listed twice"),
+        ("1,1/2", "node 1 is listed twice"),
+        ("1,x/2", "\"x\" is not a node ID"),
+        ("1,/2", "\"\" is not a node ID"),
+        ("0/1", "\"0\" is not a node ID"),
     ] {
         let error = text.parse::<PartitionGroups>().unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
@@ -74,6 +74,6 @@ fn unreachable_nodes_are_accepted_and_unknown_nodes_rejected() {
     assert!(editor.ensure_known(&[ONE].into()).is_ok());
     let error = editor.ensure_known(&[ONE, THREE].into()).unwrap_err();
     assert_eq!(error.exit, CliExitCode::NotFound);
-    assert!(error.message.unwrap().contains("no node 3 is known"));
+    assert!(error.message.unwrap().contains("unknown node 3"));
     assert_eq!(editor.unknown_addresses.len(), 1);
 }
