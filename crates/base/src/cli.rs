@@ -16,6 +16,11 @@ pub fn format_error(message: impl Display) -> String {
     format!("error: {}", split_hints(message))
 }
 
+/// Formats a warning for the terminal, like [`format_error`].
+pub fn format_warning(message: impl Display) -> String {
+    format!("warning: {}", split_hints(message))
+}
+
 /// Moves each hint in the message to its own line.
 pub fn split_hints(message: impl Display) -> String {
     message.to_string().replace(HINT_SEPARATOR, "\nhint: ")
@@ -78,5 +83,6 @@ mod tests {
     fn each_hint_gets_its_own_line() {
         assert_eq!(format_error("disk is full"), "error: disk is full");
         assert_eq!(format_error("no keys; hint: register; hint: retry"), "error: no keys\nhint: register\nhint: retry");
+        assert_eq!(format_warning("one voter; hint: add two"), "warning: one voter\nhint: add two");
     }
 }

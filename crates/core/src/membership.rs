@@ -559,7 +559,7 @@ mod tests {
         let text = error_text(remove(&cluster, all, 7));
         assert!(text.contains("no node 7"), "{text}");
         let text = error_text(admit(&cluster, all, MembershipChangeKind::Add, 2, 8012, empty_node(2, 9, 8012)));
-        assert!(text.contains("is a member already") && text.contains("127.0.0.1:8002"), "{text}");
+        assert!(text.contains("is already a member") && text.contains("127.0.0.1:8002"), "{text}");
         let same_incarnation =
             HandshakeNodeStatus { last_log: LogPosition { term: Term(1), length: 5 }, ..empty_node(2, 1, 8002) };
         assert!(matches!(
@@ -574,7 +574,7 @@ mod tests {
             );
         }
         let text = error_text(admit(&cluster, all, MembershipChangeKind::Add, 4, 8004, empty_node(5, 9, 8004)));
-        assert_eq!(text, "at that address answers node 5, not node 4");
+        assert_eq!(text, "expected node 4 at that address, found node 5");
     }
 
     /// A node with a log can join only if it is the learner from an interrupted change.
@@ -625,7 +625,7 @@ mod tests {
         );
         let text = remove(&membership(3), &[1, 3], 3).unwrap_err().to_string();
         assert!(
-            text.contains("of the 2 voters that there would be 1 answer now, 2 must; start node 2 first"),
+            text.contains("1 of the 2 resulting voters are reachable, but 2 are required; hint: start node 2 first"),
             "{text}"
         );
         let result = remove(&membership(5), &[1, 2, 3], 3);

@@ -192,7 +192,7 @@ mod tests {
         let mut faults = table_with(&[cut]);
         let error =
             faults.replace(&[NetworkLinkFault { cut_in: true, ..NetworkLinkFault::none(NodeId(9)) }]).unwrap_err();
-        assert_eq!(error.to_string(), "this node has no link to a node 9: its peers are 2, 3");
+        assert_eq!(error.to_string(), "node 9 is not a peer of this node (peers: 2, 3)");
         assert_eq!(faults.replace(&[cut, cut]), Err(InvalidLinkFaultError::Twice { peer: NODE_2 }));
         assert!(faults.replace(&[NetworkLinkFault { loss: 2.0, ..cut }]).is_err());
         assert_eq!(faults.active_faults(), [cut]);

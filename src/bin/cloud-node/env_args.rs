@@ -7,7 +7,8 @@ use clap::{ArgMatches, Args, Command};
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::env::{EnvOverrides, LOG_LEVEL, NODE_ID, PEERS_JSON, PORT};
 use image_cloud_base::id::NodeId;
-use image_cloud_node::daemon::{init_logging, is_rust_log_set};
+use image_cloud_node::daemon::is_rust_log_set;
+use log::LevelFilter;
 
 use crate::node_args::NodeArguments;
 
@@ -26,7 +27,8 @@ pub fn command(mut command: Command) -> Command {
     let has_no_args = std::env::args_os().len() == 1;
     if has_no_args && EnvOverrides::new(env_var).is_none() && env_var(PEERS_JSON).is_some_and(|peers| !peers.is_empty())
     {
-        let text = format!("{PEERS_JSON} is set but {NODE_ID} is not; set it to this node's ID, e.g. {NODE_ID}=1");
+        let text =
+            format!("{PEERS_JSON} is set but {NODE_ID} is not\nhint: set it to this node's ID, e.g. {NODE_ID}=1");
         command.error(ErrorKind::MissingRequiredArgument, text).exit();
     }
     command.mut_arg("node", |node| node.required(EnvOverrides::new(env_var).is_none()))
@@ -38,7 +40,11 @@ fn env_var(name: &str) -> Option<String> {
 
 impl ArgsWithEnv {
     /// Merges arguments and variables, initializes logging at the resulting level, and warns about ignored variables.
-    pub fn new(arguments: &NodeArguments, matches: &ArgMatches) -> Result<ArgsWithEnv, ConfigError> {
+    pub fn new(
+        arguments: &NodeArguments,
+        matches: &ArgMatches,
+        init_logging: fn(Option<LevelFilter>),
+    ) -> Result<ArgsWithEnv, ConfigError> {
         let mut args = ArgsWithEnv {
             node: arguments.node,
             arguments: arguments.clone(),

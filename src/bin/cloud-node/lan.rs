@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
+use image_cloud_base::cli::format_warning;
 use image_cloud_client::runner::{SelectedCluster, is_listening};
 
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -30,7 +31,10 @@ pub fn startup_notice(selected: &SelectedCluster, addresses: Option<&[IpAddr]>) 
     let Some(addresses) = addresses else {
         // Removal succeeds only if the marker existed.
         return fs::remove_file(marker).is_ok().then(|| {
-            "now serving only this machine; to serve the home network too, stop the nodes and start them with --home".to_owned()
+            format_warning(
+                "now serving only this machine; hint: to serve the home network too, stop the nodes and start them \
+                 with --home",
+            )
         });
     };
     // Best effort: the marker is used only for the warning.

@@ -10,12 +10,15 @@ use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::data_dir::DataDir;
 
 #[derive(clap::Args)]
-#[command(
-    after_help = "Examples:\n  cloud-node log data/node-1                 the last 20 entries\n  cloud-node log data/node-1 \
-     data/node-2     two logs side by side\n  cloud-node log data/node-1 --last 100\n\nReads the log files without \
-     modifying them, even while the node is running. The commit status in the files can lag slightly behind the node. \
-     To query running nodes, use `client log`."
-)]
+#[command(after_help = "\
+Examples:
+  cloud-node log data/node-1                 the last 20 entries
+  cloud-node log data/node-1 data/node-2     two logs side by side
+  cloud-node log data/node-1 --last 100
+
+Each node's stored term and vote are shown after the entries. The files are read without being modified, even while \
+the node is running. The commit status in the files can lag slightly behind the node. To query running nodes, use \
+`client log`.")]
 pub struct LogDumpArguments {
     /// Node data directories; multiple logs are shown side by side
     #[arg(required = true, value_name = "DIR")]
@@ -28,7 +31,7 @@ pub struct LogDumpArguments {
     all: bool,
 }
 
-/// Renders the last entries of each directory's log as a table.
+/// Renders the last entries of each directory's log as a table, followed by each node's stored term and vote.
 pub fn render_log(LogDumpArguments { directories, last, all }: &LogDumpArguments) -> Result<String, NodeError> {
     let tails = directories.iter().map(|directory| DataDir::last_entries(directory, *last, *all));
     let tails = tails.collect::<Result<Vec<_>, _>>()?;
@@ -39,6 +42,10 @@ pub fn render_log(LogDumpArguments { directories, last, all }: &LogDumpArguments
     {
         return Err(NodeError::SameNode { node: node.node });
     }
-    let lines = LogComparisonTable::from_tails(&tails, *last).lines(terminal_width().map(usize::from));
+    let mut lines = LogComparisonTable::from_tails(&tails, *last).lines(terminal_width().map(usize::from));
+    lines.push(String::new());
+    for (directory, tail) in directories.iter().zip(&tails) {
+        lines.push(format!("node {}: {}", tail.node, DataDir::describe_vote(directory)?));
+    }
     Ok(lines.join("\n") + "\n")
 }

@@ -22,7 +22,7 @@ use image_cloud_client::runner::SelectedCluster;
 use image_cloud_node::admin::key_command::{self, ClusterKeyLocation};
 use image_cloud_node::admin::reset::{reset, reset_all};
 use image_cloud_node::admin::{NodeError, init};
-use image_cloud_node::daemon::init_logging;
+use image_cloud_node::daemon::init_command_logging;
 
 use up::NodeSelector;
 
@@ -86,11 +86,12 @@ enum NodeSubcommand {
     #[command(alias = "status")]
     Ready(up::ReadinessCheckArguments),
     /// Create the secrets for a multi-machine cluster: one bundle per node and one for the operator
-    #[command(
-        after_help = "Examples:\n  cloud-node init --out secrets           for the nodes in config/cluster.toml\n  cloud-node \
-         init --out secrets --renew   renew the cluster's certificates\n  cloud-node init --out secrets --add \
-         4=10.0.0.4:8001\n                                          create a bundle for a new node"
-    )]
+    #[command(after_help = "\
+Examples:
+  cloud-node init --out secrets           for the nodes in config/cluster.toml
+  cloud-node init --out secrets --renew   renew the cluster's certificates
+  cloud-node init --out secrets --add 4=10.0.0.4:8001
+                                          create a bundle for a new node")]
     Init {
         /// Output directory for the bundles
         #[arg(long, value_name = "DIR")]
@@ -106,11 +107,12 @@ enum NodeSubcommand {
         add: Option<ConfiguredNode>,
     },
     /// Delete the local data of one or all nodes; fails if the node is running
-    #[command(
-        after_help = "Examples:\n  cloud-node reset 2             show what would be deleted\n  cloud-node reset 2 \
-         --yes       delete the log, snapshots and vote\n  cloud-node reset all --yes     also delete the cluster \
-         keys; encrypted images\n                                 can no longer be opened"
-    )]
+    #[command(after_help = "\
+Examples:
+  cloud-node reset 2             show what would be deleted
+  cloud-node reset 2 --yes       delete the log, snapshots and vote
+  cloud-node reset all --yes     also delete the cluster keys; encrypted images
+                                 can no longer be opened")]
     Reset {
         /// Node ID, or `all`
         node: NodeSelector,
@@ -125,19 +127,19 @@ enum NodeSubcommand {
     /// Recover the cluster from one node's data after losing a majority of the disks
     Rescue(restore::RescueClusterArguments),
     /// Rotate, retire or list the cluster keys that encrypt images
-    #[command(
-        after_help = "Examples:\n  cloud-node key list                      show each key's ID, state and date\n  cloud-node key \
-         rotate                    add a new key; old images still open\n  cloud-node key retire \
-         1a2b3c4d5e6f7081   images under this key no longer open\n  cloud-node key rotate --out secrets      update \
-         the `cloud-node init` bundles"
-    )]
+    #[command(after_help = "\
+Examples:
+  cloud-node key list                      show each key's ID, state and date
+  cloud-node key rotate                    add a new key; old images still open
+  cloud-node key retire 1a2b3c4d5e6f7081   images under this key no longer open
+  cloud-node key rotate --out secrets      update the `cloud-node init` bundles")]
     Key {
         #[command(subcommand)]
         action: ClusterKeySubcommand,
         #[command(flatten)]
         place: ClusterKeyArguments,
     },
-    /// Show the last entries of a node's log, read from its files
+    /// Show the last entries, term and vote of a node's log, read from its files
     Log(log::LogDumpArguments),
     /// Show every setting with its value and source
     Config(settings::ShowConfigArguments),
@@ -260,7 +262,7 @@ fn main() -> ExitCode {
     let (arguments, matches): (NodeCli, _) = parse_with_command(env_args::command(build_command()));
     // A node initializes logging itself, after loading the configured log level.
     if !matches!(arguments.command, None | Some(NodeSubcommand::Config(_))) {
-        init_logging(None);
+        init_command_logging(None);
     }
     let result = match &arguments.command {
         Some(NodeSubcommand::Up(arguments)) => up::up(arguments),

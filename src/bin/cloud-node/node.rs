@@ -8,7 +8,7 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::admin::NodeError;
-use image_cloud_node::daemon::NodeOptions;
+use image_cloud_node::daemon::{NodeOptions, init_logging};
 
 use crate::env_args::ArgsWithEnv;
 use crate::node_args::NodeArguments;
@@ -28,7 +28,7 @@ const SETTING_OVERRIDES: [(&str, &str); 8] = [
 
 /// Runs the node specified on the command line or by `NODE_ID`.
 pub fn run(arguments: &NodeArguments, matches: &ArgMatches) -> Result<(), NodeError> {
-    let args = ArgsWithEnv::new(arguments, matches)?;
+    let args = ArgsWithEnv::new(arguments, matches, init_logging)?;
     let id = args.node.expect("clap requires a node unless NODE_ID is set");
     let options = build_options(id, &args)?;
     if let Some(variables) = &args.variables {
@@ -48,8 +48,8 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
     }
     if arguments.secrets.is_some() && !config.has_explicit_nodes() {
         log::warn!(
-            "no configuration lists the nodes, so peers are assumed to be on this machine; copy cluster.toml from \
-             where you ran `cloud-node init` and put it next to the bundle, or specify it with --config"
+            "no configuration lists the nodes, so peers are assumed to be on this machine; hint: copy cluster.toml \
+             from where you ran `cloud-node init` and put it next to the bundle, or specify it with --config"
         );
     }
     apply_arguments(&mut config, args);

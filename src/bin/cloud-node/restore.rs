@@ -22,14 +22,15 @@ use crate::up::ClusterPathArguments;
 const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
-#[command(
-    after_help = "Examples:\n  cloud-node restore cluster.icb 1                  use secrets in data/cluster\n  cloud-node \
-     restore cluster.icb 1 --secrets kept   use a copy of the secrets\n  cloud-node restore cluster.icb \
-     --check            only inspect the backup\n\nRestores everything saved by `client backup` to the given node, \
-     which becomes the only member, and prints the commands to add the others. The cluster keeps its ID, users and \
-     keys. All changes since the backup are rolled back, including spent views. The command fails if a former member \
-     is still running or the cluster keys are missing."
-)]
+#[command(after_help = "\
+Examples:
+  cloud-node restore cluster.icb 1                  use secrets in data/cluster
+  cloud-node restore cluster.icb 1 --secrets kept   use a copy of the secrets
+  cloud-node restore cluster.icb --check            only inspect the backup
+
+Restores everything saved by `client backup` to the given node, which becomes the only member, and prints the \
+commands to add the others. The cluster keeps its ID, users and keys. All changes since the backup are rolled back, \
+including spent views. The command fails if a former member is still running or the cluster keys are missing.")]
 pub struct RestoreBackupArguments {
     /// Backup file, or `-` for stdin
     file: PathBuf,
@@ -48,13 +49,14 @@ pub struct RestoreBackupArguments {
 }
 
 #[derive(clap::Args)]
-#[command(
-    after_help = "Examples:\n  cloud-node rescue 3            show what would be recovered\n  cloud-node rescue 3 \
-     --yes      continue with node 3 as the only member\n\nUse this command when a majority of the nodes have \
-     permanently lost their data. If several nodes remain, stop them and rescue the one with the most recent log. \
-     Every entry in that log is treated as committed. The old data directory is renamed and kept. The command fails \
-     if another member is still running."
-)]
+#[command(after_help = "\
+Examples:
+  cloud-node rescue 3            show what would be recovered
+  cloud-node rescue 3 --yes      continue with node 3 as the only member
+
+Use this command when a majority of the nodes have permanently lost their data. If several nodes remain, stop them \
+and rescue the one with the most recent log. Every entry in that log is treated as committed. The old data \
+directory is renamed and kept. The command fails if another member is still running.")]
 pub struct RescueClusterArguments {
     /// Node whose data survived
     node: NodeId,

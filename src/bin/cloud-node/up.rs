@@ -1,6 +1,7 @@
 //! `cloud-node up`, `down`, `restart` and `ready`: manage the nodes on this machine.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::fs::File;
 use std::io::Write;
 use std::net::IpAddr;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use clap::value_parser;
 use futures::future::join_all;
-use image_cloud_base::cli::format_error;
+use image_cloud_base::cli::{format_error, format_warning, split_hints};
 use image_cloud_base::config::env::NODE_ID;
 use image_cloud_base::config::secrets::{NodeCertificateError, SecretsError};
 use image_cloud_base::id::NodeId;
@@ -55,15 +56,17 @@ pub struct ClusterPathArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  cloud-node up                     start the nodes in config/cluster.toml\n  cloud-node up -n \
-     5                start a new five-node cluster\n  cloud-node up --detach            run in the background until \
-     cloud-node down\n  cloud-node up --home              also serve the home network\n  cloud-node up --nodes \
-     2,3         start only nodes 2 and 3\n\nNode output is merged into one log, prefixed by node; with --detach it \
-     goes to data/run/nodes.log. A node that exits is restarted unless it was stopped on request, has an invalid \
-     configuration or was removed from the cluster. A node that crashes five times before becoming ready is not \
-     restarted again. Ctrl-C stops all nodes."
-)]
+#[command(after_help = "\
+Examples:
+  cloud-node up                     start the nodes in config/cluster.toml
+  cloud-node up -n 5                start a new five-node cluster
+  cloud-node up --detach            run in the background until cloud-node down
+  cloud-node up --home              also serve the home network
+  cloud-node up --nodes 2,3         start only nodes 2 and 3
+
+Node output is merged into one log, prefixed by node; with --detach it goes to data/run/nodes.log. A node that \
+exits is restarted unless it was stopped on request, has an invalid configuration or was removed from the cluster. \
+A node that crashes five times before becoming ready is not restarted again. Ctrl-C stops all nodes.")]
 pub struct StartNodesArguments {
     /// Number of nodes to run on this machine, starting at 127.0.0.1:8001
     #[arg(short = 'n', long = "count", value_name = "N", value_parser = value_parser!(u16).range(1..=31))]
@@ -86,10 +89,12 @@ pub struct StartNodesArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  cloud-node down         stop all nodes started here by `cloud-node up`\n  cloud-node down \
-     2       stop only node 2\n\nNodes transfer leadership, finish their jobs and exit. Their data is kept."
-)]
+#[command(after_help = "\
+Examples:
+  cloud-node down         stop all nodes started here by `cloud-node up`
+  cloud-node down 2       stop only node 2
+
+Nodes transfer leadership, finish their jobs and exit. Their data is kept.")]
 pub struct StopNodesArguments {
     /// Node IDs, or `all`
     #[arg(value_name = "NODES", value_delimiter = ',', default_value = "all")]
@@ -99,10 +104,12 @@ pub struct StopNodesArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  cloud-node restart 2\n  cloud-node restart all      rolling restart, e.g. for a new release\n\n\
-     Each node is stopped only after the previous one is ready again, so the cluster stays available."
-)]
+#[command(after_help = "\
+Examples:
+  cloud-node restart 2
+  cloud-node restart all      rolling restart, e.g. for a new release
+
+Each node is stopped only after the previous one is ready again, so the cluster stays available.")]
 pub struct RestartNodesArguments {
     /// Node IDs, or `all`
     #[arg(value_name = "NODES", value_delimiter = ',', required = true)]
@@ -115,11 +122,13 @@ pub struct RestartNodesArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  cloud-node ready 1                    health check: exit code 0 or 4\n  cloud-node \
-     ready                      one line per node\n  cloud-node ready 1 --secrets node-1   for a node with a secrets \
-     bundle\n\nA node is ready when it accepts requests."
-)]
+#[command(after_help = "\
+Examples:
+  cloud-node ready 1                    health check: exit code 0 or 4
+  cloud-node ready                      one line per node
+  cloud-node ready 1 --secrets node-1   for a node with a secrets bundle
+
+A node is ready when it accepts requests.")]
 pub struct ReadinessCheckArguments {
     /// Node ID, or `all`
     #[arg(default_value = "all")]
@@ -187,7 +196,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         match arguments.home.home.as_ref().map(|addresses| lan_addresses(&selected.config, addresses)).transpose() {
             Ok(home) => home,
             Err(error) => {
-                eprintln!("{}", format_error(&error));
+                print_error(&error);
                 return Ok(if error.is_usage() { EXIT_USAGE } else { EXIT_FAILED });
             }
         };
@@ -201,11 +210,11 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         {
             if let Some(home) = &home {
                 if !lan::is_served(&selected, home) {
-                    eprintln!(
+                    print_error(format!(
                         "the running nodes do not serve {}; hint: stop them with `cloud-node down`, then start them \
                          with --home",
                         format_addresses(home)
-                    );
+                    ));
                     return Ok(EXIT_FAILED);
                 }
                 lan::startup_notice(&selected, Some(home)).iter().for_each(|notice| eprintln!("{notice}"));
@@ -258,7 +267,7 @@ async fn build_runner_when_clock_is_set(
                 error @ SecretsError::Certificate { fault: NodeCertificateError::NotYetValid, .. },
             )) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    log.write_runner_line(&format!("waiting for the system clock to be set: {error}"));
+                    log.write_runner_line(&split_hints(format!("waiting for the system clock to be set: {error}")));
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -290,10 +299,7 @@ async fn run_in_foreground(
         };
         let (is_success, ()) = tokio::join!(start_nodes, print_progress);
         if is_success {
-            lan::startup_notice(&selected, home)
-                .iter()
-                .flat_map(|notice| notice.lines())
-                .for_each(|line| log.write_runner_line(line));
+            lan::startup_notice(&selected, home).iter().for_each(|notice| log.write_runner_line(notice));
             log.write_runner_line("run `client status` to see the cluster; press Ctrl-C to stop the nodes");
         }
         std::future::pending().await
@@ -307,10 +313,10 @@ async fn run_in_foreground(
 /// Supervises the nodes until all have exited or a signal stops them.
 async fn supervise(runner: &Arc<NodeRunner>, selected: &SelectedCluster) -> Result<u8, NodeRunnerError> {
     let Some(control) = ControlServer::open(&selected.directory())? else {
-        eprintln!(
-            "cloud-node: another runner has just started in {}; run the command again",
+        print_error(format!(
+            "another runner has just started in {}; hint: run the command again",
             selected.directory().display()
-        );
+        ));
         return Ok(EXIT_FAILED);
     };
     let mut signals = ShutdownSignalListener::listen()?;
@@ -367,6 +373,11 @@ async fn detach(
         .append(true)
         .open(log_path(selected))
         .map_err(|source| log_error(selected, source))?;
+    let log_start = log.metadata().map_err(|source| log_error(selected, source))?.len();
+    // In the foreground, the nodes' own log lines show this warning.
+    if let Some(warning) = selected.config.origins.warning() {
+        eprintln!("{}", format_warning(warning));
+    }
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["up", "--in-background"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
     command.args(arguments.no_auto_restart.then_some("--no-auto-restart")).args(arguments.home.to_flag());
@@ -382,8 +393,7 @@ async fn detach(
             break succeeded;
         }
         if now() >= deadline || runner.try_wait()?.is_some() {
-            let text = std::fs::read_to_string(log_path(selected)).unwrap_or_default();
-            eprintln!("cloud-node: the runner failed to start: {}", text.lines().last().unwrap_or_default());
+            print_error(describe_runner_failure(&log_path(selected), log_start));
             return Ok(EXIT_FAILED);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -393,6 +403,22 @@ async fn detach(
     lan::startup_notice(selected, home).iter().for_each(|notice| eprintln!("{notice}"));
     print_next_commands();
     Ok(if succeeded { 0 } else { EXIT_NOT_READY })
+}
+
+/// Describes why a background runner did not start, using the error and hints that it wrote to its log. The first
+/// `start` bytes of the log are from earlier runs.
+fn describe_runner_failure(log: &Path, start: u64) -> String {
+    let bytes = std::fs::read(log).unwrap_or_default();
+    let output = usize::try_from(start).ok().and_then(|start| bytes.get(start..)).unwrap_or_default();
+    let output = format!("\n{}", String::from_utf8_lossy(output));
+    match output.rsplit_once("\nerror: ") {
+        Some((_, error)) => format!("the runner failed to start: {}", error.trim_end()),
+        None => format!("the runner failed to start; hint: check {}", log.display()),
+    }
+}
+
+fn print_error(message: impl Display) {
+    eprintln!("{}", format_error(message));
 }
 
 /// Reports each started node whose configured address differs from the one recorded by the cluster.
@@ -419,22 +445,22 @@ fn print_next_commands() {
 
 pub fn down(arguments: &StopNodesArguments) -> Result<u8, NodeRunnerError> {
     let nodes = node_ids(&arguments.nodes);
-    run_control_request(&arguments.place, &RunnerControlRequest::Stop(nodes), 0)
+    run_control_request(&arguments.place, &RunnerControlRequest::Stop(nodes))
 }
 
 pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError> {
     let nodes = node_ids(&arguments.nodes);
     if !arguments.yes
-        && let Some(warning) = quorum_warning(&arguments.place.select_cluster()?, nodes.as_deref())?
+        && let Some(message) = quorum_error(&arguments.place.select_cluster()?, nodes.as_deref())?
     {
-        eprintln!("{warning}");
+        print_error(message);
         return Ok(EXIT_FAILED);
     }
-    run_control_request(&arguments.place, &RunnerControlRequest::Restart(nodes), EXIT_FAILED)
+    run_control_request(&arguments.place, &RunnerControlRequest::Restart(nodes))
 }
 
-/// Returns a warning if restarting one of `nodes` would break quorum because another node is down.
-fn quorum_warning(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<Option<String>, NodeRunnerError> {
+/// Returns an error message if restarting one of `nodes` would break quorum because another node is down.
+fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<Option<String>, NodeRunnerError> {
     let all_nodes: Vec<NodeId> = selected.config.nodes.iter().map(|node| node.id).collect();
     let (cluster, runtime) = cluster_with_runtime(selected)?;
     runtime.block_on(async {
@@ -462,11 +488,7 @@ async fn send_to_runner(directory: &Path, request: &RunnerControlRequest) -> Res
     result.map_err(|source| NodeRunnerError::File { path: directory.to_owned(), source })
 }
 
-fn run_control_request(
-    paths: &ClusterPathArguments,
-    request: &RunnerControlRequest,
-    no_runner_exit_code: u8,
-) -> Result<u8, NodeRunnerError> {
+fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequest) -> Result<u8, NodeRunnerError> {
     let directory = paths.select_cluster()?.directory();
     runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         match send_to_runner(&directory, request).await? {
@@ -476,12 +498,16 @@ fn run_control_request(
                 }
                 Ok(if succeeded { 0 } else { EXIT_FAILED })
             }
-            None => {
+            None if matches!(request, RunnerControlRequest::Stop(_)) => {
                 eprintln!(
-                    "No nodes started by `cloud-node up` are running. Run `cloud-node up` to start them. To stop a \
-                     node running in its own terminal, press Ctrl-C there."
+                    "No nodes started by `cloud-node up` are running.\nhint: to stop a node that runs in its own \
+                     terminal, press Ctrl-C there"
                 );
-                Ok(no_runner_exit_code)
+                Ok(0)
+            }
+            None => {
+                print_error("no nodes started by `cloud-node up` are running; hint: run `cloud-node up` to start them");
+                Ok(EXIT_FAILED)
             }
         }
     })
@@ -547,8 +573,12 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
                     })
                 }
             };
+            // Hints go to stderr, so that stdout has one line per node.
+            let state = split_hints(state);
+            let (state, hints) = state.split_once('\n').unwrap_or((&state, ""));
             // Ignore a broken pipe.
             let _ = writeln!(std::io::stdout(), "node {node}  {state}");
+            hints.lines().for_each(|hint| eprintln!("{hint}"));
         }
         if not_ready.is_empty() {
             return Ok(0);
@@ -557,11 +587,30 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
         let overview = Some(ClusterOverview::from_reports(&cluster.status().await))
             .filter(|overview| overview.coordinator.is_some());
         let advice = not_ready.into_iter().filter_map(|node| overview.as_ref()?.advice_for(node));
-        advice.for_each(|advice| eprintln!("{advice}"));
+        advice.for_each(|advice| eprintln!("{}", format_warning(advice)));
         // `cloud-node up` does not start nodes that use a secrets bundle.
         if any_unreachable && config.secrets.is_none() {
             eprintln!("hint: run `cloud-node up` to start the nodes");
         }
         Ok(EXIT_NOT_READY)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runner_failure_includes_the_error_and_hint_of_this_run_only() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("nodes.log");
+        let (earlier, current) = ("error: old\n", "error: disk is full\nhint: delete some files\n");
+        std::fs::write(&log, format!("{earlier}{current}")).unwrap();
+        let message = |start: usize| format_error(describe_runner_failure(&log, start as u64));
+        assert_eq!(message(earlier.len()), "error: the runner failed to start: disk is full\nhint: delete some files");
+        assert_eq!(
+            message(earlier.len() + current.len()),
+            format!("error: the runner failed to start\nhint: check {}", log.display())
+        );
+    }
 }

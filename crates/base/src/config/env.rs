@@ -256,29 +256,35 @@ mod tests {
     #[test]
     fn errors_include_variable_reason_and_example() {
         for (vars, expected) in [
-            (&[(NODE_ID, "worker-7")][..], &["NODE_ID: \"worker-7\" is not a node id", "from 1 to 65535"][..]),
-            (&[(PORT, "a\u{1b}b")], &["PORT: \"a b\" is not a whole number from 1"]),
-            (&[(PORT, "65000")], &["PORT=65000: ", "node port would be over 65535"]),
-            (&[(PORT, "8002")], &["PORT=8002: ", "address 127.0.0.1:8002 of node 2 is taken"]),
-            (&[(PEERS_JSON, ONLY_NODE_2)], &["PORT: it is missing", "PORT=8001"]),
+            (&[(NODE_ID, "worker-7")][..], &["NODE_ID: \"worker-7\" is not a node ID", "from 1 to 65535"][..]),
+            (&[(PORT, "a\u{1b}b")], &["PORT: \"a b\" is not an integer from 1"]),
+            (&[(PORT, "65000")], &["PORT=65000: ", "peer port would exceed 65535"]),
+            (&[(PORT, "8002")], &["PORT=8002: ", "address 127.0.0.1:8002 of node 2 is already used by node 1"]),
+            (&[(PEERS_JSON, ONLY_NODE_2)], &["PORT: not set", "PORT=8001"]),
             // The result of passing the JSON through a shell without single quotes.
             (&[(PEERS_JSON, "{2:http://localhost:8002}")], &["PEERS_JSON: key must be a string", "'{\"2\":\"http://"]),
             (&[(PEERS_JSON, r#"{"2":"http://[::1]:1","2":"http://[::1]:2"}"#)], &["PEERS_JSON: ", "twice"]),
-            (&[(PEERS_JSON, r#"{"two":"http://[::1]:1"}"#)], &["PEERS_JSON: \"two\" is not a node id"]),
+            (&[(PEERS_JSON, r#"{"two":"http://[::1]:1"}"#)], &["PEERS_JSON: \"two\" is not a node ID"]),
             (&[(PEERS_JSON, r#"{"2":"localhost:8002"}"#)], &["PEERS_JSON: node 2: ", "http://localhost:8002"]),
-            (&[(PEERS_JSON, r#"{"2":"http://localhost"}"#)], &["PEERS_JSON: node 2: \"localhost\" is no address"]),
-            (&[(PEERS_JSON, r#"{"2":"https://localhost:1"}"#)], &["PEERS_JSON: node 2: ", "write http://127.0.0.1:1"]),
+            (
+                &[(PEERS_JSON, r#"{"2":"http://localhost"}"#)],
+                &["PEERS_JSON: node 2: \"localhost\" is not a valid address"],
+            ),
+            (&[(PEERS_JSON, r#"{"2":"https://localhost:1"}"#)], &["PEERS_JSON: node 2: ", "use http://127.0.0.1:1"]),
             (
                 &[(PEERS_JSON, r#"{"2":"http://node-2:1"}"#)],
                 &["PEERS_JSON: node 2: ", "`cloud-node init --out secrets`"],
             ),
-            (&[(PEERS_JSON, r#"{"2":"https://node-2:1"}"#), (PORT, "1")], &["PEERS_JSON: list node 1 too"]),
-            (&[("HEARTBEAT_MS", "soon")], &["HEARTBEAT_MS: \"soon\" is not a whole number"]),
+            (
+                &[(PEERS_JSON, r#"{"2":"https://node-2:1"}"#), (PORT, "1")],
+                &["PEERS_JSON: node 1 has no address that other machines can reach"],
+            ),
+            (&[("HEARTBEAT_MS", "soon")], &["HEARTBEAT_MS: \"soon\" is not an integer"]),
             (
                 &[("ELECTION_MAX_MS", "300")],
-                &["ELECTION_MIN_MS 1600 and ELECTION_MAX_MS 300 do not fit", "set all three"],
+                &["ELECTION_MIN_MS (1600) and ELECTION_MAX_MS (300) must be in increasing order", "set all three"],
             ),
-            (&[(LOG_LEVEL, "loud")], &["LOG_LEVEL: \"loud\" is no level: use error, warn"]),
+            (&[(LOG_LEVEL, "loud")], &["LOG_LEVEL: \"loud\" is not a log level; hint: use error, warn"]),
         ] {
             let error = apply_for_node_1(vars).unwrap_err();
             assert!(

@@ -169,14 +169,17 @@ impl ClusterConfig {
         let file = std::fs::read(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
         let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
         let text = text_encoding::decode(&file).map_err(|error| invalid(error.to_string()))?;
-        let file = toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
+        let file: toml::Table =
+            toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
         let value_error_message = |error| invalid(toml_errors::value_error_message(&text, &error));
         // Deserialize the text before the table of overrides, because only errors from the text have line numbers.
         toml::from_str::<ClusterConfig>(&text).map_err(value_error_message)?;
-        let overrides = legacy_defaults::migrate_legacy_timings(file);
+        let overrides = legacy_defaults::migrate_legacy_timings(file.clone());
         let origins = SettingOrigins::from_file(path, &overrides);
         let mut config: ClusterConfig = overrides.try_into().map_err(value_error_message)?;
         config.origins = origins;
+        config.origins.warning =
+            legacy_defaults::replaced_timings_warning(&file, &config).map(|text| format!("{}: {text}", path.display()));
         config.data = expand_tilde(config.data);
         config.secrets = config.secrets.map(expand_tilde);
         config.kept = config.kept.map(expand_tilde);

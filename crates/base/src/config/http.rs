@@ -10,7 +10,7 @@ use crate::protocol::address::HostAndPort;
 pub struct HttpConfig {
     /// TLS mode of the HTTP listener.
     pub tls: HttpTlsMode,
-    /// Additional allowed `HostMachineSpecs` header values, such as a proxy's hostname. The node's own hostname, IP addresses and
+    /// Additional allowed `Host` header values, such as a proxy's hostname. The node's own hostname, IP addresses and
     /// `localhost` are always allowed.
     pub hosts: Vec<String>,
     /// Maximum number of concurrent client connections. Additional connections wait for a free slot.

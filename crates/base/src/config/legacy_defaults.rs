@@ -5,7 +5,8 @@
 
 use toml::{Table, Value};
 
-use super::ElectionConfig;
+use super::{ClusterConfig, ElectionConfig};
+use crate::units::format::format_list;
 
 /// The first release's timings, as (section, key, value). The three Raft timings come first, because they must be
 /// mutually consistent.
@@ -57,10 +58,31 @@ pub fn migrate_legacy_timings(mut file: Table) -> Table {
     file
 }
 
+/// Returns a warning that lists the timings in `file` that `config`, its migrated form, replaced with other values.
+pub fn replaced_timings_warning(file: &Table, config: &ClusterConfig) -> Option<String> {
+    let effective = Table::try_from(config).ok()?;
+    let replaced: Vec<(&str, i64, i64)> = LEGACY_TIMINGS
+        .iter()
+        .filter_map(|(section, key, _)| {
+            let read = |table: &Table| table.get(*section)?.get(*key)?.as_integer();
+            Some((*key, read(file)?, read(&effective)?)).filter(|(_, written, used)| written != used)
+        })
+        .collect();
+    let (first_key, first_value, _) = replaced.first()?;
+    let settings: Vec<String> =
+        replaced.iter().map(|(key, written, used)| format!("{key} = {written} (replaced by {used})")).collect();
+    Some(format!(
+        "ignoring {}, because the first release's default timings fail on high-latency networks; hint: remove these \
+         settings, or set {first_key} = {} to use the file's values",
+        format_list(&settings),
+        first_value + 1
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ClusterConfig;
+    use crate::config::tests::parse;
 
     fn load_election_config(text: &str) -> ElectionConfig {
         let config: ClusterConfig = migrate_legacy_timings(toml::from_str(text).unwrap()).try_into().unwrap();
@@ -82,6 +104,25 @@ mod tests {
         assert_eq!(load_election_config(""), ElectionConfig::default());
         let changed = load_election_config(&legacy_file.replace("suspicion_ms = 150", "suspicion_ms = 200"));
         assert_eq!((changed.suspicion_ms, changed.raft_heartbeat_ms, changed.round_timeout_ms), (200, 400, 60));
+    }
+
+    #[test]
+    fn replaced_timings_produce_a_warning_whose_hint_works() {
+        let text = "[election]\nraft_heartbeat_ms = 50\nraft_election_min_ms = 200\nraft_election_max_ms = 300\n";
+        let config = parse(text).unwrap();
+        let warning = config.origins.warning().unwrap();
+        for expected in
+            ["cluster.toml: ", "raft_election_max_ms = 300 (replaced by 2400)", "set raft_heartbeat_ms = 51"]
+        {
+            assert!(warning.contains(expected), "{warning}");
+        }
+        let corrected = parse(&text.replace("= 50", "= 51")).unwrap();
+        assert_eq!((corrected.election.raft_election_max_ms, corrected.origins.warning()), (300, None));
+        assert!(parse("[recovery]\nanswer_limit_ms = 200\n").unwrap().origins.warning().is_some());
+        // Nothing is replaced if the legacy value is still the default.
+        for text in ["", "[election]\nheartbeat_ms = 20\n", include_str!("../../../../config/cluster.toml")] {
+            assert_eq!(parse(text).unwrap().origins.warning(), None);
+        }
     }
 
     /// Files accepted by the first release remain valid. Where possible, omitted timings use the current defaults,

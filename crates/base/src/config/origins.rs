@@ -14,6 +14,7 @@ pub const DEFAULT_ORIGIN: &str = "default";
 pub struct SettingOrigins {
     by_key: BTreeMap<String, String>,
     file: Option<PathBuf>,
+    pub(super) warning: Option<String>,
 }
 
 /// Ignores the path of the loaded file, so a file that sets nothing is equivalent to the defaults.
@@ -46,6 +47,11 @@ impl SettingOrigins {
     /// Returns the path of the loaded configuration file, if any.
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
+    }
+
+    /// Returns a warning if values in the file were replaced by defaults.
+    pub fn warning(&self) -> Option<&str> {
+        self.warning.as_deref()
     }
 
     /// Returns the origin of a setting. A node entry falls back to the origin of the `nodes` list.

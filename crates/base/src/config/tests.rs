@@ -55,7 +55,10 @@ fn out_of_range_duration_error_names_key() {
             let first_invalid = if key == "simulated_delay_ms" { "3600001" } else { "0" };
             for value in [first_invalid, "3600001", "9223372036854775807"] {
                 let error = parse(&format!("[{section}]\n{key} = {value}\n")).unwrap_err().to_string();
-                assert!(error.contains(&format!("{section}.{key} is {value}; use")), "{error}");
+                assert!(
+                    error.contains(&format!("{section}.{key} is {value}, which is out of range; hint: use")),
+                    "{error}"
+                );
             }
             checked += 1;
         }
@@ -111,26 +114,71 @@ fn unknown_key_error_includes_line() {
 #[test]
 fn syntax_errors_include_line_and_explanation() {
     for (line, expected) in [
-        ("data\u{a0}= \"data\"", "special space (U+00A0)"),
+        ("data\u{a0}= \"data\"", "non-ASCII space (U+00A0)"),
         ("data = “data”", "“ is a typographic quotation mark"),
         ("data = \"data”", "” is a typographic quotation mark"),
-        ("\u{200b}data = \"data\"", "nobody sees"),
+        ("\u{200b}data = \"data\"", "invisible character"),
         ("http.upload_s = 60s # a caf\u{a0}é", "60s is not a number of seconds"),
         ("http.upload_s = \"60s\"", "60s is not a number of seconds"),
-        ("jobs.simulated_delay_ms = 1,000", "1,000 is not a number of milliseconds"),
-        ("jobs.simulated_delay_ms = \"20\"", "no quotation marks: write 20"),
-        ("jobs.simulated_delay_ms = \"fast\"", "\"fast\" is not a number"),
-        ("http.hosts = \"cloud.example\"", "in brackets, as in [\"cloud.example\"]"),
-        ("jobs.cover = 10.0.0.1:8001", "quotation marks, as in jobs.cover = \"10.0.0.1:8001\""),
-        ("data = data", "quotation marks, as in data = \"data\""),
-        ("data = /srv/data", "quotation marks, as in data = \"/srv/data\""),
-        (r#"data = "C:\Users\me""#, "a backslash needs single quotes"),
-        ("election.heartbeat_ms = \"20ms\" # to each", "20ms is not a number of milliseconds"),
+        ("jobs.simulated_delay_ms = 1,000", "1,000 is not a whole number of milliseconds"),
+        ("jobs.simulated_delay_ms = \"20\"", "must not be quoted; hint: write jobs.simulated_delay_ms = 20"),
+        ("jobs.simulated_delay_ms = \"fast\"", "fast is not a whole number"),
+        ("http.hosts = \"cloud.example\"", "expected a list; hint: write http.hosts = [\"cloud.example\"]"),
+        ("jobs.cover = 10.0.0.1:8001", "must be quoted; hint: write jobs.cover = \"10.0.0.1:8001\""),
+        ("data = data", "must be quoted; hint: write data = \"data\""),
+        ("data = /srv/data", "must be quoted; hint: write data = \"/srv/data\""),
+        (r#"data = "C:\Users\me""#, "backslash; hint: put the value in single quotes"),
+        ("election.heartbeat_ms = \"20ms\" # to each", "20ms is not a whole number of milliseconds"),
     ] {
         let error = parse(&format!("# three nodes\n{line}\n")).unwrap_err().to_string();
         assert!(error.contains("line 2: ") && error.contains(expected), "{line}: {error}");
     }
     parse("# a caf\u{a0}é\ndata = \"“data”\"\n").unwrap();
+}
+
+#[test]
+fn suggested_line_is_accepted() {
+    for (header, line, suggestion) in [
+        ("[failures]", "random = True", "random = true"),
+        ("[failures]", "random = \"True\"", "random = true"),
+        ("[failures]", "random = off", "random = false"),
+        ("[failures]", "random = 1", "random = true"),
+        ("[failures]", "probability = \"20%\"", "probability = 0.2"),
+        ("[failures]", "probability = 33.3 % # often", "probability = 0.333"),
+        ("[failures]", "probability = \"0.5\"", "probability = 0.5"),
+        ("", "failures.probability = 100%", "failures.probability = 1"),
+        ("[election]", "strategy = Raft", "strategy = \"raft\""),
+        ("[election]", "prefer = \"2\"", "prefer = [2]"),
+        ("[election]", "prefer = 2, 1", "prefer = [2, 1]"),
+        ("[http]", "hosts = a.example, b.example", "hosts = [\"a.example\", \"b.example\"]"),
+        ("[[nodes]]\nid = 1", "http = 127.0.0.1:8001", "http = \"127.0.0.1:8001\""),
+        ("", "data = 2026", "data = \"2026\""),
+    ] {
+        let error = parse(&format!("{header}\n{line}\n")).unwrap_err().to_string();
+        assert!(error.ends_with(&format!("; hint: write {suggestion}")), "{line}: {error}");
+        parse(&format!("{header}\n{suggestion}\n")).unwrap();
+    }
+}
+
+#[test]
+fn quotes_are_not_suggested_if_they_would_not_help() {
+    for (text, expected) in [
+        ("log_level = loud", "unknown variant `loud`"),
+        ("colour = red", "unknown field `colour`"),
+        ("[jobs]\nworkers = many", "many is not a whole number"),
+        ("[jobs]\nworkers = \"1.5\"", "1.5 is not a whole number"),
+        ("[jobs]\nworkers = 1\nworkers = 2", "line 3: workers is defined twice"),
+        ("[links]\n[links]", "line 2: section [links] is defined twice"),
+    ] {
+        let error = parse(text).unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains("quoted"), "{text}: {error}");
+    }
+}
+
+#[test]
+fn example_file_has_a_line_for_the_share_link_address() {
+    let text = include_str!("../../../../config/cluster.toml").replace("# address = ", "address = ");
+    assert_eq!(parse(&text).unwrap().links.address.as_deref(), Some("https://photos.example.org"));
 }
 
 #[test]
@@ -163,7 +211,7 @@ fn conflicting_values_are_rejected() {
     let error = parse("[election]\nsuspicion_ms = 30\n").unwrap_err().to_string();
     assert!(error.contains("30") && error.contains("20"), "{error}");
     let duplicate_ids = "[[nodes]]\nid = 1\nhttp = \"127.0.0.1:1\"\n[[nodes]]\nid = 1\nhttp = \"127.0.0.1:2\"\n";
-    assert!(parse(duplicate_ids).unwrap_err().to_string().contains("stands twice"));
+    assert!(parse(duplicate_ids).unwrap_err().to_string().contains("is 0 or a duplicate"));
 }
 
 /// Covers two nodes sharing an address, one node using the same address for both listeners, and `0.0.0.0` overlapping
@@ -191,7 +239,7 @@ fn overlapping_addresses_are_rejected() {
 #[test]
 fn invalid_election_settings_are_rejected() {
     for (text, expected) in [
-        ("prefer = [2, 9]", "node 9; the nodes are 1, 2, 3"),
+        ("prefer = [2, 9]", "unknown node 9 (configured nodes: 1, 2, 3)"),
         ("prefer = [2, 1, 2]", "node 2 twice"),
         ("prefer = [2]\nstrategy = \"raft\"", "strategy"),
         ("hand_over_margin = nan", "hand_over_margin"),

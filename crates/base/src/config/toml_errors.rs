@@ -1,6 +1,9 @@
 //! Formats configuration file errors with the line number, the problem and a suggested fix.
 
 use toml::de::Error;
+use toml::{Table, Value};
+
+use super::ClusterConfig;
 
 /// Formats a syntax error. Also detects invalid characters that look correct on screen, such as typographic quotation
 /// marks.
@@ -23,32 +26,17 @@ pub fn syntax_error_message(text: &str, error: &Error) -> String {
         }
         _ => None,
     });
-    format!(
-        "line {line_number}: {}",
-        diagnosis.or_else(|| diagnose_value(without_comment)).unwrap_or_else(|| single_line_message(error))
-    )
+    let diagnosis = diagnosis
+        .or_else(|| diagnose_duplicate(without_comment.trim(), error))
+        .or_else(|| Assignment::find(text, error)?.diagnose());
+    format!("line {line_number}: {}", diagnosis.unwrap_or_else(|| single_line_message(error)))
 }
 
 /// Formats the error for well-formed TOML that has an unknown key or an invalid value.
 pub fn value_error_message(text: &str, error: &Error) -> String {
-    let (line, line_number) = find_error_line(text, error);
-    let without_comment = line.split('#').next().unwrap_or_default();
-    let value = without_comment.split_once('=').map_or("", |(_, value)| value.trim());
-    let unquoted = value.trim_matches(['"', '\'']);
-    let diagnosis = match error.message() {
-        message if !message.starts_with("invalid type: string") => None,
-        message if message.contains("sequence") => {
-            Some(format!("expected a list; hint: put the value in brackets, e.g. [{value}]"))
-        }
-        message
-            if unquoted.starts_with(char::is_alphabetic)
-                && ["expected u", "expected f"].iter().any(|pattern| message.contains(pattern)) =>
-        {
-            Some(format!("{value} is not a number; hint: use digits only"))
-        }
-        _ if unquoted.parse::<f64>().is_ok() => Some(format!("numbers must not be quoted; hint: write {unquoted}")),
-        _ => diagnose_value(&without_comment.replace(value, unquoted)),
-    };
+    let (_, line_number) = find_error_line(text, error);
+    let has_wrong_type = error.message().starts_with("invalid type");
+    let diagnosis = Assignment::find(text, error).filter(|_| has_wrong_type).and_then(|line| line.diagnose());
     format!("line {line_number}: {}", diagnosis.unwrap_or_else(|| single_line_message(error)))
 }
 
@@ -64,23 +52,109 @@ fn single_line_message(error: &Error) -> String {
     error.message().replace('\n', " ")
 }
 
-/// Suggests a fix for a malformed number such as `60s` or `7,000`, or for an unquoted string. Returns `None` for any
-/// other value.
-fn diagnose_value(line: &str) -> Option<String> {
-    let (key, value) = line.split_once('=')?;
-    let (key, value) = (key.trim(), value.trim());
-    let is_bare = |ch: char| ch.is_alphanumeric() || "/~.".contains(ch);
-    if !value.starts_with(is_bare) || ["true", "false"].contains(&value) {
-        return None;
+/// Explains a repeated section or key, which usually comes from pasting a snippet into an existing file.
+fn diagnose_duplicate(line: &str, error: &Error) -> Option<String> {
+    error.message().contains("duplicate key").then(|| match line.split_once('=') {
+        Some((key, _)) => format!("{} is defined twice; hint: remove one definition", key.trim()),
+        None => format!("section {line} is defined twice; hint: put all of its settings under a single {line} header"),
+    })
+}
+
+/// A rejected `key = value` line. Every suggested value is first parsed as that setting, so it has the right type.
+struct Assignment<'a> {
+    /// The header of the enclosing section, or empty at the top level.
+    header: &'a str,
+    key: &'a str,
+    value: &'a str,
+}
+
+impl<'a> Assignment<'a> {
+    /// Returns the assignment on the error's line, unless the line has another form or its value is a list or table.
+    fn find(text: &'a str, error: &Error) -> Option<Assignment<'a>> {
+        let (line, line_number) = find_error_line(text, error);
+        let (key, value) = line.split('#').next()?.split_once('=')?;
+        let (key, value) = (key.trim(), value.trim());
+        let is_plain_key = key.chars().all(|ch| ch.is_ascii_alphanumeric() || "_.".contains(ch));
+        let headers = text.lines().take(line_number - 1).filter(|line| line.trim_start().starts_with('['));
+        (is_plain_key && !value.is_empty() && !value.starts_with(['[', '{'])).then(|| Assignment {
+            header: headers.last().unwrap_or_default(),
+            key,
+            value,
+        })
     }
-    let digits = value.trim_end_matches(|ch: char| ch.is_alphabetic() || ch == ' ');
-    if digits.is_empty() || !digits.chars().all(|ch| ch.is_ascii_digit() || ".,_' ".contains(ch)) {
-        return Some(format!("strings must be quoted; hint: write {key} = \"{value}\""));
+
+    /// Parses the assignment on its own, with another value.
+    fn parse_with(&self, value: &str) -> Result<(), Error> {
+        match toml::from_str::<ClusterConfig>(&format!("{}\n{} = {value}", self.header, self.key)) {
+            // The other fields of a `[[nodes]]` table are on other lines.
+            Err(error) if !error.message().starts_with("missing field") => Err(error),
+            _ => Ok(()),
+        }
     }
-    let unit = match key {
-        _ if key.ends_with("_ms") => " of milliseconds",
-        _ if key.ends_with("_s") => " of seconds",
-        _ => "",
-    };
-    Some(format!("{value} is not a number{unit}; hint: use digits only, with a period as the decimal separator"))
+
+    fn accepts(&self, value: &str) -> bool {
+        self.parse_with(value).is_ok()
+    }
+
+    /// Describes the problem in terms of the setting's type. Returns `None` if the parser's message is better.
+    fn diagnose(&self) -> Option<String> {
+        let Assignment { key, value, .. } = *self;
+        let is_valid_toml = toml::from_str::<Table>(&format!("key = {value}")).is_ok();
+        let has_quotes = value.contains(['"', '\'']);
+        if self.accepts(value) || !is_valid_toml && value.starts_with(['"', '\'']) {
+            return None;
+        }
+        let unquoted = value.trim_matches(['"', '\'']);
+        let quote = |text: &str| Value::from(text).to_string();
+        if self.accepts("true") {
+            let replacement = match unquoted.to_lowercase().as_str() {
+                "true" | "yes" | "on" | "1" => "true".to_owned(),
+                "false" | "no" | "off" | "0" => "false".to_owned(),
+                _ => format!("true or {key} = false"),
+            };
+            return Some(format!("{value} is not a boolean; hint: write {key} = {replacement}"));
+        }
+        if self.accepts("1") {
+            return Some(self.diagnose_number(unquoted));
+        }
+        let items: Vec<String> = unquoted.split(',').map(|item| quote(item.trim())).collect();
+        let lists = [unquoted.to_owned(), items.join(", ")].map(|items| format!("[{items}]"));
+        if let Some(list) = lists.iter().find(|list| self.accepts(list)) {
+            return Some(format!("expected a list; hint: write {key} = {list}"));
+        }
+        if has_quotes && is_valid_toml {
+            return None;
+        }
+        let strings = [quote(unquoted), quote(&unquoted.to_lowercase())];
+        match strings.iter().find(|string| self.accepts(string)) {
+            Some(string) => Some(format!("strings must be quoted; hint: write {key} = {string}")),
+            None if is_valid_toml => None,
+            // Quotes would only reveal the next error, such as an unknown key or variant, so report that one.
+            None => self.parse_with(&strings[0]).err().map(|error| single_line_message(&error)),
+        }
+    }
+
+    fn diagnose_number(&self, unquoted: &str) -> String {
+        let key = self.key;
+        if self.accepts(unquoted) {
+            return format!("numbers must not be quoted; hint: write {key} = {unquoted}");
+        }
+        // An exponent avoids the rounding error of dividing by 100.
+        let fraction =
+            unquoted.strip_suffix('%').and_then(|percent| format!("{}e-2", percent.trim()).parse::<f64>().ok());
+        if key.ends_with("probability") || key.ends_with("hand_over_cost") {
+            let example = fraction.filter(|fraction| (0.0..=1.0).contains(fraction)).unwrap_or(0.2);
+            return format!("{unquoted} is not a number from 0 to 1; hint: write {key} = {example}");
+        }
+        let unit = match key {
+            _ if key.ends_with("_ms") => " of milliseconds",
+            _ if key.ends_with("_s") => " of seconds",
+            _ => "",
+        };
+        if self.accepts("0.5") {
+            format!("{unquoted} is not a number{unit}; hint: use digits only, with a period as the decimal separator")
+        } else {
+            format!("{unquoted} is not a whole number{unit}; hint: use digits only")
+        }
+    }
 }

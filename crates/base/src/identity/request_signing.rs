@@ -28,7 +28,7 @@ use super::keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys};
 use crate::id::{ClusterId, RequestId, UserId, UserKeyId};
 use crate::protocol::user::{BodyHash, PublicKey, UnixMillis};
 
-/// The `AuthorizationHeader` scheme for signed requests.
+/// The `Authorization` scheme for signed requests.
 pub const AUTH_SCHEME: &str = "Image-Cloud";
 
 /// The request fields covered by a signature.
@@ -71,7 +71,7 @@ impl SignedRequestFields<'_> {
     }
 }
 
-/// The contents of a signed request's `AuthorizationHeader` header.
+/// The contents of a signed request's `Authorization` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuthorizationHeader {
     pub user: UserId,
@@ -84,7 +84,7 @@ pub struct AuthorizationHeader {
     pub signature: Signature,
 }
 
-/// The `AuthorizationHeader` header is malformed.
+/// The `Authorization` header is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("malformed Authorization header (expected {AUTH_SCHEME} user=…,key=…,time=…,body=…,signature=…): {why}")]
 pub struct AuthorizationHeaderError {

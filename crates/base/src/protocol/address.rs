@@ -194,7 +194,7 @@ mod tests {
             "10.0.0.256:8001",
         ] {
             let error = text.parse::<HostAndPort>().unwrap_err().to_string();
-            assert!(error.contains(&format!("\"{text}\" is no address")), "{error}");
+            assert!(error.contains(&format!("\"{text}\" is not a valid address")), "{error}");
         }
     }
 

@@ -120,12 +120,12 @@ mod tests {
         let expected = "\
 Election result, term 4
   Coordinator: node 3, load 0.12
-  Called by node 1: no heartbeat (node 2, term 3); agreed death; votes of nodes 1, 3 (2 of 3); took 13.2 ms
+  Started by node 1: no heartbeat (node 2, term 3); failure confirmed by quorum; votes from nodes 1, 3 (2 of 3); took 13.2 ms
     node 3     load   0.12   [COORDINATOR]
     node 1     load  12.50   Recovering
 ";
         assert_eq!(result.to_string(), expected);
-        let line = "  Handed over to node 1, which was better placed and has caught up\n";
+        let line = "  Leadership transferred to node 1, which ranked higher and has caught up\n";
         assert!(transferred.to_string().contains(line), "{transferred}");
     }
 }

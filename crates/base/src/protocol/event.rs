@@ -206,9 +206,9 @@ mod tests {
     fn failed_transfer_message_differs_from_lost_election() {
         let reason = "its log is behind".to_owned();
         let lost_election = NodeEventKind::CampaignRefused { campaign_term: Term(4), why: reason.clone() };
-        assert_eq!(lost_election.to_string(), "not confirmed after term 4: its log is behind");
+        assert_eq!(lost_election.to_string(), "campaign from term 4 failed: its log is behind");
         let coordinator = ElectedCoordinator { term: Term(4), node: NodeId(1) };
         let failed_transfer = NodeEventKind::HandOverRefused { coordinator, to: NodeId(3), why: reason };
-        assert_eq!(failed_transfer.to_string(), "still leads in term 4, node 3 did not take over: its log is behind");
+        assert_eq!(failed_transfer.to_string(), "leadership transfer to node 3 failed in term 4: its log is behind");
     }
 }

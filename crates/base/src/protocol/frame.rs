@@ -75,7 +75,10 @@ pub fn parse_preamble(bytes: [u8; PREAMBLE_BYTES]) -> Result<ClusterVersion, Unk
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum VersionMismatchError {
     /// This node's binary is too old.
-    #[error("this binary is older than cluster version {cluster}; hint: install the same release as the other nodes")]
+    #[error(
+        "this binary is older than the cluster, which requires {cluster}; hint: install the same release as the \
+         other nodes"
+    )]
     TooOldHere {
         /// The cluster version.
         cluster: ClusterVersion,

@@ -95,7 +95,7 @@ pub struct ImageLabel {
 
 /// HTTP routes and header names, shared by the client and the server.
 pub mod route {
-    /// `POST`: an [`JobAnnouncementBatch`](super::JobAnnouncementBatch).
+    /// `POST`: a [`JobAnnouncementBatch`](super::JobAnnouncementBatch).
     pub const ANNOUNCEMENTS: &str = "/api/v1/announcements";
     /// `POST`: image bytes in, sealed PNG out. Query: `form=compact|stored`, `name=FILE`.
     pub const SEAL: &str = "/api/v1/images/seal";
@@ -103,7 +103,7 @@ pub mod route {
     pub const LABEL: &str = "/api/v1/images/label";
     /// `GET`: a [`NodeStatus`](crate::protocol::status::NodeStatus).
     pub const STATUS: &str = "/api/v1/status";
-    /// `GET`: the node's [`Event`](crate::protocol::event::NodeEvent)s with `seq` ≥ `?since=N`, oldest first, at most
+    /// `GET`: the node's [`NodeEvent`](crate::protocol::event::NodeEvent)s with `seq` ≥ `?since=N`, oldest first, at most
     /// 1,024.
     pub const EVENTS: &str = "/api/v1/events";
     /// `GET`: up to 64 [`ElectionResult`](crate::protocol::election::ElectionResult)s recorded in the log, oldest

@@ -47,9 +47,8 @@ pub fn cluster_size_warning(voters: usize) -> Option<String> {
         ),
         even if even > 0 && even.is_multiple_of(2) => {
             let (tolerated, quorum) = (even - majority(even), majority(even));
-            let failures = if tolerated == 0 { "0".to_owned() } else { format!("{tolerated}") };
             Some(format!(
-                "{even} voters have a failure tolerance of {failures}, the same as {}, because the quorum is {quorum}; \
+                "{even} voters have a failure tolerance of {tolerated}, the same as {}, because the quorum is {quorum}; \
                  hint: use an odd number of voters",
                 even - 1
             ))
@@ -279,15 +278,17 @@ mod tests {
     #[test]
     fn single_or_even_voter_count_warns() {
         assert_eq!([0, 3, 5, 7].map(cluster_size_warning), [const { None }; 4]);
-        assert!(cluster_size_warning(1).unwrap().contains("survives no loss"));
+        assert!(cluster_size_warning(1).unwrap().contains("tolerates no failures"));
         let warning = |voters| cluster_size_warning(voters).unwrap();
         assert_eq!(
             warning(2),
-            "2 voters survive no loss, no more than 1 would, as a majority is 2 of them: use an odd number"
+            "2 voters have a failure tolerance of 0, the same as 1, because the quorum is 2; hint: use an odd number \
+             of voters"
         );
         assert_eq!(
             warning(4),
-            "4 voters survive the loss of 1, no more than 3 would, as a majority is 3 of them: use an odd number"
+            "4 voters have a failure tolerance of 1, the same as 3, because the quorum is 3; hint: use an odd number \
+             of voters"
         );
     }
 

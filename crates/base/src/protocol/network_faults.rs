@@ -153,7 +153,7 @@ mod tests {
     fn faults_format_as_single_line() {
         let fault = NetworkLinkFault { cut_in: true, cut_out: true, ..NetworkLinkFault::none(NodeId(2)) };
         let slow = NetworkLinkFault { delay_ms: 50, jitter_ms: 10, loss: 0.125, ..NetworkLinkFault::none(NodeId(3)) };
-        let expected = "link to node 2: cut both ways; link to node 3: delay 50 ± 10 ms, loss 12.5 %";
+        let expected = "link to node 2: cut in both directions; link to node 3: delay 50 ± 10 ms, loss 12.5%";
         assert_eq!(format_faults(&[fault, slow]), expected);
         assert_eq!(format_faults(&[]), "all links are healed");
         assert_eq!(NetworkLinkFault::none(NodeId(4)).to_string(), "link to node 4: no fault");
@@ -166,7 +166,7 @@ mod tests {
         let validate = |fault: NetworkLinkFault| fault.check().map_err(|error| error.to_string());
         assert_eq!(validate(NetworkLinkFault { delay_ms: 10_000, jitter_ms: 10_000, loss: 1.0, ..healthy }), Ok(()));
         let too_long = validate(NetworkLinkFault { delay_ms: 10_001, ..healthy }).unwrap_err();
-        assert_eq!(too_long, "node 2: delay_ms is 10001, at most 10000 are allowed");
+        assert_eq!(too_long, "node 2: delay_ms is 10001, which exceeds the maximum of 10000");
         assert!(
             validate(NetworkLinkFault { delay_ms: 1, jitter_ms: 2, ..healthy }).unwrap_err().contains("jitter_ms is 2")
         );

@@ -31,7 +31,7 @@ pub enum ProblemCode {
     TooSlow,
     /// The request requires the admin token (401).
     Unauthorized,
-    /// The `HostMachineSpecs` or `DisasterRecoverySource` header is not allowed, or the admin token is invalid (403).
+    /// The `Host` or `Origin` header is not allowed, or the admin token is invalid (403).
     Forbidden,
     /// The required user signature is missing or invalid (401).
     SignatureRefused,
@@ -41,7 +41,7 @@ pub enum ProblemCode {
     WrongCluster,
     /// The job was dropped because the node failed (503).
     Dropped,
-    /// Leadership has changed (307). The `LogRecordLocation` header points to the leader.
+    /// Leadership has changed (307). The `Location` header points to the leader.
     NotLeader,
     /// A condition on a key was not met, or an increment would go out of bounds (409).
     Conflict,

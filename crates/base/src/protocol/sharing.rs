@@ -256,9 +256,9 @@ pub mod route {
     pub const USER: &str = "/api/v1/users/{user}";
     /// `GET`: the caller's [`OwnedImageList`](super::OwnedImageList).
     pub const IMAGES: &str = "/api/v1/images";
-    /// `POST`: a [`ImageRightsActionRequest`](super::ImageRightsActionRequest).
+    /// `POST`: an [`ImageRightsActionRequest`](super::ImageRightsActionRequest).
     pub const RIGHTS: &str = "/api/v1/images/rights";
-    /// `POST`: a [`ImageRightsLookupRequest`](super::ImageRightsLookupRequest).
+    /// `POST`: an [`ImageRightsLookupRequest`](super::ImageRightsLookupRequest).
     pub const RIGHTS_INFO: &str = "/api/v1/images/look";
     /// `POST`: a [`SealedImageHeaderRequest`](super::SealedImageHeaderRequest).
     pub const HEADER: &str = "/api/v1/images/header";

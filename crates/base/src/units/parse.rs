@@ -125,7 +125,7 @@ mod tests {
             "9999999999999999999999h",
         ] {
             let error = parse_duration(text).unwrap_err();
-            assert!(error.contains("as in 5s") && !error.contains('\u{1b}'), "{error}");
+            assert!(error.contains("e.g. 5s") && !error.contains('\u{1b}'), "{error}");
         }
     }
 

@@ -43,7 +43,7 @@ impl UserRequestSigner {
         &self.secret
     }
 
-    /// Signs a request with the current time and returns the `AuthorizationHeader` header value. `path` includes the query
+    /// Signs a request with the current time and returns the `Authorization` header value. `path` includes the query
     /// string, encoded as it is sent.
     pub fn authorization(&self, method: &str, path: &str, body: BodyHash, id: RequestId) -> String {
         let UserRequestSigner { cluster, user, secret } = self;

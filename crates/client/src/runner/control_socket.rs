@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_base::cli::format_error;
 use image_cloud_base::fs::create_directory;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
@@ -111,9 +112,9 @@ async fn handle_connection(stream: UnixStream, runner: Arc<NodeRunner>) -> io::R
             Ok(request) => dispatch(&runner, &request, &progress).await,
             Err(error) => {
                 let _ = progress
-                    .send(format!(
-                        "the runner cannot parse the request ({error}): it may be running a different release"
-                    ))
+                    .send(format_error(format!(
+                        "the runner cannot parse the request ({error}); hint: use the release that started the runner"
+                    )))
                     .await;
                 false
             }

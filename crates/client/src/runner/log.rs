@@ -93,9 +93,10 @@ impl CombinedNodeLog {
         lines.push_back(line.to_owned());
     }
 
-    /// Logs a message from the runner.
+    /// Logs a message from the runner, prefixing each of its lines.
     pub fn write_runner_line(&self, text: &str) {
-        let _ = self.sender.try_send(LogWriterCommand::Line(format!("runner | {text}\n")));
+        let lines = text.lines().map(|line| format!("runner | {line}\n")).collect();
+        let _ = self.sender.try_send(LogWriterCommand::Line(lines));
     }
 
     /// Waits up to one second for queued lines to be written.

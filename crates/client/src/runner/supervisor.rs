@@ -6,6 +6,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
+use image_cloud_base::cli::{format_error, split_hints};
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
@@ -160,7 +161,7 @@ impl NodeRunner {
             state.nodes.iter().filter(|(_, supervised)| is_due(supervised)).map(|(node, _)| *node).collect();
         for node in due {
             if let Err(error) = self.spawn(&mut state, node) {
-                self.options.log.write_runner_line(&format!("cannot start node {node}: {error}"));
+                self.options.log.write_runner_line(&format_error(format!("cannot start node {node}: {error}")));
             }
         }
     }
@@ -212,7 +213,7 @@ impl NodeRunner {
                 Ok(Some(line)) => line,
                 Err(line) => {
                     success = false;
-                    line
+                    format_error(line)
                 }
             };
             let _ = progress.send(line).await;
@@ -225,12 +226,12 @@ impl NodeRunner {
     async fn start_node(&self, node: NodeId) -> Result<Option<String>, String> {
         let node_config = self.options.config.node(node).map_err(|error| error.to_string())?;
         let shutdown_message =
-            || format!("cannot start node {node}: all nodes are shutting down; try again in a moment");
+            || format!("cannot start node {node}: all nodes are shutting down; hint: try again in a moment");
         if self.state().is_shutting_down {
             return Err(shutdown_message());
         }
         if self.phase(node) == NodeProcessPhase::Stopping {
-            return Err(format!("node {node} is shutting down; try again in a moment"));
+            return Err(format!("node {node} is shutting down; hint: try again in a moment"));
         }
         let pid = self.state().processes.pid(node);
         if let Some(pid) = pid {
@@ -255,7 +256,7 @@ impl NodeRunner {
                 SupervisedNode { phase: NodeProcessPhase::Down, has_failed: true, ..SupervisedNode::default() };
             self.state().nodes.insert(node, failed);
             return Err(format!(
-                "cannot start node {node}: address {address} is in use; free it, then run `cloud-node up` again"
+                "cannot start node {node}: address {address} is in use; hint: free it, then run `cloud-node up` again"
             ));
         }
         let mut state = self.state();
@@ -282,7 +283,7 @@ impl NodeRunner {
             pending.retain(|&node| {
                 let outcome = self.startup_outcome(node, overview.as_ref(), elapsed);
                 if let Some((line, ready)) = &outcome {
-                    lines.push(line.clone());
+                    lines.push(if *ready { split_hints(line) } else { format_error(line) });
                     success &= ready;
                 }
                 outcome.is_none()
@@ -355,7 +356,9 @@ impl NodeRunner {
             for &node in nodes.unwrap_or(&all_nodes) {
                 let Some(supervised) = state.nodes.get_mut(&node) else {
                     success = false;
-                    lines.push(format!("node {node} is not managed by this runner; stop it where it was started"));
+                    lines.push(format_error(format!(
+                        "node {node} is not managed by this runner; hint: stop it where it was started"
+                    )));
                     continue;
                 };
                 if supervised.phase == NodeProcessPhase::Down {

@@ -9,6 +9,7 @@ use image_cloud_base::protocol::election::{
 };
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::MonotonicTime;
+use image_cloud_base::units::format::format_list;
 
 use super::campaign::Candidacy;
 use super::leadership_transfer::LeaderTransferNotice;
@@ -211,9 +212,11 @@ impl Election {
     pub(super) fn describe_failed_round(&self, ranked: &[CandidateStatus]) -> String {
         let nodes: Vec<NodeId> = ranked.iter().map(|standing| standing.member.node).collect();
         format!(
-            "{} of {} voters responded ({nodes:?}), but none could win the election",
+            "{} of {} voters responded ({} {}), but none could win the election",
             ranked.len(),
-            self.raft.voters.len()
+            self.raft.voters.len(),
+            if nodes.len() == 1 { "node" } else { "nodes" },
+            format_list(&nodes)
         )
     }
 }

@@ -119,7 +119,7 @@ fn request_can_be_approved_only_once() {
     assert_eq!(harness.views_left(9, CAROL), 3);
     let error = harness.submit(ALICE, InboxAction::Approve { number: 1, views: None }).unwrap_err();
     assert_eq!(error, LedgerError::LetterAnswered { state: InboxItemState::Approved { views: 3 } });
-    assert!(error.to_string().contains("approved before: 3 views"), "{error}");
+    assert!(error.to_string().contains("already approved for 3 views"), "{error}");
     assert_eq!(harness.submit(ALICE, InboxAction::Close { number: 1 }), Err(error));
     // Carol's next request gets the next number, and Alice grants the requested number of views.
     assert_eq!(harness.submit(CAROL, request(9, 2)), Ok(Some((2, InboxItemState::Open))));

@@ -113,7 +113,7 @@ fn new_coordinator_is_active_after_first_entry_of_term() {
 fn leaderless_node_accepts_jobs_after_timeout_and_syncs_later() {
     let mut recovery = NodeRecovery::new(settings(), at(0));
     assert_eq!(recovery.step(at(1995), NodeRecoveryInput::Tick), []);
-    let reason = "no coordinator for 2 s: takes jobs, will sync when one is confirmed";
+    let reason = "no coordinator for 2 s; accepting jobs and deferring sync until one is elected";
     assert_eq!(
         recovery.step(at(2000), NodeRecoveryInput::Tick),
         [state_change(NodeState::Recovering, NodeState::Active, reason)]
@@ -135,7 +135,7 @@ fn excluded_node_accepts_no_jobs() {
     let mut node = NodeRecovery::new(NodeRecoverySettings::new(LOCAL), at(0));
     node.step(at(2_000), NodeRecoveryInput::Tick);
     assert_eq!(node.state(), NodeState::Active, "a leaderless node accepts jobs");
-    let excluded = state_change(NodeState::Active, NodeState::Recovering, "it keeps out of the cluster");
+    let excluded = state_change(NodeState::Active, NodeState::Recovering, "excluded from the cluster");
     assert_eq!(node.step(at(2_100), NodeRecoveryInput::Outsider(true)), [excluded]);
     assert_eq!(node.step(at(9_000), NodeRecoveryInput::Tick), []);
 }
@@ -146,8 +146,8 @@ fn recovery_counts_missed_entries() {
     recovery.step(at(1), NodeRecoveryInput::Applied { applied: 3, own_term: false });
     recovery.step(at(60), NodeRecoveryInput::Synced(sync_response(LEADER, 3)));
     assert_eq!(recovery.state(), NodeState::Active);
-    let effects = recovery.step(at(100), NodeRecoveryInput::Failed { why: "told to".into() });
-    assert_eq!(effects, [state_change(NodeState::Active, NodeState::Failed, "told to")]);
+    let effects = recovery.step(at(100), NodeRecoveryInput::Failed { why: "requested".into() });
+    assert_eq!(effects, [state_change(NodeState::Active, NodeState::Failed, "requested")]);
     assert_eq!(
         recovery.step(at(150), NodeRecoveryInput::Synced(sync_response(LEADER, 3))),
         [],
@@ -156,7 +156,7 @@ fn recovery_counts_missed_entries() {
     assert_eq!(
         recovery.step(at(1100), NodeRecoveryInput::FailureOver),
         [
-            state_change(NodeState::Failed, NodeState::Recovering, "the failure is over"),
+            state_change(NodeState::Failed, NodeState::Recovering, "simulated failure ended"),
             NodeRecoveryEffect::AskStateSync { peer: LEADER, applied: 3, limit: SYNC_TIMEOUT },
         ]
     );
@@ -175,9 +175,9 @@ fn leader_must_reconfirm_leadership_after_failure() {
     let mut recovery = NodeRecovery::new(settings(), at(0));
     recovery.step(at(1), NodeRecoveryInput::Coordinator(leadership(LOCAL)));
     recovery.step(at(2), NodeRecoveryInput::Applied { applied: 2, own_term: true });
-    recovery.step(at(100), NodeRecoveryInput::Failed { why: "told to".into() });
+    recovery.step(at(100), NodeRecoveryInput::Failed { why: "requested".into() });
     let effects = recovery.step(at(1100), NodeRecoveryInput::FailureOver);
-    assert_eq!(effects, [state_change(NodeState::Failed, NodeState::Recovering, "the failure is over")]);
+    assert_eq!(effects, [state_change(NodeState::Failed, NodeState::Recovering, "simulated failure ended")]);
     assert_eq!(recovery.step(at(1299), NodeRecoveryInput::Tick), []);
     assert_eq!(recovery.step(at(1300), NodeRecoveryInput::Tick), [NodeRecoveryEffect::ProveLeadership]);
     assert_eq!(recovery.state(), NodeState::Recovering);

@@ -251,12 +251,7 @@ fn jpeg_orientation_is_applied_and_exif_is_stripped() {
     assert_eq!((after.width(), after.height()), (40, 60));
     assert!(after.as_bytes().iter().zip(expected.as_bytes()).all(|(new, old)| new ^ old < 2));
     assert!(!output.windows(4).any(|window| window == b"eXIf" || window == b"Exif"));
-    assert!(
-        capacity(&file, &ImageSizeLimits::default())
-            .unwrap()
-            .changes
-            .contains(&"the picture is turned as its exif data says")
-    );
+    assert!(capacity(&file, &ImageSizeLimits::default()).unwrap().changes.contains(&"EXIF orientation is applied"));
 }
 
 /// Builds an extended-format (`VP8X`) WebP with the given chunk after the pixel data.
@@ -319,7 +314,7 @@ fn unsupported_jpeg_variants_can_be_sealed_but_not_labeled() {
     for (case, file) in variants {
         let error = add_label(&file).unwrap_err();
         assert_eq!(error, ImageError::UnusualJpeg, "{case}");
-        assert_eq!(error.to_string(), "this kind of JPEG cannot be labelled: save it anew");
+        assert_eq!(error.to_string(), "cannot label this JPEG variant; hint: save the image again in an image editor");
         assert!(unseal_image(&seal_image(&file, SealedImageEncoding::Compact)).unwrap().original == file, "{case}");
     }
 }

@@ -48,7 +48,10 @@ impl NodeActor {
             }
             ElectionEffect::Campaign { campaign, term, vacancy, members } => {
                 let (raft, actor) = (self.components.raft.clone(), context.address());
-                log::info!("node {}: starting a campaign from term {term} ({campaign})", self.node_id());
+                // The candidacy itself is logged once Raft has started it, which a rejected pre-vote prevents.
+                if campaign == CampaignKind::PreVote {
+                    log::info!("node {}: requesting pre-votes for term {}", self.node_id(), term.0 + 1);
+                }
                 let addresses = self.member_addresses(members);
                 tokio::spawn(async move {
                     let result = match (campaign, addresses) {

@@ -116,7 +116,7 @@ impl DataDir {
         let io_error = |error| DataDirError::Io { what: "create", path: path.to_owned(), error };
         if !create_private_directory(path).map_err(io_error)? {
             log::warn!(
-                "node {node}: {} contains the key-value store and is accessible to other users of this machine; run \
+                "node {node}: {} contains the key-value store and is accessible to other users of this machine; hint: run \
                  `chmod 700 {0}` as its owner, or use a file system that supports permissions",
                 path.display()
             );
@@ -169,6 +169,15 @@ impl DataDir {
         let (member, _) = parse_identity(path, &identity_path, &text)?;
         let raft_dir = path.join(RAFT_DIRECTORY);
         log_tail::tail_from_directory(&raft_dir, member.node, limit, include_all).map_err(read_error(raft_dir))
+    }
+
+    /// Describes the term and vote stored in a data directory, e.g. `term 3, vote for node 2 (elected leader)`.
+    ///
+    /// # Errors
+    /// Fails if the log is missing, unreadable or corrupt.
+    pub fn describe_vote(path: &Path) -> Result<String, DataDirError> {
+        let path = path.join(RAFT_DIRECTORY);
+        log_tail::describe_stored_vote(&path).map_err(|error| DataDirError::Io { what: "read", path, error })
     }
 
     /// Returns the member that owns the directory, or `None` if its identity cannot be read. Works while the directory
@@ -487,9 +496,9 @@ mod tests {
 
         for (text, expected) in [
             ("format = 99\nsomething = \"new\"\n", "format 99"),
-            ("format = 1\nnode = 1\n", "format 1, which this program does not read"),
+            ("format = 1\nnode = 1\n", "format 1, which this binary no longer supports"),
             ("format = 5\nnode = 1\n", "damaged"),
-            ("format = 5\nnode = 1\nincarnation = \"xyz\"\n", "not an incarnation"),
+            ("format = 5\nnode = 1\nincarnation = \"xyz\"\n", "not a valid incarnation"),
             ("", "no format"),
         ] {
             fs::write(&identity_path, text).unwrap();

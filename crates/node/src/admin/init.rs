@@ -3,9 +3,11 @@
 use std::fmt::Write;
 use std::path::Path;
 
+use image_cloud_base::cli::format_warning;
 use image_cloud_base::config::secrets::NODE_VALIDITY_YEARS;
 use image_cloud_base::config::secrets::bundles::{self, BundleAction, GeneratedSecretBundles};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+use image_cloud_base::units::format::format_list;
 
 use super::error::NodeError;
 
@@ -75,17 +77,18 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
          status"
     ));
     if let Some(warning) = config.size_warning() {
-        line(format!("\nWarning: {warning}."));
+        line(format!("\n{}", format_warning(warning)));
     }
     let loopback = config.nodes.iter().filter(|node| node.http.is_loopback());
     let loopback: Vec<String> = loopback.map(|node| node.id.to_string()).collect();
     if !loopback.is_empty() {
-        line(format!(
-            "\nWarning: the configuration uses loopback addresses for node {}, which other machines cannot reach. \
-             Certificates include these addresses, so configure the real ones and run this command again with \
-             --renew.",
-            loopback.join(", ")
-        ));
+        let warning = format!(
+            "other machines cannot reach the loopback address of {} {}; hint: configure the real addresses, then run \
+             this command again with --renew, because the certificates include them",
+            if loopback.len() == 1 { "node" } else { "nodes" },
+            format_list(&loopback)
+        );
+        line(format!("\n{}", format_warning(warning)));
     }
     text
 }
@@ -100,7 +103,7 @@ mod tests {
         let out = root.path().join("secrets");
         let text = init(&ClusterConfig::default(), &out, BundleAction::Create).unwrap();
         for expected in
-            ["node-1  to the machine of node 1", "--secrets node-3", "operator stays with you", "5 years", "loopback"]
+            ["node-1  to the machine of node 1", "--secrets node-3", "operator private", "5 years", "loopback"]
         {
             assert!(text.contains(expected), "expected {expected:?} in {text}");
         }

@@ -38,7 +38,14 @@ pub fn rotate(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     let key_id = key_ring::rotate(&location.directory()?)?;
     let mut text =
         format!("Created cluster key {key_id}, which will be used to encrypt new images. Old images still open.\n");
-    text += &distribute_keys(location, "it rejects images encrypted with a key that it does not have")?;
+    // See `run_key_sync_loop`. Nodes fetch a new current key, but never a retirement on its own.
+    text += &match location {
+        ClusterKeyLocation::Directory(path) => apply_locally(path),
+        ClusterKeyLocation::Bundles(out) => update_bundles(out)?,
+    };
+    text += "Any other member fetches the new key within seconds from a running member that has it. Until then, it \
+             rejects images encrypted with that key. If the cluster version is still 0.1.0, members do not fetch keys, \
+             so copy old-keys.toml and then cluster.key to each of them.\n";
     Ok(text)
 }
 
@@ -57,10 +64,15 @@ pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeEr
         RetireKeyOutcome::Before => format!("Cluster key {id} is already retired.\n"),
     };
     // Distribute the keys even if this one was already retired, in case the earlier command was interrupted.
-    text += &distribute_keys(
-        location,
-        "it still opens images encrypted with the retired key, and encrypts new images with its own current key",
-    )?;
+    text += &match location {
+        ClusterKeyLocation::Directory(path) => {
+            apply_locally(path)
+                + "Copy old-keys.toml and then cluster.key to each node that has its own directory (--data or \
+                   --secrets).\n"
+        }
+        ClusterKeyLocation::Bundles(out) => update_bundles(out)?,
+    };
+    text += "A node that lacks the new files may still open images encrypted with the retired key.\n";
     Ok(text)
 }
 
@@ -104,33 +116,20 @@ pub fn list(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     Ok(text)
 }
 
-fn distribute_keys(location: &ClusterKeyLocation, interim_behavior: &str) -> Result<String, NodeError> {
-    Ok(match location {
-        ClusterKeyLocation::Directory(path) => {
-            // Nodes cache keys for up to `KEY_CACHE_TTL`. Wait until every local node uses the new ones.
-            std::thread::sleep(KEY_CACHE_TTL);
-            format!(
-                "Nodes that use the secrets in {} will pick up the change with the next image. Copy old-keys.toml \
-                 and then cluster.key to each node that has its own directory (--data or --secrets). Until then, \
-                 {interim_behavior}.\n",
-                path.display()
-            )
-        }
-        ClusterKeyLocation::Bundles(out) => {
-            let updated_bundles = bundles::distribute_keys(out)?;
-            let mut text = String::from(
-                "Copy old-keys.toml and then cluster.key, in that order, from each bundle to its machine:\n",
-            );
-            for bundle in updated_bundles {
-                let _ = writeln!(text, "  {}", format_copy_instruction(&bundle));
-            }
-            let _ = writeln!(
-                text,
-                "Each node will pick up the change with the next image. Until it has the new files, {interim_behavior}."
-            );
-            text
-        }
-    })
+/// Waits until the nodes that use the keys in `path` have dropped their cached copy.
+fn apply_locally(path: &Path) -> String {
+    std::thread::sleep(KEY_CACHE_TTL);
+    format!("Nodes that use the secrets in {} will pick up the change with the next image.\n", path.display())
+}
+
+/// Copies the operator's keys to each bundle in `out`, and returns instructions for deploying them.
+fn update_bundles(out: &Path) -> Result<String, NodeError> {
+    let mut text =
+        String::from("Copy old-keys.toml and then cluster.key, in that order, from each bundle to its machine:\n");
+    for bundle in bundles::distribute_keys(out)? {
+        let _ = writeln!(text, "  {}", format_copy_instruction(&bundle));
+    }
+    Ok(text + "A node that has the new files will pick up the change with the next image.\n")
 }
 
 fn format_copy_instruction(bundle: &Path) -> String {
@@ -159,15 +158,17 @@ mod tests {
             text.contains("Old images still open") && text.contains("secrets/node-3  to the directory node-3"),
             "{text}"
         );
+        assert!(text.contains("fetches the new key"), "{text}");
         for node in ["operator", "node-1", "node-2", "node-3"] {
             let keys = read_cluster_keys(&out.join(node).join("cluster.key")).unwrap();
             assert_eq!(keys.old, std::slice::from_ref(&original_key), "{node}");
         }
         let text = retire(&location, original_key.id()).unwrap();
         assert!(text.contains("operator/retired-") && text.contains("delete it"), "{text}");
+        assert!(!text.contains("fetches"), "nodes do not fetch a retirement: {text}");
         let keys = read_cluster_keys(&out.join("node-3/cluster.key")).unwrap();
         assert_eq!((keys.old.len(), keys.retired), (0, [original_key.id()].into()));
-        assert!(retire(&location, original_key.id()).unwrap().contains("was retired before"));
+        assert!(retire(&location, original_key.id()).unwrap().contains("is already retired"));
         assert!(retire(&location, keys.current.id()).unwrap_err().is_usage());
 
         // Bundles created later also include the old keys.

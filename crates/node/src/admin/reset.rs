@@ -173,7 +173,10 @@ mod tests {
         assert!(reset_all(&config, true).unwrap_err().to_string().contains("in use"));
         drop(running);
         let error = reset_all(&config, false).unwrap_err();
-        assert!(error.is_usage() && error.to_string().contains("no locked picture opens"), "{error}");
+        assert!(
+            error.is_usage() && error.to_string().contains("encrypted images could no longer be opened"),
+            "{error}"
+        );
         assert_eq!(fs::read_dir(&data).unwrap().count(), 4, "nothing should be deleted");
         assert!(reset_all(&config, true).unwrap().contains("2 nodes"));
         assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "unrelated files should be left alone");

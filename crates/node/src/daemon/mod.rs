@@ -22,9 +22,11 @@ mod shutdown;
 mod standby;
 mod startup;
 
+use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use log::LevelFilter;
+use image_cloud_base::cli::{format_error, format_warning};
+use log::{Level, LevelFilter};
 
 pub use lan::lan_addresses;
 pub use options::NodeOptions;
@@ -33,6 +35,24 @@ pub use startup::run;
 /// Initializes logging to stderr according to `RUST_LOG`. If it is unset, nodes log at `level` (default: info) and
 /// dependencies are mostly silenced.
 pub fn init_logging(level: Option<LevelFilter>) {
+    init_logger(env_logger::Builder::from_default_env(), level);
+}
+
+/// Like [`init_logging`], for commands that do not run a node: prints `error:`, `warning:` and `hint:` lines.
+pub fn init_command_logging(level: Option<LevelFilter>) {
+    let mut logger = env_logger::Builder::from_default_env();
+    logger.format(|out, record| match record.level() {
+        Level::Error => writeln!(out, "{}", format_error(record.args())),
+        Level::Warn => writeln!(out, "{}", format_warning(record.args())),
+        level => {
+            let timestamp = out.timestamp_millis();
+            writeln!(out, "[{timestamp} {level:<5} {}] {}", record.target(), record.args())
+        }
+    });
+    init_logger(logger, level);
+}
+
+fn init_logger(mut logger: env_logger::Builder, level: Option<LevelFilter>) {
     // A bare level in `RUST_LOG` applies only to our crates. Dependencies keep their default filters.
     let env_level = std::env::var("RUST_LOG").ok().and_then(|text| text.trim().parse().ok());
     let level = env_level.or(level);
@@ -40,7 +60,6 @@ pub fn init_logging(level: Option<LevelFilter>) {
     // `openraft` faults. The level can change at run time (`set_log_level`), so the filter passes all of our own
     // records.
     let default_filters = "trace,openraft=off,actix_server=warn,actix_http=off,tracing::span=off";
-    let mut logger = env_logger::Builder::from_default_env();
     // Show module names only if `RUST_LOG` filters by module.
     let has_module_filters = is_rust_log_set() && env_level.is_none();
     if !has_module_filters {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use image_cloud_base::id::MemberId;
+use image_cloud_base::protocol::status::RaftRole;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_base::units::format::pluralize;
 use image_cloud_core::election::RaftView;
@@ -61,7 +62,8 @@ fn format_status(local_member: MemberId, view: &RaftView, forwarded_calls: u64) 
             ("leader".to_owned(), if followers.is_empty() { "none".to_owned() } else { followers.join(", ") })
         }
         Some(leader) => {
-            (format!("follower of node {leader}"), pluralize(forwarded_calls, "call", "calls") + " to the leader")
+            let role = if view.voters.contains(&local_member) { RaftRole::Follower } else { RaftRole::Learner };
+            (format!("{role} of node {leader}"), pluralize(forwarded_calls, "call", "calls") + " to the leader")
         }
         None => ("no leader".to_owned(), pluralize(forwarded_calls, "call", "calls")),
     };
@@ -86,8 +88,15 @@ mod tests {
         let member = |node| MemberId { node: NodeId(node), incarnation: Incarnation(7) };
         let log = |length| LogPosition { term: Term(3), length };
         let matched = BTreeMap::from([(member(1), log(9)), (member(2), log(9)), (member(3), log(8))]);
-        let view =
-            RaftView { term: Term(3), leader: Some(NodeId(1)), last_log: log(9), matched, ..RaftView::default() };
+        let voters = matched.keys().copied().collect();
+        let view = RaftView {
+            voters,
+            term: Term(3),
+            leader: Some(NodeId(1)),
+            last_log: log(9),
+            matched,
+            ..RaftView::default()
+        };
         assert_eq!(
             format_status(member(1), &view, 0),
             "node 1 term 3: leader, 9 entries, forwarded 9 to node 2, 8 to node 3"
@@ -96,5 +105,6 @@ mod tests {
             format_status(member(2), &view, 1),
             "node 2 term 3: follower of node 1, 9 entries, forwarded 1 call to the leader"
         );
+        assert!(format_status(member(4), &view, 0).contains(": learner of node 1,"));
     }
 }

@@ -31,7 +31,8 @@ use crate::transport::NodeTlsConfig;
 pub fn run(options: NodeOptions) -> Result<(), NodeError> {
     let configured = options.config.node(options.id)?.clone();
     let exposure_warning = bind_policy::check(&options.config, &configured)?;
-    for warning in exposure_warning.into_iter().chain(options.config.size_warning()) {
+    let file_warning = options.config.origins.warning().map(str::to_owned);
+    for warning in [exposure_warning, file_warning, options.config.size_warning()].into_iter().flatten() {
         log::warn!("node {}: {warning}", options.id);
     }
     set_log_level(options.config.log_level.map(log::LevelFilter::from));

@@ -70,7 +70,7 @@ pub struct HttpAccessPolicy {
     /// Whether every non-public route requires a token or a user's signature. If false, only admin routes require the
     /// token.
     pub every_call: bool,
-    /// Allowed `HostMachineSpecs` header values, in addition to IP addresses and `localhost`.
+    /// Allowed `Host` header values, in addition to IP addresses and `localhost`.
     pub hosts: Vec<String>,
     /// The LAN addresses on which this machine's nodes also listen.
     pub home: Vec<IpAddr>,
@@ -153,6 +153,10 @@ fn extract_token(request: &HttpRequest) -> Option<(String, ProblemCode)> {
     decoded.split_once(':').map(|(_, password)| (password.to_owned(), ProblemCode::Unauthorized))
 }
 
+/// A response extension that describes an admin request for the event log, if its effect depends on the request body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct AdminAction(pub &'static str);
+
 /// Middleware for admin routes: rejects requests without the admin token.
 async fn require_admin(
     access: web::Data<HttpAccessPolicy>,
@@ -165,7 +169,9 @@ async fn require_admin(
         Ok(()) => {
             let response = next.call(request).await?;
             if let Some(node) = node.filter(|_| response.status().is_success()) {
-                node.shared.record(log::Level::Info, NodeEventKind::Administered { what: action, from: client_ip });
+                let reported = response.response().extensions().get::<AdminAction>().copied();
+                let what = reported.map_or(action, |AdminAction(text)| text.to_owned());
+                node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: client_ip });
             }
             Ok(response.map_into_left_body())
         }
@@ -182,7 +188,6 @@ fn describe_action(request: &ServiceRequest) -> String {
         sharing::route::INVITATIONS => "invitation created",
         membership::route::MEMBERS => "membership change requested",
         job::route::FAIL => "failure injected",
-        job::route::FAULTS => "link faults injected",
         job::route::SHUTDOWN => "node shut down",
         job::route::RESTART => "node restarted",
         _ => match path.strip_prefix(sharing::route::USERS) {

@@ -1,6 +1,6 @@
 //! Middleware that runs on every request before routing.
 //!
-//! In order: fair scheduling, simulated failure, `HostMachineSpecs` and `DisasterRecoverySource` checks, the `x-leader` header, and the connection
+//! In order: fair scheduling, simulated failure, `Host` and `Origin` checks, the `x-leader` header, and the connection
 //! age limit. Authorization (`authorization.rs`) and load shedding run after routing.
 
 use std::net::{IpAddr, SocketAddr};
@@ -91,7 +91,7 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
     }
 }
 
-/// Rejects requests addressed to another cluster, requests with an unknown `HostMachineSpecs` (DNS rebinding), and cross-origin
+/// Rejects requests addressed to another cluster, requests with an unknown `Host` (DNS rebinding), and cross-origin
 /// requests with an unsafe method (CSRF).
 pub(super) fn check_host_and_origin(
     local_addr: SocketAddr,
@@ -108,7 +108,7 @@ pub(super) fn check_host_and_origin(
         return Err(ApiError::new(ProblemCode::WrongCluster, detail));
     }
     let host = header(HOST).unwrap_or_default();
-    // HTTP/1.0 requests may omit `HostMachineSpecs`. DNS rebinding requires a browser, which always sends it.
+    // HTTP/1.0 requests may omit `Host`. DNS rebinding requires a browser, which always sends it.
     let is_known_name =
         |name: &str| is_known_name(name) || access.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
     if request.headers().contains_key(HOST) && !is_allowed_host(host, local_addr.ip(), is_known_name) {
@@ -143,7 +143,7 @@ pub async fn shed_writes(
     Ok(request.error_response(ApiError::from(problem)))
 }
 
-/// Whether a `HostMachineSpecs` header, ignoring its port, is this node's IP address, loopback or a known name. A node bound to the
+/// Whether a `Host` header, ignoring its port, is this node's IP address, loopback or a known name. A node bound to the
 /// wildcard address accepts any IP address, because only names can be rebound.
 fn is_allowed_host(host: &str, local_ip: IpAddr, is_known_name: impl Fn(&str) -> bool) -> bool {
     let name = strip_port(host);

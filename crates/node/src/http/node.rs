@@ -14,6 +14,7 @@ use image_cloud_base::protocol::status::{NodeControlResponse, NodeState, NodeSta
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use super::authorization::AdminAction;
 use super::body_limits::{SmallJsonBody, SmallRawBody};
 use super::error::ApiError;
 use super::openapi_errors::{CommandErrors, CommonErrors, QueryErrors, ReadinessErrors};
@@ -180,7 +181,14 @@ pub async fn set_faults(
     faults: SmallJsonBody<Vec<NetworkLinkFault>>,
 ) -> Result<HttpResponse, ApiError> {
     node.set_faults(&faults.0)?;
-    Ok(HttpResponse::Ok().json(node.faults.active_faults()))
+    Ok(faults_set_response(&node.faults.active_faults()))
+}
+
+fn faults_set_response(active: &[NetworkLinkFault]) -> HttpResponse {
+    let mut response = HttpResponse::Ok().json(active);
+    let action = if active.is_empty() { "link faults cleared" } else { "link faults injected" };
+    response.extensions_mut().insert(AdminAction(action));
+    response
 }
 
 /// Check liveness
@@ -210,4 +218,20 @@ pub struct ReadinessParams {
 pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessParams>) -> Result<&'static str, ApiError> {
     node.check_ready(query.need)?;
     Ok("ready\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn healing_is_recorded_as_clearing_faults() {
+        let action =
+            |faults: &[NetworkLinkFault]| faults_set_response(faults).extensions().get::<AdminAction>().copied();
+        let cut = NetworkLinkFault { cut_in: true, ..NetworkLinkFault::none(NodeId(2)) };
+        assert_eq!(action(&[cut]), Some(AdminAction("link faults injected")));
+        assert_eq!(action(&[]), Some(AdminAction("link faults cleared")));
+    }
 }

@@ -6,7 +6,7 @@ use image_cloud_base::protocol::problem::ProblemCode;
 use utoipa::IntoResponses;
 use utoipa::openapi::{ContentBuilder, Header, Ref, RefOr, Response, ResponseBuilder};
 
-/// Errors that any route can return: an invalid `HostMachineSpecs`, `DisasterRecoverySource` or token, or a node failure during the request.
+/// Errors that any route can return: an invalid `Host`, `Origin` or token, or a node failure during the request.
 const COMMON_CODES: [ProblemCode; 4] =
     [ProblemCode::Unauthorized, ProblemCode::Forbidden, ProblemCode::Dropped, ProblemCode::Internal];
 

@@ -70,7 +70,7 @@ struct KvWatcher {
 
 /// Watch for changes
 ///
-/// Streams server-sent events. `data` is a `KvWatchEvent` object in JSON. `id` is the revision up to which all changes have
+/// Streams server-sent events. `data` is a `WatchEvent` object in JSON. `id` is the revision up to which all changes have
 /// been delivered; it is sent at the start, with the last change of each revision, and periodically. While nothing
 /// changes, the server sends keep-alive comment lines, which start with a colon.
 #[utoipa::path(get, path = route::WATCH, operation_id = "kv_watch", tag = "kv",

@@ -41,32 +41,37 @@ pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<LogTailEntry
     Some(LogTailEntry { entry: log_position.length, term: log_position.term, does: description })
 }
 
+/// Describes the request, never an outcome: the ledger accepts or rejects a request only when it applies the entry.
 fn describe_write(write: &LedgerWriteCommand) -> String {
     let text = match &write.request {
         LedgerRequest::Kv(operations) => return join_truncated(operations.iter().map(describe_operation), ", "),
         LedgerRequest::User { command, .. } => match command {
-            UserAccountCommand::Register { .. } => "user registered",
-            UserAccountCommand::Rotate { .. } => "user keys rotated",
-            UserAccountCommand::Invite { .. } => "invitation created",
-            UserAccountCommand::Expel { .. } => "user removed",
-            UserAccountCommand::Reset { .. } => "user keys reset",
+            UserAccountCommand::Register { .. } => "request to register a user",
+            UserAccountCommand::Rotate { .. } => "request to rotate a user's keys",
+            UserAccountCommand::Invite { .. } => "request to create an invitation",
+            UserAccountCommand::Expel { .. } => "request to remove a user",
+            UserAccountCommand::Reset { .. } => "request to reset a user's keys",
         },
-        LedgerRequest::Image(command) => match command.action {
-            ImageRightsAction::View => "encrypted image viewed",
-            _ => "image permissions changed",
-        },
+        LedgerRequest::Image(command) => describe_image_action(&command.action),
         LedgerRequest::Letter(command) => match command.action {
-            InboxAction::Appear(_) => "user came online",
-            InboxAction::OfferKept { .. } => "stored image offered",
+            InboxAction::Appear(_) => "user presence update",
+            InboxAction::OfferKept { .. } => "request to offer a stored image",
             _ => "image request or offer",
         },
         LedgerRequest::Link(command) => match command.action {
-            ShareLinkAction::Make { .. } => "share link created",
-            ShareLinkAction::Close { .. } => "share link revoked",
-            ShareLinkAction::View { .. } => "image viewed through a share link",
+            ShareLinkAction::Make { .. } => "request to create a share link",
+            ShareLinkAction::Close { .. } => "request to revoke a share link",
+            ShareLinkAction::View { .. } => "request to view an image via share link",
         },
     };
     text.to_owned()
+}
+
+const fn describe_image_action(action: &ImageRightsAction) -> &'static str {
+    match action {
+        ImageRightsAction::View => "request to view an image",
+        _ => "request to change image permissions",
+    }
 }
 
 /// Joins the first few changes and appends the count of the rest.
@@ -122,6 +127,12 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+
+    /// A denied view has the same log entry as a granted one.
+    #[test]
+    fn view_is_described_as_a_request() {
+        assert_eq!(describe_image_action(&ImageRightsAction::View), "request to view an image");
+    }
 
     #[test]
     fn long_values_are_truncated_and_control_characters_escaped() {

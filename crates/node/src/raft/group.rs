@@ -84,6 +84,8 @@ pub struct RaftGroup<R: AsyncRuntime> {
     /// The leader that sent the most recently accepted append or snapshot.
     last_contact: Arc<Mutex<Option<LastLeaderContact<R>>>>,
     read_index_batcher: ReadIndexBatcher,
+    /// Why this node last asked Raft to start an election. Used only for logging.
+    candidacy_reason: Arc<Mutex<Option<&'static str>>>,
 }
 
 impl<R: AsyncRuntime> Clone for RaftGroup<R> {
@@ -101,6 +103,7 @@ impl<R: AsyncRuntime> Clone for RaftGroup<R> {
             partial_snapshot: self.partial_snapshot.clone(),
             last_contact: self.last_contact.clone(),
             read_index_batcher: self.read_index_batcher.clone(),
+            candidacy_reason: self.candidacy_reason.clone(),
         }
     }
 }
@@ -162,6 +165,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             partial_snapshot: Arc::default(),
             last_contact: Arc::default(),
             read_index_batcher: ReadIndexBatcher::default(),
+            candidacy_reason: Arc::default(),
         })
     }
 
@@ -217,6 +221,15 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         &self.votes
     }
 
+    /// Returns the reason for the candidacy that has just started. Raft's own timer starts any that was not requested.
+    pub(crate) fn take_candidacy_reason(&self) -> &'static str {
+        self.candidacy_reason.lock().take().unwrap_or("election timeout")
+    }
+
+    fn set_candidacy_reason(&self, reason: &'static str) {
+        *self.candidacy_reason.lock() = Some(reason);
+    }
+
     /// Returns the time at which this node last accepted an append, heartbeat or snapshot from a leader.
     pub fn last_append(&self) -> Option<MonotonicTime> {
         self.last_contact().as_ref().map(|contact| contact.node_time)
@@ -228,6 +241,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         if members.is_empty() {
             return Err(ElectionCampaignError::NoMembers);
         }
+        self.set_candidacy_reason("cluster bootstrap");
         match with_timeout::<R, _>(self.raft.initialize(members)).await? {
             Ok(()) => Ok(()),
             Err(ApiError::APIError(InitializeError::NotAllowed(error))) => {
@@ -272,6 +286,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         // With a position, openraft would wait for an append from the old leader, which never arrives if that leader
         // failed right after its first heartbeat.
         let request = TransferLeaderRequest::new(vote, self.me, None);
+        self.set_candidacy_reason("quorum confirmed coordinator failure");
         match with_timeout::<R, _>(self.raft.handle_transfer_leader(request)).await? {
             Ok(Ok(())) => Ok(()),
             // This node was the leader before a restart. openraft has stepped down, but the persisted vote still marks
@@ -302,6 +317,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         if with_timeout::<R, _>(awaits_votes).await?.map_err(|fatal| self.to_raft_error(&fatal))? {
             return Ok(());
         }
+        self.set_candidacy_reason("no active leader, and a quorum granted the pre-vote");
         with_timeout::<R, _>(self.raft.trigger().elect(true)).await?.map_err(|fatal| self.to_raft_error(&fatal).into())
     }
 
@@ -391,6 +407,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Enables or disables Raft's native elections (randomized timeouts with pre-vote).
     pub fn set_native_elections(&self, enabled: bool) {
+        if enabled {
+            // Discard the reason of a request that did not lead to a candidacy.
+            *self.candidacy_reason.lock() = None;
+        }
         self.raft.runtime_config().elect(enabled);
     }
 
@@ -559,6 +579,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             }
             RaftRpcRequest::Transfer(request) => {
                 let request = self.skip_wait_if_caught_up(request.into()).await?;
+                if *request.to_node_id() == self.me {
+                    self.set_candidacy_reason("leadership transfer");
+                }
                 let transferred = self.raft.handle_transfer_leader(request).await?;
                 RaftRpcResponse::Transfer(transferred.map_err(LeaderTransferRejection::from))
             }

@@ -8,7 +8,7 @@ use image_cloud_base::protocol::log_tail::{LogTail, LogTailEntry};
 use image_cloud_core::election::RaftView;
 
 use crate::raft::entry_display::describe_entry;
-use crate::raft::log_store::{LogDump, WeakLogStore, read_files};
+use crate::raft::log_store::{LogDump, WeakLogStore, read_files, read_stored_vote};
 use crate::raft::types::{Entry, log_position};
 
 /// Number of entries per read. An entry can be as large as a megabyte.
@@ -52,6 +52,16 @@ pub fn tail_from_directory(directory: &Path, node: NodeId, limit: usize, include
     Ok(build_tail(node, log_position(committed).length, from, log_position(last_log_id).length, descriptions, limit))
 }
 
+/// Describes the term and vote stored in a data directory. Read-only, and safe to call while the node is running.
+pub(crate) fn describe_stored_vote(directory: &Path) -> io::Result<String> {
+    // Bootstrapping stores a placeholder vote in term 0.
+    let vote = read_stored_vote(&directory.join("log"))?.filter(|vote| vote.leader_id().term > 0);
+    let Some(vote) = vote else { return Ok("term 0, no vote".to_owned()) };
+    let (term, node) = (vote.leader_id().term, vote.leader_id().voted_for.node);
+    let outcome = if vote.is_committed() { "elected leader" } else { "candidate" };
+    Ok(format!("term {term}, vote for node {node} ({outcome})"))
+}
+
 /// Builds the result from `entries`, which is ordered newest first and may exceed the limit. The scan covered all
 /// entries after `from`.
 fn build_tail(
@@ -67,4 +77,30 @@ fn build_tail(
     entries.reverse();
     let from = entries.first().filter(|_| is_full).map_or(from + 1, |first| first.entry);
     LogTail { node, commit, from, length, entries }
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::MemberId;
+    use openraft::storage::RaftLogStorage;
+
+    use super::*;
+    use crate::raft::log_store::{LogStore, SEGMENT_BYTES};
+    use crate::raft::types::Vote;
+
+    #[tokio::test]
+    async fn stored_term_and_vote_are_read_from_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("log");
+        std::fs::create_dir(&directory).unwrap();
+        let mut log = LogStore::open(&directory, &root.path().join("begun"), SEGMENT_BYTES).unwrap();
+        assert_eq!(describe_stored_vote(root.path()).unwrap(), "term 0, no vote");
+        for (vote, expected) in [
+            (Vote::new(3, MemberId::from(2)), "term 3, vote for node 2 (candidate)"),
+            (Vote::new_committed(4, MemberId::from(1)), "term 4, vote for node 1 (elected leader)"),
+        ] {
+            log.save_vote(&vote).await.unwrap();
+            assert_eq!(describe_stored_vote(root.path()).unwrap(), expected);
+        }
+    }
 }

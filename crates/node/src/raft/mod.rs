@@ -75,6 +75,7 @@ pub mod messages;
 mod network;
 mod proposals;
 mod read_index;
+mod role_log;
 mod state_export;
 #[cfg(test)]
 mod tests;
@@ -249,6 +250,7 @@ impl RaftNode {
         let (membership_sender, memberships) = watch::channel(group.membership());
         let (fault_sender, fault) = watch::channel(None);
         tokio::spawn(watch_metrics(group.clone(), view_sender, membership_sender, fault_sender));
+        tokio::spawn(role_log::log_role_changes(group.clone()));
         tokio::spawn(finish_stalled_membership_changes(group.clone(), memberships.clone()));
         tokio::spawn(compaction::run_compaction(
             group.clone(),

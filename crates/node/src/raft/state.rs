@@ -239,7 +239,9 @@ mod tests {
         set_version(&mut state, 7);
         assert_eq!(state.cluster_version(), ClusterVersion(8));
         let newer_snapshot = [VERSIONED_SNAPSHOT_TAG, 99, 0, 0];
-        assert!(ReplicatedState::from_snapshot(&newer_snapshot).unwrap_err().to_string().contains("level 99"));
+        assert!(
+            ReplicatedState::from_snapshot(&newer_snapshot).unwrap_err().to_string().contains("protocol version 99")
+        );
         let snapshot = codec::encode_snapshot(&state).unwrap();
         assert_eq!(ReplicatedState::from_snapshot(&snapshot).unwrap(), state);
         assert_eq!(snapshot[..2], [VERSIONED_SNAPSHOT_TAG, 8]);

@@ -111,8 +111,14 @@ async fn removed_node_cannot_append_under_any_incarnation() {
     };
     // Even a member cannot impersonate another one, either as the sender or as the leader.
     let third = MemberId::from(3);
-    assert!(rejection_reason(second, forged_append(third, third, local_id)).await.contains("its connection"));
-    assert!(rejection_reason(second, forged_append(second, local_id, local_id)).await.contains("sends the vote of"));
+    assert!(
+        rejection_reason(second, forged_append(third, third, local_id))
+            .await
+            .contains("does not match connection peer")
+    );
+    assert!(
+        rejection_reason(second, forged_append(second, local_id, local_id)).await.contains("sent a vote on behalf of")
+    );
 
     raft.group().change_voters(&membership, None, &[second].into()).await.unwrap();
     wait_for_leader(|membership| membership.places.len() == 1).await;

@@ -16,7 +16,7 @@ use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 
 /// A command in a log entry. Variants are encoded by index, so add new ones at the end, and propose them only once the
-/// cluster has reached the [`Level`] that introduced them.
+/// cluster has reached the [`ClusterVersion`] that introduced them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Command")]
 pub enum RaftCommand {

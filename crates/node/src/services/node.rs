@@ -114,7 +114,7 @@ impl RequestLimits {
 }
 
 impl Node {
-    /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `HostMachineSpecs` header.
+    /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `Host` header.
     pub fn has_host_name(&self, host: &str) -> bool {
         let has_name = |addresses: &MemberAddresses| matches!(&addresses.http, HostAndPort::Name(name, _) if name.eq_ignore_ascii_case(host));
         has_name(&self.shared.place)

@@ -167,7 +167,7 @@ async fn plaintext_response_is_reported() {
     let tls = node_tls(&new_ca(), 1);
     match dial(&tls, member(1), target(address), PeerTrafficClass::Control, TEST_TIMEOUT, EmptyLogStub.end()).await {
         Err(error @ DialError::Wire { error: PeerProtocolError::Tls(PeerTlsFailure::Altered(_)), .. }) => {
-            assert!(error.is_misconfiguration() && error.to_string().contains("no TLS"), "{error}");
+            assert!(error.is_misconfiguration() && error.to_string().contains("is not TLS"), "{error}");
         }
         other => panic!("{other:?}"),
     }
@@ -199,9 +199,9 @@ async fn protocol_or_version_mismatch_is_reported() {
     });
     let call = || dial(&tls, member(1), target(address), PeerTrafficClass::Control, TEST_TIMEOUT, EmptyLogStub.end());
     for expected in [
-        "(its first bytes are \"HTTP\")",
-        "the cluster works like a release of level 99",
-        "install 0.1.0 or a newer release there",
+        "(first bytes: \"HTTP\")",
+        "this binary is older than the cluster, which requires an unknown release (protocol version 99)",
+        "install 0.1.0 or later on that node",
     ] {
         match call().await {
             Err(error) => assert!(error.is_misconfiguration() && error.to_string().contains(expected), "{error}"),

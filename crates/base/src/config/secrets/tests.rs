@@ -88,7 +88,7 @@ fn corrupt_secrets_are_reported_and_not_overwritten() {
         let original = fs::read_to_string(&path).unwrap();
         fs::write(&path, "image-cloud cluster key 1\nabc\n").unwrap();
         let error = load_or_create(&directory, NODE).unwrap_err().to_string();
-        assert!(error.contains("restore it from a copy"), "{name}: {error}");
+        assert!(error.contains("restore the file from a backup"), "{name}: {error}");
         assert_eq!(fs::read_to_string(&path).unwrap(), "image-cloud cluster key 1\nabc\n", "{name}");
         fs::write(&path, original).unwrap();
     }

@@ -383,10 +383,16 @@ mod tests {
     #[test]
     fn healthy_cluster_tolerates_one_failure() {
         let frame = frame(vec![node(1), node(2), node(3)]);
-        assert_eq!(frame.headline, "Node 1 leads since term 4.");
-        assert_eq!((frame.writes.text.as_str(), frame.writes.why.as_str()), ("Writes work", "3 of 3 nodes agree"));
-        assert_eq!((frame.jobs.text.as_str(), frame.jobs.why.as_str()), ("Jobs work", "3 of 3 nodes take them"));
-        assert_eq!(labels(&frame), ["leads", "active", "active"]);
+        assert_eq!(frame.headline, "Node 1 became coordinator in term 4.");
+        assert_eq!(
+            (frame.writes.text.as_str(), frame.writes.why.as_str()),
+            ("Writes available", "3 of 3 nodes in the quorum")
+        );
+        assert_eq!(
+            (frame.jobs.text.as_str(), frame.jobs.why.as_str()),
+            ("Jobs available", "3 of 3 nodes accepting jobs")
+        );
+        assert_eq!(labels(&frame), ["coordinator", "active", "active"]);
         assert!(!frame.depends_on(NodeId(2)));
     }
 
@@ -394,15 +400,18 @@ mod tests {
     fn unreachable_leader_is_not_shown_as_leader() {
         let unreachable_leader = || NodeObservation { node: Some(NodeId(1)), ..NodeObservation::default() };
         let electing = frame(vec![unreachable_leader(), node(2), node(3)]);
-        assert_eq!(electing.headline, "Node 1 led and is gone: the others choose the next leader.");
+        assert_eq!(
+            electing.headline,
+            "Node 1, the previous coordinator, is unreachable: the other nodes are electing a new one."
+        );
         assert!(!electing.writes.works && electing.jobs.works);
         let seen_by_peers = frame(vec![NodeObservation { is_heard: true, ..unreachable_leader() }, node(2), node(3)]);
-        assert_eq!(seen_by_peers.headline, "Node 1 leads since term 4.");
+        assert_eq!(seen_by_peers.headline, "Node 1 became coordinator in term 4.");
         let no_quorum = frame(vec![unreachable_leader(), NodeObservation { state: None, ..node(2) }, node(3)]);
-        assert_eq!(no_quorum.headline, "No node leads: 1 of 3 nodes take part, and it takes 2.");
+        assert_eq!(no_quorum.headline, "No coordinator: 1 of 3 nodes reachable, 2 needed for a majority.");
         let all_down = frame(vec![unreachable_leader(), unreachable_leader()]);
-        assert_eq!(all_down.headline, "No node answers.");
-        assert!(all_down.details.starts_with("Node 1 led last, in term 4.") && !all_down.jobs.works);
+        assert_eq!(all_down.headline, "No node is reachable.");
+        assert!(all_down.details.starts_with("The last coordinator was node 1, in term 4.") && !all_down.jobs.works);
     }
 
     #[test]
@@ -420,14 +429,20 @@ mod tests {
         };
         let stale_leader = NodeObservation { leads: true, ..cut(3, &[1, 2]) };
         let split = frame(vec![node(1), cut(2, &[3]), stale_leader]);
-        assert_eq!(split.headline, "Node 1 leads since term 4.");
-        assert_eq!(split.details, "The majority, nodes 1 and 2, counts; node 3 is cut off and commits nothing.");
-        assert_eq!(labels(&split), ["leads", "active", "cut off"]);
-        assert_eq!(split.nodes[2].note, Some("old leader, commits nothing"));
+        assert_eq!(split.headline, "Node 1 became coordinator in term 4.");
+        assert_eq!(
+            split.details,
+            "The majority (nodes 1 and 2) accepts writes; node 3 is partitioned and accepts none."
+        );
+        assert_eq!(labels(&split), ["coordinator", "active", "partitioned"]);
+        assert_eq!(split.nodes[2].note, Some("stale leader, cannot commit"));
         assert_eq!(split.links.len(), 2);
-        assert_eq!(split.writes.why, "2 of 3 nodes agree");
+        assert_eq!(split.writes.why, "2 of 3 nodes in the quorum");
         let before_election = frame(vec![cut(1, &[2, 3]), node(2), node(3)]);
-        assert_eq!(before_election.headline, "Node 1 led and is cut off: the others choose the next leader.");
+        assert_eq!(
+            before_election.headline,
+            "Node 1, the previous coordinator, is partitioned: the other nodes are electing a new one."
+        );
         let no_majority = frame(vec![cut(1, &[2, 3]), cut(2, &[1, 3]), node(3)]);
         assert!(
             no_majority.details.contains("no side has a majority")

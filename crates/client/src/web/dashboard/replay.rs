@@ -293,9 +293,9 @@ mod tests {
             let frame = frames.iter().rev().find(|frame| frame.at <= timestamp).unwrap();
             frame.nodes.iter().map(|node| node.word).collect()
         };
-        assert_eq!(labels(4000), ["leads", "active", "active"]);
-        assert_eq!(labels(5000), ["no answer", "leads", "active"]);
-        assert_eq!(labels(8000), ["active", "leads", "active"]);
-        assert_eq!(labels(9000), ["active", "active", "leads"]);
+        assert_eq!(labels(4000), ["coordinator", "active", "active"]);
+        assert_eq!(labels(5000), ["unreachable", "coordinator", "active"]);
+        assert_eq!(labels(8000), ["active", "coordinator", "active"]);
+        assert_eq!(labels(9000), ["active", "active", "coordinator"]);
     }
 }

@@ -118,9 +118,9 @@ mod tests {
         assert_eq!(stats.metrics(), expected);
 
         let summary = stats.summary();
-        assert_eq!(summary[0], "So far 100 requests were answered, and 1 failed.");
-        assert_eq!(summary[2], "Node 2 has done the most work: 34 answers.");
-        stats.finish(vec!["It is over.".to_owned()]);
-        assert_eq!(stats.summary(), ["It is over."]);
+        assert_eq!(summary[0], "Requests so far: 100 succeeded, 1 failed.");
+        assert_eq!(summary[2], "Busiest node: 2 (34 responses).");
+        stats.finish(vec!["Finished.".to_owned()]);
+        assert_eq!(stats.summary(), ["Finished."]);
     }
 }

@@ -117,9 +117,9 @@ fn e0_existing_log_prevents_initialization() {
 fn e0_wiped_node_is_excluded() {
     let mut election = bootstrapping_node(settings(1));
     let old_incarnation = MemberId { node: node(1), incarnation: Incarnation(7) };
-    let alarm = "node 1 has an empty data directory (1.0000000000000065), with which it is no member: `client members replace 1 \
-                 ADDRESS` takes it in with this node's HTTP address, or `client members add` if there was no node 1 before; if a majority of the \
-                 members has lost its data, `client status` says what is left to do";
+    let alarm = "node 1 has an empty data directory (1.0000000000000065) and is not a cluster member; hint: run \
+        `client members replace 1 ADDRESS` with this node's HTTP address, or `client members add` if node 1 is new. If \
+        a majority of the members lost their data, run `client status` for recovery steps";
     let peer_response =
         || load_response(1, standing(2, 0, ProbeVerdict::Unknown), vec![old_incarnation, member(2), member(3)]);
     assert_eq!(election.step(ms(2), peer_response()), [ElectionEffect::Alarm(alarm.into())]);

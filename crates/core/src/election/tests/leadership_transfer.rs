@@ -74,7 +74,7 @@ fn e1_failed_transfer_triggers_new_election() {
     let vacancy = Some(leadership(2, 2));
     assert_eq!(
         effects[0],
-        ElectionEffect::Alarm("the hand-over to node 3 did not come off: another election is called".into())
+        ElectionEffect::Alarm("leadership transfer to node 3 timed out; starting a new election".into())
     );
     assert_eq!(reported_successor(&effects), Some(None));
     let query_to = |to| send(to, query(round(2, 2), vacancy, ElectionCause::HandOver));

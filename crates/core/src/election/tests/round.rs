@@ -258,7 +258,7 @@ fn e3_nominee_timeout_falls_back_to_next_candidate() {
         "retry after the backoff"
     );
     let alarm = ElectionEffect::Alarm(
-        "no node could be elected: 2 of 3 voters answered [NodeId(3), NodeId(2)], and none of them could win".into(),
+        "no node could be elected: 2 of 3 voters responded (nodes 3 and 2), but none could win the election".into(),
     );
     assert_eq!(election.step(ms(313), ElectionInput::Tick), [alarm]);
     assert_eq!(election.step(ms(353), ElectionInput::Tick), round_effects(2, 2));

@@ -164,17 +164,17 @@ fn skew_is_reported_with_hysteresis() {
     assert_eq!(reports(0, 59 * SECOND), [""; 0]);
     assert_eq!(reports(1_000, 61 * SECOND), [""; 0], "a single heartbeat may have been delayed");
     assert_eq!(reports(1_900, 61 * SECOND), [""; 0]);
-    assert_eq!(reports(2_000, 61 * SECOND), ["the clock of node 2 is 61 seconds ahead"]);
+    assert_eq!(reports(2_000, 61 * SECOND), ["node 2's clock is 61 seconds ahead"]);
     assert_eq!(
         reports(3_000, 59 * SECOND),
-        ["the clock of node 2 is 59 seconds ahead"],
+        ["node 2's clock is 59 seconds ahead"],
         "the skew clears only at half the threshold"
     );
     assert_eq!(reports(4_000, 29 * SECOND), [""; 0]);
     assert_eq!(reports(5_000, 59 * SECOND), [""; 0]);
     assert_eq!(reports(6_000, 30 * DAY - 100), [""; 0]);
-    assert_eq!(reports(7_000, 30 * DAY - 100), ["the clock of node 2 is 30 days ahead"]);
-    assert_eq!(reports(8_000, -2 * HOUR - SECOND), ["the clock of node 2 is 2 hours behind"]);
+    assert_eq!(reports(7_000, 30 * DAY - 100), ["node 2's clock is 30 days ahead"]);
+    assert_eq!(reports(8_000, -2 * HOUR - SECOND), ["node 2's clock is 2 hours behind"]);
     assert_eq!(reports(9_000, i64::MAX).len(), 1);
 }
 

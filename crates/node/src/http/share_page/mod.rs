@@ -28,7 +28,7 @@ const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = include_str!("script.js");
 
-/// The `AuthorizationHeader` scheme for share link tokens.
+/// The `Authorization` scheme for share link tokens.
 const AUTH_SCHEME: &str = "Image-Cloud-Link ";
 
 /// Allows only the page's own resources and the images that it decrypts, and forbids framing.

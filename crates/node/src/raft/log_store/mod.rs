@@ -33,6 +33,7 @@ mod segments;
 mod tests;
 mod writer;
 
+pub(crate) use reader::read_stored_vote;
 pub use reader::{LogDump, read_files};
 
 use std::fmt::Debug;

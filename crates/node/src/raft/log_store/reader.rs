@@ -7,7 +7,7 @@ use std::path::Path;
 use super::frame::{invalid_data, read_entry};
 use super::index::LogPayloadLookup;
 use super::segments;
-use crate::raft::types::{Entry, LogId};
+use crate::raft::types::{Entry, LogId, Vote};
 
 /// The contents of a log, as read from its segment files.
 pub struct LogDump {
@@ -16,6 +16,11 @@ pub struct LogDump {
     /// The last entry that was compacted into a snapshot.
     pub purged: Option<LogId>,
     pub entries: Vec<Entry>,
+}
+
+/// Reads the vote stored with the log in `directory`. Fails like [`read_files`].
+pub(crate) fn read_stored_vote(directory: &Path) -> io::Result<Option<Vote>> {
+    Ok(segments::read(directory)?.contents.checkpoint.vote)
 }
 
 /// Reads the log in `directory`.

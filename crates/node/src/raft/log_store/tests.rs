@@ -175,7 +175,7 @@ async fn bad_segments_are_rejected_and_incomplete_segment_is_recreated() {
     assert_rejected(directory.path(), "is missing");
     let (paths, directory) = copy_log();
     fs::copy(&paths[0], &paths[1]).unwrap();
-    assert_rejected(directory.path(), "another file's");
+    assert_rejected(directory.path(), "belongs to another file");
     // A crash can tear the end of the last segment, but not of an earlier one.
     let (paths, directory) = copy_log();
     let mut bytes = fs::read(&paths[1]).unwrap();

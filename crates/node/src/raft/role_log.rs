@@ -1,0 +1,121 @@
+//! Logs each change of this node's Raft role: follower, candidate, leader or learner.
+
+use image_cloud_base::id::{MemberId, NodeId, Term};
+use image_cloud_base::protocol::status::RaftRole;
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+
+use crate::raft::group::RaftGroup;
+use crate::raft::types::{Tokio, Vote};
+
+/// Logs role changes until Raft stops.
+pub(super) async fn log_role_changes(group: RaftGroup<Tokio>) {
+    let Ok((term, _)) = group.log_end().await else { return };
+    let mut tracker = RoleTracker::new(group.me(), term);
+    let mut metrics = group.raft().server_metrics();
+    loop {
+        let (state, vote) = {
+            let metrics = metrics.borrow_watched();
+            (metrics.state, metrics.vote)
+        };
+        for line in tracker.observe(state, vote, || group.take_candidacy_reason()) {
+            log::info!("node {}: {line}", group.me().node);
+        }
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Derives role changes from samples of Raft's state. A short candidacy can fall between two samples, but it leaves a
+/// vote for this node in a new term.
+struct RoleTracker {
+    me: MemberId,
+    /// The stored term at startup. A vote for this node in that term was cast before the restart.
+    initial_term: Term,
+    /// The last logged role, with its term and leader.
+    logged: Option<(RaftRole, Term, Option<NodeId>)>,
+    last_candidacy: Term,
+}
+
+impl RoleTracker {
+    fn new(me: MemberId, initial_term: Term) -> RoleTracker {
+        RoleTracker { me, initial_term, logged: None, last_candidacy: initial_term }
+    }
+
+    /// Returns a line for each change since the previous sample.
+    fn observe(&mut self, state: ServerState, vote: Vote, reason: impl FnOnce() -> &'static str) -> Vec<String> {
+        let (term, voted_for) = (Term(vote.leader_id().term), vote.leader_id().voted_for);
+        let mut lines = Vec::new();
+        if voted_for == self.me && term > self.last_candidacy {
+            self.last_candidacy = term;
+            self.logged = Some((RaftRole::Candidate, term, None));
+            lines.push(format!("became candidate for term {term}: {}", reason()));
+        }
+        let leader = (vote.is_committed() && voted_for != self.me).then_some(voted_for.node);
+        let role = match state {
+            ServerState::Leader if vote.is_committed() && voted_for == self.me && term > self.initial_term => {
+                RaftRole::Leader
+            }
+            ServerState::Follower => RaftRole::Follower,
+            ServerState::Learner => RaftRole::Learner,
+            _ => return lines,
+        };
+        let has_stepped_down = matches!(self.logged, Some((RaftRole::Leader | RaftRole::Candidate, ..)));
+        if self.logged == Some((role, term, leader)) {
+            return lines;
+        }
+        lines.push(match leader {
+            Some(leader) => format!("became {role} in term {term}; the leader is node {leader}"),
+            None if role == RaftRole::Leader || has_stepped_down => format!("became {role} in term {term}"),
+            None => return lines,
+        });
+        self.logged = Some((role, term, leader));
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Feeds `(state, term, voted_for, is_committed)` samples to the tracker of node 1.
+    fn lines(initial_term: u64, samples: &[(ServerState, u64, u16, bool)]) -> Vec<String> {
+        let member = |node| MemberId { node: NodeId(node), ..MemberId::default() };
+        let mut tracker = RoleTracker::new(member(1), Term(initial_term));
+        let observe = |&(state, term, node, is_committed): &(ServerState, u64, u16, bool)| {
+            let vote = if is_committed { Vote::new_committed(term, member(node)) } else { Vote::new(term, member(node)) };
+            tracker.observe(state, vote, || "election timeout")
+        };
+        samples.iter().flat_map(observe).collect()
+    }
+
+    #[test]
+    fn each_role_change_is_logged_once() {
+        use ServerState::{Candidate, Follower, Leader};
+        let samples = [
+            (Follower, 1, 2, true),
+            (Candidate, 2, 1, false),
+            (Candidate, 2, 1, false),
+            (Leader, 2, 1, true),
+            (Leader, 2, 1, true),
+            (Follower, 3, 3, false),
+            (Follower, 3, 3, true),
+        ];
+        let expected = [
+            "became follower in term 1; the leader is node 2",
+            "became candidate for term 2: election timeout",
+            "became leader in term 2",
+            "became follower in term 3",
+            "became follower in term 3; the leader is node 3",
+        ];
+        assert_eq!(lines(0, &samples), expected);
+    }
+
+    #[test]
+    fn candidacy_between_samples_is_logged_but_one_before_a_restart_is_not() {
+        let won = [(ServerState::Leader, 4, 1, true)];
+        assert_eq!(lines(3, &won), ["became candidate for term 4: election timeout", "became leader in term 4"]);
+        assert_eq!(lines(4, &won), [""; 0]);
+    }
+}
