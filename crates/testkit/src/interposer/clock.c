@@ -1,5 +1,5 @@
-/* Gives a program a wall clock that is wrong, by LD_PRELOAD. CLOCK_AHEAD names a file whose first 8 bytes say by how many seconds it is ahead,
- * in the machine's own order; the program sees at once when they change. Its monotonic clock stays right. */
+/* LD_PRELOAD library that skews the wall clock. CLOCK_AHEAD names a file whose first 8 bytes are the offset in seconds, in native
+ * byte order. Changes take effect immediately. The monotonic clock is not affected. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -17,14 +17,14 @@ __attribute__((constructor)) static void begin(void) {
     const char *path = getenv("CLOCK_AHEAD");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     void *seconds = mmap(NULL, sizeof *ahead, PROT_READ, MAP_SHARED, file, 0);
-    /* A test with a right clock would prove nothing. */
+    /* Abort, because a test without the skew would prove nothing. */
     if (!right_clock || seconds == MAP_FAILED) abort();
     ahead = seconds;
     close(file);
 }
 
 int clock_gettime(clockid_t which, struct timespec *now) {
-    /* Others may ask before this library has begun. */
+    /* Other libraries may call this before this one is initialized. */
     if (!right_clock) right_clock = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
     int failed = right_clock(which, now);
     if (!failed && ahead && (which == CLOCK_REALTIME || which == CLOCK_REALTIME_COARSE)) now->tv_sec += *ahead;

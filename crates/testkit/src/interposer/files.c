@@ -1,10 +1,10 @@
-/* Stands between a program and the system, by LD_PRELOAD: tells what the program does to the files below WATCHED_ROOT, in order, and lets
- * calls fail as a full or failing disk does. Only so it is seen what a library really syncs.
+/* LD_PRELOAD library that records file operations below WATCHED_ROOT, in order, and injects disk faults. It shows what a library
+ * really syncs.
  *
- * RECORD_TO: where it is told. One line each, the bytes of a write behind its line:
+ * RECORD_TO: the trace file. One line per operation; the data of a write follows its line:
  *     create PATH | mkdir PATH | write PATH OFFSET LENGTH | truncate PATH LENGTH | sync PATH | rename FROM TO | remove PATH
- * FAULT_FROM: a file that holds the number of an error while calls shall fail: EIO one sync (the next would succeed again, as it does
- * on Linux), ENOSPC writes, of which a part succeeds first, EROFS all that changes anything. */
+ * FAULT_FROM: a file with the errno to inject. EIO fails one sync (the next succeeds, as on Linux), ENOSPC fails writes after a
+ * partial write, and EROFS fails every modification. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -18,7 +18,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-/* A full disk takes half of a write, and half of the rest, down to this. */
+/* On a full disk, each write stores half of its data, down to this size. */
 #define FULL_BYTES 512
 
 static pthread_mutex_t one_at_a_time = PTHREAD_MUTEX_INITIALIZER;
@@ -32,7 +32,7 @@ __attribute__((constructor)) static void begin(void) {
     if (record_to) record = syscall(SYS_openat, AT_FDCWD, record_to, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
 }
 
-/* The path below the root, or null. */
+/* Returns the path relative to the root, or NULL. */
 static const char *below(const char *path) {
     size_t length = root ? strlen(root) : 0;
     if (length == 0 || strncmp(path, root, length) != 0) return NULL;
@@ -67,7 +67,7 @@ static void tell(const char *format, ...) {
     put(line, length);
 }
 
-/* The error of the fault that stands, or 0. */
+/* Returns the errno of the active fault, or 0. */
 static int fault(void) {
     char text[16] = {0};
     if (!fault_from) return 0;

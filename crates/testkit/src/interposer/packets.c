@@ -1,5 +1,5 @@
-/* Lets the large packets of a node to others get lost, by LD_PRELOAD, as a tunnel does that has less room than both ends believe: what the
- * node sends on connections that it has opened arrives if it is small. LARGE_LOST names a file whose first byte says whether it is so now. */
+/* LD_PRELOAD library that simulates an MTU black hole by dropping large writes on outbound connections. LARGE_LOST names a file
+ * whose first byte enables the fault. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <errno.h>
@@ -12,9 +12,9 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-/* A heartbeat is smaller, and so is an entry with few writes. */
+/* Heartbeats and small log entries are below this size. */
 #define SMALL_BYTES 1300
-/* The system chooses from here on the ports of connections that a program opens. */
+/* The start of the ephemeral port range. */
 #define FIRST_OWN_PORT 32768
 
 static const volatile char *is_lost;
@@ -36,7 +36,7 @@ static int gets_lost(int fd, size_t length) {
     return ntohs(here.sin_port) >= FIRST_OWN_PORT;
 }
 
-/* The program sees what it sees of lost packets: the connection takes nothing more for now. */
+/* To the sender, packet loss looks like a full send buffer. */
 static ssize_t later(void) {
     errno = EAGAIN;
     return -1;

@@ -320,9 +320,9 @@ fn set_up_network(delay: Duration, directory: &Path) -> Child {
     run_checked(Command::new("mount").args(["-t", "tmpfs", "none", "/run"]));
     ip("link set lo up");
     let binary = directory.join("router");
-    compiler::build("machines/router.c", &[], &binary);
+    compiler::build("namespaces/router.c", &[], &binary);
     let mut router = Command::new(&binary);
-    router.arg(delay.as_millis().to_string()).args(NODES.map(|node| format!("cable{node}"))).arg("desk");
+    router.arg(delay.as_millis().to_string()).args(NODES.map(|node| format!("cable{node}"))).arg("control");
     let mut router = router.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut ready_line = String::new();
     BufReader::new(router.stdout.take().unwrap()).read_line(&mut ready_line).unwrap();
@@ -336,8 +336,8 @@ fn set_up_network(delay: Duration, directory: &Path) -> Child {
         let settings = "/proc/sys/net/ipv4/tcp_wmem /proc/sys/net/ipv4/tcp_rmem";
         run_checked(command_on(node, "sh").args(["-c", &format!("echo {TCP_BUFFER_SIZES} | tee {settings}")]));
     }
-    ip(&format!("addr add {}/16 dev desk", address(CONTROL_HOST)));
-    ip("link set desk txqueuelen 10000 up");
+    ip(&format!("addr add {}/16 dev control", address(CONTROL_HOST)));
+    ip("link set control txqueuelen 10000 up");
     router
 }
 

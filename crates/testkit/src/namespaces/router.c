@@ -1,10 +1,10 @@
-/* The way between machines that are far apart: what one sends to another arrives so many milliseconds later.
+/* A userspace router that delays packets between network namespaces.
  *
  *     router MILLISECONDS DEVICE...
  *
- * makes these network devices and says "ready". Packets for the address 10.77.0.N go to device N. The last device is the desk, where the
- * test sits: no packet from there or to there is late. Each two bytes of the standard input say which cables are pulled from now on, and
- * which lose large packets, device N by bit N. The router and its devices end with that input. */
+ * creates the devices and prints "ready". Packets for 10.77.0.N go to device N. The last device is the control host, where the
+ * test runs; its traffic is not delayed. Each two bytes on stdin are bit masks (bit N for device N) of the links that are down
+ * and of those that drop large packets. The router exits when stdin is closed. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <linux/if_tun.h>
@@ -17,12 +17,12 @@
 #include <time.h>
 #include <unistd.h>
 
-#define MOST_DEVICES 8
-#define MOST_BYTES (1 << 17)
-/* The kernel says in front of each packet how it is to be cut and summed up, so that it hands over many segments at once. */
+#define MAX_DEVICES 8
+#define MAX_BYTES (1 << 17)
+/* Each packet is preceded by an offload header, which lets the kernel pass many segments in one read. */
 #define PREFIX_BYTES 10
 #define TARGET (PREFIX_BYTES + 19)
-/* A cable that loses large packets lets none pass that is longer: a tunnel on the way has less room than both ends believe. */
+/* The largest packet that a link with an MTU black hole forwards. */
 #define SMALL_BYTES (PREFIX_BYTES + 1300)
 
 struct packet {
@@ -57,32 +57,32 @@ static int device(const char *name) {
 }
 
 int main(int count, char **arguments) {
-    static char bytes[MOST_BYTES];
-    struct pollfd inputs[MOST_DEVICES] = {{.fd = 0, .events = POLLIN}};
-    int desk = count - 2;
-    need(desk >= 1 && desk < MOST_DEVICES, "usage: router MILLISECONDS DEVICE...");
+    static char bytes[MAX_BYTES];
+    struct pollfd inputs[MAX_DEVICES] = {{.fd = 0, .events = POLLIN}};
+    int control = count - 2;
+    need(control >= 1 && control < MAX_DEVICES, "usage: router MILLISECONDS DEVICE...");
     long long delay = atoll(arguments[1]) * 1000000;
-    for (int number = 1; number <= desk; number++) {
+    for (int number = 1; number <= control; number++) {
         inputs[number] = (struct pollfd){.fd = device(arguments[number + 1]), .events = POLLIN};
     }
     puts("ready");
     fflush(stdout);
 
     unsigned char cables[2] = {0};
-    /* All are equally late, so the first to come is the first to go. */
+    /* The delay is constant, so a FIFO queue is sufficient. */
     struct packet *first = NULL, **end = &first;
     for (;;) {
         long long left = first ? first->due - now() : 0;
         if (left < 0) left = 0;
         struct timespec wait = {left / 1000000000, left % 1000000000};
-        need(ppoll(inputs, desk + 1, first ? &wait : NULL, NULL) >= 0, "ppoll");
+        need(ppoll(inputs, control + 1, first ? &wait : NULL, NULL) >= 0, "ppoll");
         if (inputs[0].revents && read(0, cables, 2) != 2) return 0;
-        for (int from = 1; from <= desk; from++) {
+        for (int from = 1; from <= control; from++) {
             ssize_t length = inputs[from].revents ? read(inputs[from].fd, bytes, sizeof bytes) : 0;
             if (length <= TARGET || bytes[PREFIX_BYTES] >> 4 != 4) continue;
             int to = bytes[TARGET];
-            if (to < 1 || to > desk) continue;
-            if (from == desk || to == desk) {
+            if (to < 1 || to > control) continue;
+            if (from == control || to == control) {
                 (void)!write(inputs[to].fd, bytes, length);
                 continue;
             }
