@@ -1,4 +1,4 @@
-# Prometheus alerting rules. Load them with `rule_files: [alerts.yml]`. See docs/cluster.md for the scrape configuration.
+# Prometheus alerting rules. Load them with `rule_files: [alerts.yml]`. See docs/monitoring.md for the scrape configuration.
 groups:
   - name: image-cloud
     rules:

@@ -115,7 +115,7 @@ pub fn label(data: &[u8]) {
     }
 }
 
-/// Fuzzes signed requests. The input has three lines: the `AuthorizationHeader` value, the method and the path.
+/// Fuzzes signed requests. The input has three lines: the `Authorization` value, the method and the path.
 pub fn request(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let mut lines = text.splitn(3, '\n');

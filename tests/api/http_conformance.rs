@@ -161,7 +161,7 @@ async fn matching_etag_returns_not_modified() {
     }
 }
 
-/// HTTP/1.0 clients such as load balancers and scripts work without a `HostMachineSpecs` header or chunked encoding. JSON is
+/// HTTP/1.0 clients such as load balancers and scripts work without a `Host` header or chunked encoding. JSON is
 /// accepted with the form content type that `curl -d` sends.
 #[tokio::test(flavor = "multi_thread")]
 async fn http_1_0_and_form_content_type_are_accepted() {

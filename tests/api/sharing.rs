@@ -168,7 +168,7 @@ async fn replayed_view_is_denied_after_revocation() {
 
     fixture.cluster.run_client_ok("expel alice").await;
     let output = fixture.run_expecting(5, "view --input @sealed.png --user bob -o @d.png").await;
-    assert!(output.contains("its owner was removed from the cluster"), "{output}");
+    assert!(output.contains("its owner was expelled from the cluster"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -59,8 +59,11 @@ pub fn run_generator(build_command: impl FnOnce() -> Command) -> Option<ExitCode
         GeneratorSubcommand::Completions { shell } => {
             // Buffered, because the generator panics on write errors.
             let (name, mut script) = (command.get_name().to_owned(), Vec::new());
-            clap_complete::aot::generate(shell, &mut command, name, &mut script);
-            io::stdout().write_all(&script).map_err(|error| format!("cannot write to stdout: {error}"))
+            clap_complete::aot::generate(shell, &mut command, &name, &mut script);
+            // For a name with a hyphen, clap_complete spells the case labels of its Bash script in two different ways.
+            let script =
+                String::from_utf8_lossy(&script).replace(&name.replace('-', "__subcmd__"), &name.replace('-', "__"));
+            io::stdout().write_all(script.as_bytes()).map_err(|error| format!("cannot write to stdout: {error}"))
         }
         GeneratorSubcommand::Manpages { directory } => std::fs::create_dir_all(&directory)
             .and_then(|()| clap_mangen::generate_to(command, &directory))

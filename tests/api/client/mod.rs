@@ -213,7 +213,8 @@ async fn malformed_and_unreachable_nodes_are_skipped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_is_retried_with_same_id_after_retry_delay() {
     let nodes: [FakeNode; 1] = start_nodes();
-    let busy = ProblemDetails { retry_after_ms: Some(60), ..ProblemDetails::new(ProblemCode::Busy, "32 jobs are queued") };
+    let busy =
+        ProblemDetails { retry_after_ms: Some(60), ..ProblemDetails::new(ProblemCode::Busy, "32 jobs are queued") };
     let busy = FakeUploadBehavior::Reject(Box::new(busy));
     nodes[0].configure(|script| script.uploads = [busy.clone(), busy].into());
     let start = now();

@@ -46,7 +46,7 @@ pub enum NodeRunnerError {
     #[error("cannot access {}: {source}{}", .path.display(), ownership_hint(.path, .source))]
     File { path: PathBuf, source: std::io::Error },
     #[error(
-        "{} belongs to a cluster with {known} nodes; hint: add nodes to it (see docs/cluster.md), or delete it with \
+        "{} belongs to a cluster with {known} nodes; hint: add nodes to it (see docs/membership.md), or delete it with \
          `cloud-node reset all`, which makes all of its encrypted images unreadable",
         .data.display()
     )]

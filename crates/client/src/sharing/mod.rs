@@ -67,7 +67,7 @@ pub use sealed_file::SealedImageFile;
 pub use share_links::{CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, ShareLinkImageCopy, ShareLinkOptions};
 pub use view::{
     ImageViewOutcome, OpenedImage, PreparedImageView, SavedImageView, SavedOfflineView, ViewOutputTarget, request_view,
-    view_offline,
+    save_cover, view_offline,
 };
 
 use image_cloud_base::id::{ClusterId, RequestId, UserId};

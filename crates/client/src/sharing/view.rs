@@ -318,19 +318,24 @@ impl ViewOutputTarget {
         if self.naming == OutputFileNaming::Original {
             return Ok(None);
         }
-        let requested = self.path("png");
-        if OutputDestination::check(&requested, OverwritePolicy::Replace)?.file().is_none() {
-            return Ok(None);
-        }
-        let path = requested.with_extension("png");
-        if std::fs::read(&path).is_ok_and(|contents| contents == sealed) {
-            // The file is a cover from an earlier denial, or the sealed input itself.
-            return Ok(None);
-        }
-        // An existing file may be a previously opened image. `--force` allows overwriting it with the original, but not
-        // with the cover.
-        Ok(Some(OutputDestination::Numbered(path).write(sealed)?.name()))
+        save_cover(&self.path("png"), sealed)
     }
+}
+
+/// Saves a sealed file as the Access Denied image: at `requested` with the extension `.png`, or under a numbered name if
+/// that file exists. Returns the name of the new file, or `None` if `requested` is a pipe or the image is already there.
+pub fn save_cover(requested: &Path, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
+    if OutputDestination::check(requested, OverwritePolicy::Replace)?.file().is_none() {
+        return Ok(None);
+    }
+    let path = requested.with_extension("png");
+    if path.is_file() && std::fs::read(&path).is_ok_and(|contents| contents == sealed) {
+        // The file is a cover from an earlier denial, or the sealed input itself.
+        return Ok(None);
+    }
+    // An existing file may be a previously opened image. `--force` allows overwriting it with the original, but not
+    // with the cover.
+    Ok(Some(OutputDestination::Numbered(path).write(sealed)?.name()))
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
         )),
     }
     line(format!(
-        "The certificates are valid for {NODE_VALIDITY_YEARS} years. Renew them with: cloud-node init --renew\n"
+        "The certificates are valid for {NODE_VALIDITY_YEARS} years. Renew them with: cloud-node init --renew --out DIR\n"
     ));
     line(
         "Copy each directory to its own machine only, preserving permissions (0700 for the directory, 0600 for its \

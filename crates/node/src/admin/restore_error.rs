@@ -71,7 +71,7 @@ pub enum DisasterRecoveryError {
          backup"
     )]
     Lives { nodes: String },
-    #[error("{0}; hint: add --yes to confirm")]
+    #[error("confirmation required. With --yes, {0}; hint: add --yes to confirm")]
     NotConfirmed(String),
 }
 

@@ -194,7 +194,7 @@ fn describe_action(request: &ServiceRequest) -> String {
             Some(user) => {
                 let user: String = user.trim_start_matches('/').chars().take(12).collect();
                 return match *request.method() {
-                    Method::DELETE => format!("user {user} removed"),
+                    Method::DELETE => format!("user {user} expelled"),
                     _ => format!("keys of user {user} reset"),
                 };
             }

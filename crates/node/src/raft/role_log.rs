@@ -84,7 +84,8 @@ mod tests {
         let member = |node| MemberId { node: NodeId(node), ..MemberId::default() };
         let mut tracker = RoleTracker::new(member(1), Term(initial_term));
         let observe = |&(state, term, node, is_committed): &(ServerState, u64, u16, bool)| {
-            let vote = if is_committed { Vote::new_committed(term, member(node)) } else { Vote::new(term, member(node)) };
+            let vote =
+                if is_committed { Vote::new_committed(term, member(node)) } else { Vote::new(term, member(node)) };
             tracker.observe(state, vote, || "election timeout")
         };
         samples.iter().flat_map(observe).collect()

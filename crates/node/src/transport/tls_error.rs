@@ -25,7 +25,9 @@ pub enum PeerTlsFailure {
          address in config/cluster.toml (before the first start) or with `client members replace N ADDRESS`"
     )]
     OtherCluster { theirs: String, ours: String },
-    #[error("peer certificate has expired; run `cloud-node init --renew` and copy the new certificate to the peer")]
+    #[error(
+        "peer certificate has expired; hint: run `cloud-node init --renew --out secrets` and copy the bundle to the peer"
+    )]
     Expired,
     #[error("peer certificate is not valid yet; check the clocks on both machines")]
     NotYetValid,

@@ -34,7 +34,7 @@ pub enum NodeCertificateError {
     )]
     NotSigned(String),
     #[error(
-        "certificate expired {} days ago; hint: run `cloud-node init --renew` on the machine that has ca.key, then \
+        "certificate expired {} days ago; hint: run `cloud-node init --renew --out secrets` on the machine that has ca.key, then \
          copy the bundle again",
         .ago_s / SECS_PER_DAY
     )]

@@ -9,10 +9,8 @@ use image_cloud_base::protocol::rights::ViewBalance;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::SealedImageFile;
 use image_cloud_client::keystore::UserIdentity;
-use image_cloud_client::sharing::output_file::{
-    OutputDestination, OutputWriteError, OverwritePolicy, ensure_output_directory,
-};
-use image_cloud_client::sharing::{self, PreparedImageView, UserSession, ViewOutputTarget};
+use image_cloud_client::sharing::output_file::{OutputWriteError, OverwritePolicy, ensure_output_directory};
+use image_cloud_client::sharing::{self, PreparedImageView, UserSession, ViewOutputTarget, save_cover};
 use serde_json::json;
 
 use crate::support::batch::run_each;
@@ -102,13 +100,7 @@ fn write_cover(file: &SealedImageFile, output: Option<&Path>) -> Result<Option<S
         Some(path) if !path.is_dir() => path.to_owned(),
         directory => directory.unwrap_or(Path::new("")).join("viewable_image.png"),
     };
-    let path = requested.with_extension("png");
-    if OutputDestination::check(&requested, OverwritePolicy::Replace)?.file().is_none()
-        || (path.is_file() && std::fs::read(&path).is_ok_and(|contents| contents == file.bytes))
-    {
-        return Ok(None);
-    }
-    Ok(Some(OutputDestination::Numbered(path).write(&file.bytes)?.name()))
+    save_cover(&requested, &file.bytes)
 }
 
 /// The user who opens the images, and how their views are counted.
