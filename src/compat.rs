@@ -178,7 +178,7 @@ pub mod core {
     }
 
     pub mod group_commit {
-        pub use image_cloud_core::group_commit::GroupCommit;
+        pub use image_cloud_core::group_commit::GroupCommitPolicy as GroupCommit;
     }
 
     pub mod jobs {
@@ -192,7 +192,7 @@ pub mod core {
         pub use image_cloud_core::ledger::{
             DEDUP_TTL_MS as ANSWERS_KEPT_MS, IDLE_TICK_INTERVAL_MS as IDLE_MS, InboxRecord as WrittenLetter,
             InboxTable as Letters, KvPage as Page, LeaderClock, Ledger, MAX_PAGE_BYTES as PAGE_LIMIT, MajorityClock,
-            OfferBlobs as Kept, ShareLinkRecord as OpenLink, ShareLinkTable as Links, UserKeyResetTable as Resets,
+            OfferBlobTable as Kept, ShareLinkRecord as OpenLink, ShareLinkTable as Links, UserKeyResetTable as Resets,
             WithdrawnBlobTable as Withdrawals,
         };
     }
@@ -215,8 +215,8 @@ pub mod core {
 
         pub mod admission {
             pub use image_cloud_core::membership::connection_policy::{
-                AckedLogPositions as Confirmed, AdmissionContext as Here, AdmissionError as Inadmissible,
-                PeerMembership as CallerStatus, RaftRequestKind as Kind, admit, should_disconnect as is_shut_out,
+                AckedLogPositions as Confirmed, AdmissionContext as Here, PeerMembership as CallerStatus,
+                RaftRequestKind as Kind, RaftSenderError as Inadmissible, admit, should_disconnect as is_shut_out,
             };
         }
     }
@@ -482,7 +482,7 @@ pub mod demo {
     }
 
     pub mod tour {
-        pub use image_cloud_demo::tour::{TourArgs as Arguments, run};
+        pub use image_cloud_demo::tour::{TourArguments as Arguments, run};
     }
 
     pub mod verify {

@@ -29,7 +29,7 @@ use image_cloud_base::protocol::share_links::ShareLinkAction;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::protocol::user::{RegistrationAuthorization, UserAccountCommand};
 use image_cloud_base::protocol::{backup, codec};
-use image_cloud_core::ledger::{InboxTable, Ledger, OfferBlobs, ShareLinkTable, UserKeyResetTable};
+use image_cloud_core::ledger::{InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UserKeyResetTable};
 use image_cloud_node::raft::ExportedState;
 use image_cloud_node::raft::messages::{
     AppendRequest, AppendResponse, LeaderTransferRejection, LeaderTransferRequest, RaftRpcResponse, RequestVoteRequest,
@@ -226,7 +226,7 @@ fn released_serde_formats_are_unchanged() {
         InboxItemKind,
         Ledger,
         InboxTable,
-        OfferBlobs,
+        OfferBlobTable,
         ShareLinkTable,
         UserKeyResetTable
     );

@@ -2,7 +2,9 @@
 
 use crate::admission::{AdmissionController, JobAdmissionDecision};
 use crate::election::Election;
-use crate::ledger::{InboxRecord, InboxTable, Ledger, MajorityClock, OfferBlobs, ShareLinkRecord, WithdrawnBlobTable};
+use crate::ledger::{
+    InboxRecord, InboxTable, Ledger, MajorityClock, OfferBlobTable, ShareLinkRecord, WithdrawnBlobTable,
+};
 use crate::membership::connection_policy::{AckedLogPositions, AdmissionContext};
 use crate::membership::{InvalidMembershipChangeError, Membership, ValidatedMembershipChange};
 use crate::network_faults::{LinkFaultTable, MessageDirection};
@@ -53,12 +55,12 @@ impl InboxTable {
     }
 
     #[deprecated(note = "renamed to `offer_blobs`")]
-    pub fn kept(&self) -> &OfferBlobs {
+    pub fn kept(&self) -> &OfferBlobTable {
         self.offer_blobs()
     }
 
     #[deprecated(note = "renamed to `with_offer_blobs`")]
-    pub fn with_kept(self, kept: OfferBlobs) -> InboxTable {
+    pub fn with_kept(self, kept: OfferBlobTable) -> InboxTable {
         self.with_offer_blobs(kept)
     }
 }

@@ -28,12 +28,12 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// The expected size of the next batch and the time to wait for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GroupCommit {
+pub struct GroupCommitPolicy {
     expected: usize,
     max_wait: Duration,
 }
 
-impl GroupCommit {
+impl GroupCommitPolicy {
     /// Returns how much longer to wait for more writes, or `None` to propose immediately. `batched` is the current
     /// batch size and `elapsed` is the time spent waiting so far.
     pub fn wait(&self, batched: usize, elapsed: Duration) -> Option<Duration> {
@@ -45,7 +45,7 @@ impl GroupCommit {
 
     /// Records a completed entry: its batch size, its latency and the number of writes already queued behind it.
     pub fn entry_done(&mut self, writes: usize, latency: Duration, queued: usize) {
-        *self = GroupCommit { expected: writes + queued, max_wait: (2 * latency).min(MAX_BATCH_DELAY) };
+        *self = GroupCommitPolicy { expected: writes + queued, max_wait: (2 * latency).min(MAX_BATCH_DELAY) };
     }
 }
 
@@ -55,15 +55,15 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn after_entry(writes: usize, latency: Duration, queued: usize) -> GroupCommit {
-        let mut group_commit = GroupCommit::default();
+    fn after_entry(writes: usize, latency: Duration, queued: usize) -> GroupCommitPolicy {
+        let mut group_commit = GroupCommitPolicy::default();
         group_commit.entry_done(writes, latency, queued);
         group_commit
     }
 
     #[test]
     fn no_delay_with_few_clients() {
-        assert_eq!(GroupCommit::default().wait(1, Duration::ZERO), None);
+        assert_eq!(GroupCommitPolicy::default().wait(1, Duration::ZERO), None);
         assert_eq!(after_entry(1, MS, 0).wait(1, Duration::ZERO), None, "a single client");
         assert_eq!(after_entry(3, MS, 4).wait(5, Duration::ZERO), None, "too few clients");
         assert_eq!(after_entry(8, MS / 4, 8).wait(8, Duration::ZERO), None, "below the timer resolution");

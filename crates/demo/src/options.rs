@@ -118,7 +118,7 @@ fn parse_threshold(text: &str) -> Result<MetricThreshold, String> {
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum DemoSubcommand {
     /// Follow one photo through encryption, step by step, with illustrations
-    Tour(tour::TourArgs),
+    Tour(tour::TourArguments),
     /// Run five guided experiments with node failures and network partitions
     Lesson(lesson::LessonArguments),
     /// Compare two runs and show whether the differences exceed noise

@@ -13,12 +13,14 @@ pub struct Lesson {
     pub id: &'static str,
     pub title: &'static str,
     /// A short description.
-    pub about: &'static str,
+    #[serde(rename = "about")]
+    pub description: &'static str,
     /// Display name of the initial run.
     pub name: &'static str,
     pub run: RecordedSimulation,
     pub questions: Vec<QuizQuestion>,
-    pub tries: Vec<LessonExperiment>,
+    #[serde(rename = "tries")]
+    pub experiments: Vec<LessonExperiment>,
 }
 
 /// A quiz question that the user answers before continuing.
@@ -27,10 +29,13 @@ pub struct QuizQuestion {
     /// Index of the step after which the question is shown.
     pub at: usize,
     pub text: &'static str,
-    pub answers: &'static [&'static str],
-    pub right: usize,
+    #[serde(rename = "answers")]
+    pub choices: &'static [&'static str],
+    #[serde(rename = "right")]
+    pub correct_choice: usize,
     /// Explanation shown once the question is answered.
-    pub then: &'static str,
+    #[serde(rename = "then")]
+    pub explanation: &'static str,
 }
 
 /// A suggested variation of the lesson's run.
@@ -42,7 +47,8 @@ pub struct LessonExperiment {
     /// Display name of the resulting run.
     pub name: &'static str,
     /// Description of the resulting run.
-    pub about: &'static str,
+    #[serde(rename = "about")]
+    pub description: &'static str,
     pub run: RecordedSimulation,
 }
 
@@ -53,10 +59,10 @@ fn default_script(ms: u64, actions: &[SimulationAction]) -> SimulationScript {
         version: VERSION,
         seed: 1,
         loads: vec![0.1, 0.5, 0.9],
-        ms,
+        duration_ms: ms,
         votes: true,
         same_loads: true,
-        acts: actions.to_vec(),
+        actions: actions.to_vec(),
     }
 }
 
@@ -93,24 +99,24 @@ fn election_lesson() -> Lesson {
         QuizQuestion {
             at: find_action(&run, kill),
             text: "Node 2 has a load of 0.50 and node 3 has a load of 0.90. Which node will become the leader?",
-            answers: &["Node 2", "Node 3", "The first to start an election"],
-            right: 0,
-            then: "The least-loaded node is nominated. Watch the two followers exchange LoadQuery and LoadResponse.",
+            choices: &["Node 2", "Node 3", "The first to start an election"],
+            correct_choice: 0,
+            explanation: "The least-loaded node is nominated. Watch the two followers exchange LoadQuery and LoadResponse.",
         },
         QuizQuestion {
             at: find_arrival(&run, MessageKind::Nomination),
             text: "Node 2 is nominated. Is it the leader now?",
-            answers: &["Yes", "No, it needs votes"],
-            right: 1,
-            then: "A nomination is only advisory. The nominee becomes a candidate, and a candidate needs a majority \
+            choices: &["Yes", "No, it needs votes"],
+            correct_choice: 1,
+            explanation: "A nomination is only advisory. The nominee becomes a candidate, and a candidate needs a majority \
                    of the votes: two of these three nodes.",
         },
         QuizQuestion {
             at: find_arrival(&run, MessageKind::RequestVote),
             text: "Can node 3 vote for node 2 even though it sent a LoadQuery itself?",
-            answers: &["Yes", "No"],
-            right: 0,
-            then: "Sending a LoadQuery does not make node 3 a candidate, so it has not voted in term 2. A candidate \
+            choices: &["Yes", "No"],
+            correct_choice: 0,
+            explanation: "Sending a LoadQuery does not make node 3 a candidate, so it has not voted in term 2. A candidate \
                    votes for itself and would have to reject the request, because each node has one vote per term.",
         },
     ];
@@ -118,18 +124,18 @@ fn election_lesson() -> Lesson {
         at: vote,
         button: "Drop this vote",
         name: "The vote is dropped",
-        about: "Node 2 waits for a vote that never arrives, and its nomination times out after one second. Both nodes \
+        description: "Node 2 waits for a vote that never arrives, and its nomination times out after one second. Both nodes \
              have already voted in term 2, so a new term starts.",
         run: simulate_lesson(default_script(1200, &[kill, SimulationAction::Lose { message: vote_message }])),
     }];
     Lesson {
         id: "election",
         title: "One election, message by message",
-        about: "The leader crashes. How is its successor nominated and elected?",
+        description: "The leader crashes. How is its successor nominated and elected?",
         name: "Normal run",
         run,
         questions,
-        tries,
+        experiments: tries,
     }
 }
 
@@ -142,27 +148,27 @@ fn voting_lesson() -> Lesson {
     let questions = vec![QuizQuestion {
         at: find_action(&without_votes, load_spike),
         text: "Node 2's load rises now, between two load queries. Can both nodes be nominated?",
-        answers: &["Yes", "No"],
-        right: 0,
-        then: "Each node ranks the loads that it received, and the two received different values. Watch the headline.",
+        choices: &["Yes", "No"],
+        correct_choice: 0,
+        explanation: "Each node ranks the loads that it received, and the two received different values. Watch the headline.",
     }];
     let tries = vec![LessonExperiment {
         at: last_step,
         button: "Enable voting",
         name: "Same run with voting",
-        about: "Two nodes are nominated again. Both become candidates and vote for themselves, so neither gets a \
+        description: "Two nodes are nominated again. Both become candidates and vote for themselves, so neither gets a \
              majority: a split vote. In the next term, one candidate gets both votes.",
         run: simulate_lesson(SimulationScript { same_loads: false, ..default_script(1500, &actions) }),
     }];
     Lesson {
         id: "votes",
         title: "Why a nomination is not enough",
-        about: "Voting is disabled here, so a nominee becomes the leader immediately. To allow two nominees, a second \
+        description: "Voting is disabled here, so a nominee becomes the leader immediately. To allow two nominees, a second \
              rule is also disabled: that a node reports the same load to every caller in an election.",
         name: "Nominations only, no voting",
         run: without_votes,
         questions,
-        tries,
+        experiments: tries,
     }
 }
 
@@ -180,29 +186,29 @@ fn log_lesson() -> Lesson {
         QuizQuestion {
             at: find_action(&run, stale_write),
             text: "Node 1 is partitioned but still acts as the leader. Does it acknowledge the write?",
-            answers: &["Yes, the entry is in its log", "No, it waits for a majority"],
-            right: 1,
-            then: "An entry is committed once the leader that created it has replicated it to a majority. Only node 1 \
+            choices: &["Yes, the entry is in its log", "No, it waits for a majority"],
+            correct_choice: 1,
+            explanation: "An entry is committed once the leader that created it has replicated it to a majority. Only node 1 \
                  will have this entry, shown in a dashed box.",
         },
         QuizQuestion {
             at: find_action(&run, heal),
             text: "Node 1 has an entry from term 1 that was never replicated. What happens to it?",
-            answers: &["It is replicated to the others", "It is discarded"],
-            right: 1,
-            then: "The new leader has an entry from term 2 at the same index. A follower deletes entries that conflict \
+            choices: &["It is replicated to the others", "It is discarded"],
+            correct_choice: 1,
+            explanation: "The new leader has an entry from term 2 at the same index. A follower deletes entries that conflict \
                  with the leader's log. The write was never committed or acknowledged, so no client relies on it.",
         },
     ];
     Lesson {
         id: "log",
         title: "An unreplicated log entry",
-        about: "Every node stores a log and applies its committed entries. What if one node has an entry that the \
+        description: "Every node stores a log and applies its committed entries. What if one node has an entry that the \
                 others lack?",
         name: "Partitioned with an uncommitted entry",
         run,
         questions,
-        tries: Vec::new(),
+        experiments: Vec::new(),
     }
 }
 
@@ -224,7 +230,7 @@ mod tests {
 
     #[test]
     fn least_loaded_node_wins_and_lost_vote_delays_election() {
-        let Lesson { run, questions, tries, .. } = election_lesson();
+        let Lesson { run, questions, experiments: tries, .. } = election_lesson();
         assert!(run.outcome.text.starts_with("Node 2 elected after"), "{}", run.outcome.text);
         assert_eq!(questions.len(), 3);
         assert!(tries[0].run.outcome.text.contains("elected only after 1"), "{}", tries[0].run.outcome.text);
@@ -232,12 +238,12 @@ mod tests {
 
     #[test]
     fn voting_prevents_two_leaders_in_one_term() {
-        let Lesson { run, tries, .. } = voting_lesson();
+        let Lesson { run, experiments: tries, .. } = voting_lesson();
         assert_eq!(run.outcome.text, "Two leaders in term 2");
         let with_votes = &tries[0].run;
         assert!(with_votes.outcome.text.contains("elected only after"), "{}", with_votes.outcome.text);
         assert!(
-            with_votes.steps.iter().any(|step| step.why.contains("already voted for itself")),
+            with_votes.steps.iter().any(|step| step.explanation.contains("already voted for itself")),
             "each nominee should have voted for itself"
         );
     }

@@ -23,7 +23,7 @@ use image_cloud_base::cli::format_error;
 Examples:
   cargo run -p inside                            serve the lessons
   cargo run -p inside -- --write lessons.html    export a standalone HTML file")]
-struct ElectionViewerArgs {
+struct ElectionViewerArguments {
     /// Port to listen on; if it is in use, the next free port is chosen
     #[arg(long, default_value_t = 7020)]
     port: u16,
@@ -34,7 +34,7 @@ struct ElectionViewerArgs {
 
 #[actix_web::main]
 async fn main() -> ExitCode {
-    let ElectionViewerArgs { port, write } = ElectionViewerArgs::parse();
+    let ElectionViewerArguments { port, write } = ElectionViewerArguments::parse();
     let result = match write {
         Some(path) => page::render_standalone()
             .map_err(std::io::Error::from)

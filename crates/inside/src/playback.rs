@@ -36,7 +36,8 @@ pub struct RecordedSimulation {
 pub struct SimulationVerdict {
     pub text: String,
     /// Whether the outcome would have affected users.
-    pub is_bad: bool,
+    #[serde(rename = "is_bad")]
+    pub is_violation: bool,
 }
 
 /// One recorded event.
@@ -54,10 +55,12 @@ pub struct TraceStep {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<(u16, u64)>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub part: Option<ConsensusProtocol>,
+    #[serde(rename = "part")]
+    pub layer: Option<ConsensusProtocol>,
     pub text: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub why: String,
+    #[serde(rename = "why")]
+    pub explanation: String,
     /// Node states after this step. Empty if unchanged.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<SimulatedNodeState>,
@@ -92,14 +95,17 @@ pub enum TraceStepKind {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct SimulatedNodeState {
     pub is_up: bool,
-    pub is_cut_off: bool,
+    #[serde(rename = "is_cut_off")]
+    pub is_partitioned: bool,
     pub load: f64,
     /// The candidate and term of the node's latest vote.
     pub vote: Option<(u16, u64)>,
     /// The term in which the node is the leader, if any.
-    pub leads: Option<u64>,
+    #[serde(rename = "leads")]
+    pub is_leader: Option<u64>,
     /// The leader that the node follows, and its term.
-    pub follows: Option<(u16, u64)>,
+    #[serde(rename = "follows")]
+    pub leader: Option<(u16, u64)>,
     /// The election phase, as display text.
     pub phase: &'static str,
     /// The term of each log entry.
@@ -157,9 +163,9 @@ impl SimulationRecorder {
             subject,
             node,
             message,
-            part,
+            layer: part,
             text,
-            why: explanation,
+            explanation,
             nodes,
         });
     }
@@ -254,14 +260,14 @@ impl NetworkModel for SimulationRecorder {
             number
         };
         let subject = TraceSubject::Message(message_kind);
-        let is_lost = self.script.acts.contains(&SimulationAction::Lose { message: number });
+        let is_lost = self.script.actions.contains(&SimulationAction::Lose { message: number });
         if is_lost || message.is_cut {
             let explanation = if is_lost { "You dropped this message." } else { "The network link is down." };
             self.record_step(TraceStepKind::Lost, from, Some((to, number)), subject, text, explanation.to_owned());
             return None;
         }
         self.record_step(TraceStepKind::Sent, from, Some((to, number)), subject, text, explanation);
-        let extra_delays = self.script.acts.iter().map(|action| match action {
+        let extra_delays = self.script.actions.iter().map(|action| match action {
             SimulationAction::Delay { message, by_ms } if *message == number => *by_ms,
             _ => 0,
         });
@@ -301,11 +307,11 @@ fn snapshot_node(cluster: &SimCluster, index: usize) -> SimulatedNodeState {
     };
     SimulatedNodeState {
         is_up: core_state.is_some(),
-        is_cut_off: (0..usize::from(NODES)).all(|other| other == index || cluster.world.is_cut(index, other)),
+        is_partitioned: (0..usize::from(NODES)).all(|other| other == index || cluster.world.is_cut(index, other)),
         load: cluster.load(index),
         vote: cluster.world.vote(index).map(to_pair),
-        leads: cluster.leadership(index).map(|leadership| leadership.term.0),
-        follows: core_state.and_then(|(leader, ..)| leader).filter(|leader| leader.node != node_id).map(to_pair),
+        is_leader: cluster.leadership(index).map(|leadership| leadership.term.0),
+        leader: core_state.and_then(|(leader, ..)| leader).filter(|leader| leader.node != node_id).map(to_pair),
         phase,
         log: cluster.world.log_terms(index).iter().map(|term| term.0).collect(),
         committed: core_state.map_or(0, |(_, _, commit)| commit),
@@ -365,13 +371,13 @@ async fn run_script(recorder: &SimulationRecorder, cluster: &SimCluster) {
     );
 
     let mut actions: Vec<SimulationAction> =
-        recorder.script.acts.iter().copied().filter(SimulationAction::is_timed).collect();
+        recorder.script.actions.iter().copied().filter(SimulationAction::is_timed).collect();
     actions.sort_by_key(SimulationAction::at);
     for (number, action) in actions.into_iter().enumerate() {
         SimRuntime::sleep(Duration::from_micros((start_micros + action.at()).saturating_sub(now().0))).await;
         apply_action(recorder, cluster, action, number as u64).await;
     }
-    let end = start_micros + recorder.script.ms * 1000;
+    let end = start_micros + recorder.script.duration_ms * 1000;
     SimRuntime::sleep(Duration::from_micros(end.saturating_sub(now().0))).await;
     if recorder.script.votes
         && let Some(leader) = cluster.coordinator()
@@ -433,10 +439,10 @@ pub fn with_node_snapshots(steps: &[TraceStep]) -> impl Iterator<Item = (&TraceS
 }
 
 fn summarize_outcome(script: &SimulationScript, steps: &[TraceStep]) -> SimulationVerdict {
-    let good = |text: String| SimulationVerdict { text, is_bad: false };
-    let bad = |text: String| SimulationVerdict { text, is_bad: true };
+    let good = |text: String| SimulationVerdict { text, is_violation: false };
+    let bad = |text: String| SimulationVerdict { text, is_violation: true };
     let leaders = |nodes: &[SimulatedNodeState]| -> Vec<(usize, u64)> {
-        nodes.iter().enumerate().filter_map(|(index, snapshot)| Some((index + 1, snapshot.leads?))).collect()
+        nodes.iter().enumerate().filter_map(|(index, snapshot)| Some((index + 1, snapshot.is_leader?))).collect()
     };
     for (_, nodes) in with_node_snapshots(steps) {
         let leaders = leaders(nodes);
@@ -448,13 +454,13 @@ fn summarize_outcome(script: &SimulationScript, steps: &[TraceStep]) -> Simulati
     }
     let is_fault =
         |action: &&SimulationAction| matches!(action, SimulationAction::Kill { .. } | SimulationAction::CutOff { .. });
-    let first_fault_at = script.acts.iter().filter(is_fault).map(SimulationAction::at).min().unwrap_or_default();
+    let first_fault_at = script.actions.iter().filter(is_fault).map(SimulationAction::at).min().unwrap_or_default();
     let next_leader = with_node_snapshots(steps).find_map(|(step, nodes)| {
         let (node, _) = leaders(nodes).into_iter().find(|(_, term)| *term > 1)?;
         Some((node, step.at.saturating_sub(first_fault_at) as f64 / 1000.0))
     });
     let is_initial_leader_active = with_node_snapshots(steps).last().is_some_and(|(_, nodes)| {
-        nodes.first().is_some_and(|first| first.leads == Some(1) && !first.is_cut_off)
+        nodes.first().is_some_and(|first| first.is_leader == Some(1) && !first.is_partitioned)
             && nodes.iter().skip(1).any(|node| node.is_up)
     });
     match next_leader {

@@ -23,12 +23,14 @@ pub struct SimulationScript {
     /// The load of each node, in jobs per worker.
     pub loads: Vec<f64>,
     /// Duration of the run, in milliseconds.
-    pub ms: u64,
+    #[serde(rename = "ms")]
+    pub duration_ms: u64,
     /// Whether a leader must win a vote. If not, a nominee becomes the leader immediately, as in plain Bully.
     pub votes: bool,
     /// Whether a node reports the same load to every caller within an election. If not, two nodes can be nominated.
     pub same_loads: bool,
-    pub acts: Vec<SimulationAction>,
+    #[serde(rename = "acts")]
+    pub actions: Vec<SimulationAction>,
 }
 
 /// A user action. Times are in microseconds since the start of the run.
@@ -92,7 +94,7 @@ impl SimulationScript {
     }
 
     fn validate(&self) -> Result<(), String> {
-        let SimulationScript { loads, ms, acts, .. } = self;
+        let SimulationScript { loads, duration_ms: ms, actions: acts, .. } = self;
         if loads.len() != usize::from(NODES) {
             return Err(format!("This run has {} nodes, but exactly {NODES} are required.", loads.len()));
         }

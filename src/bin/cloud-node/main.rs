@@ -120,7 +120,7 @@ Examples:
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        place: up::ClusterPathArguments,
+        paths: up::ClusterPathArguments,
     },
     /// Restore a single-node cluster from a backup created by `client backup`
     Restore(restore::RestoreBackupArguments),
@@ -137,7 +137,7 @@ Examples:
         #[command(subcommand)]
         action: ClusterKeySubcommand,
         #[command(flatten)]
-        place: ClusterKeyArguments,
+        paths: ClusterKeyArguments,
     },
     /// Show the last entries, term and vote of a node's log, read from its files
     Log(log::LogDumpArguments),
@@ -208,7 +208,7 @@ fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
             print_output(&text);
             Ok(())
         }
-        (Some(NodeSubcommand::Reset { node, yes, place }), _) => {
+        (Some(NodeSubcommand::Reset { node, yes, paths: place }), _) => {
             let SelectedCluster { config, .. } = place.select_cluster_for_admin()?;
             print_output(&match node {
                 NodeSelector::Node(node) => reset(&config, *node, *yes)?,
@@ -218,7 +218,7 @@ fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
         }
         (Some(NodeSubcommand::Restore(arguments)), _) => restore::restore(arguments).map(|text| print_output(&text)),
         (Some(NodeSubcommand::Rescue(arguments)), _) => restore::rescue(arguments).map(|text| print_output(&text)),
-        (Some(NodeSubcommand::Key { action, place }), _) => {
+        (Some(NodeSubcommand::Key { action, paths: place }), _) => {
             let location = place.location()?;
             print_output(&match action {
                 ClusterKeySubcommand::Rotate => key_command::rotate(&location)?,

@@ -45,7 +45,7 @@ pub struct RestoreBackupArguments {
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,
     #[command(flatten)]
-    place: ClusterPathArguments,
+    paths: ClusterPathArguments,
 }
 
 #[derive(clap::Args)]
@@ -67,7 +67,7 @@ pub struct RescueClusterArguments {
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,
     #[command(flatten)]
-    place: ClusterPathArguments,
+    paths: ClusterPathArguments,
 }
 
 /// The configuration and paths of the cluster being recovered.
@@ -164,7 +164,7 @@ impl<'a> ClusterRecoveryContext<'a> {
 
 /// Restores a backup with `node` as the only member. Returns the text to print.
 pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> {
-    let RestoreBackupArguments { file, node, secrets, place, .. } = arguments;
+    let RestoreBackupArguments { file, node, secrets, paths: place, .. } = arguments;
     let recovery = ClusterRecoveryContext::new(place, secrets.as_deref().filter(|secrets| is_bundle(secrets)))?;
     let secrets = secrets.clone().unwrap_or_else(|| recovery.config.secrets_directory());
     let Some(node) = node.filter(|_| !arguments.check) else { return verify_backup(file, &secrets) };
@@ -185,7 +185,7 @@ pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> 
 
 /// Recovers the cluster from the data of `node`, which becomes the only member. Returns the text to print.
 pub fn rescue(arguments: &RescueClusterArguments) -> Result<String, NodeError> {
-    let RescueClusterArguments { node, yes, secrets, place } = arguments;
+    let RescueClusterArguments { node, yes, secrets, paths: place } = arguments;
     let recovery = ClusterRecoveryContext::new(place, secrets.as_deref())?;
     block_on_runtime(async {
         let member = DisasterRecoveryPlan::from_disk(*node, &recovery.config).await?;

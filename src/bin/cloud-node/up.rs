@@ -85,7 +85,7 @@ pub struct StartNodesArguments {
     #[command(flatten)]
     home: ServeLanArgument,
     #[command(flatten)]
-    place: ClusterPathArguments,
+    paths: ClusterPathArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -100,7 +100,7 @@ pub struct StopNodesArguments {
     #[arg(value_name = "NODES", value_delimiter = ',', default_value = "all")]
     nodes: Vec<NodeSelector>,
     #[command(flatten)]
-    place: ClusterPathArguments,
+    paths: ClusterPathArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -118,7 +118,7 @@ pub struct RestartNodesArguments {
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
-    place: ClusterPathArguments,
+    paths: ClusterPathArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -140,7 +140,7 @@ pub struct ReadinessCheckArguments {
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,
     #[command(flatten)]
-    place: ClusterPathArguments,
+    paths: ClusterPathArguments,
 }
 
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -183,7 +183,7 @@ impl ClusterPathArguments {
 }
 
 pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
-    let StartNodesArguments { count, nodes, place, .. } = arguments;
+    let StartNodesArguments { count, nodes, paths: place, .. } = arguments;
     let selected = match count {
         Some(count) => SelectedCluster::with_nodes(place.config.as_deref(), place.data.as_deref(), *count)?,
         None => place.select_cluster()?,
@@ -235,7 +235,7 @@ fn build_runner(
     selected: &SelectedCluster,
     log: CombinedNodeLog,
 ) -> Result<Arc<NodeRunner>, NodeRunnerError> {
-    let (program, file, data) = (std::env::current_exe()?, selected.file.clone(), arguments.place.data.clone());
+    let (program, file, data) = (std::env::current_exe()?, selected.file.clone(), arguments.paths.data.clone());
     let home = arguments.home.to_flag();
     let command = move |node: NodeId| {
         let mut command = Command::new(&program);
@@ -382,7 +382,7 @@ async fn detach(
     command.args(["up", "--in-background"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
     command.args(arguments.no_auto_restart.then_some("--no-auto-restart")).args(arguments.home.to_flag());
     command.args(selected.file.iter().flat_map(|file| [Path::new("--config"), file]));
-    command.args(arguments.place.data.iter().flat_map(|data| [Path::new("--data"), data]));
+    command.args(arguments.paths.data.iter().flat_map(|data| [Path::new("--data"), data]));
     // Wait for the clock here so that the message appears on the terminal, not only in the log.
     drop(build_runner_when_clock_is_set(arguments, selected, &CombinedNodeLog::new(std::io::stderr())?).await?);
     let mut runner = command.spawn()?;
@@ -445,18 +445,18 @@ fn print_next_commands() {
 
 pub fn down(arguments: &StopNodesArguments) -> Result<u8, NodeRunnerError> {
     let nodes = node_ids(&arguments.nodes);
-    run_control_request(&arguments.place, &RunnerControlRequest::Stop(nodes))
+    run_control_request(&arguments.paths, &RunnerControlRequest::Stop(nodes))
 }
 
 pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError> {
     let nodes = node_ids(&arguments.nodes);
     if !arguments.yes
-        && let Some(message) = quorum_error(&arguments.place.select_cluster()?, nodes.as_deref())?
+        && let Some(message) = quorum_error(&arguments.paths.select_cluster()?, nodes.as_deref())?
     {
         print_error(message);
         return Ok(EXIT_FAILED);
     }
-    run_control_request(&arguments.place, &RunnerControlRequest::Restart(nodes))
+    run_control_request(&arguments.paths, &RunnerControlRequest::Restart(nodes))
 }
 
 /// Returns an error message if restarting one of `nodes` would break quorum because another node is down.
@@ -530,7 +530,7 @@ fn cluster_for(selected: &SelectedCluster) -> Result<Cluster, NodeRunnerError> {
 }
 
 pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError> {
-    let mut selected = arguments.place.select_cluster()?;
+    let mut selected = arguments.paths.select_cluster()?;
     selected.config.secrets = arguments.secrets.clone().or(selected.config.secrets);
     let config = &selected.config;
     let nodes = match arguments.node {

@@ -19,9 +19,10 @@ pub struct ClusterUpgradeStatus {
     pub newest: ClusterVersion,
     /// The releases of the reachable nodes.
     #[serde(rename = "nodes")]
-    programs: Vec<NodeSoftwareVersion>,
+    node_versions: Vec<NodeSoftwareVersion>,
     /// Nodes that are unreachable or on standby.
-    away: Vec<NodeId>,
+    #[serde(rename = "away")]
+    unreachable: Vec<NodeId>,
 }
 
 /// The release that one node runs.
@@ -30,7 +31,7 @@ struct NodeSoftwareVersion {
     node: NodeId,
     release: String,
     #[serde(rename = "newest_level")]
-    newest: ClusterVersion,
+    max_cluster_version: ClusterVersion,
     /// The coordinator is upgraded last, so that leadership is transferred only once.
     is_coordinator: bool,
 }
@@ -50,43 +51,48 @@ impl ClusterUpgradeStatus {
         let to_release = |status: &&NodeStatus| NodeSoftwareVersion {
             node: status.node,
             release: status.version.clone(),
-            newest: status.newest_level,
+            max_cluster_version: status.newest_level,
             is_coordinator: Some(status.node) == coordinator,
         };
         Some(ClusterUpgradeStatus {
             level: version,
             newest,
-            programs: statuses.iter().map(to_release).collect(),
-            away: unavailable,
+            node_versions: statuses.iter().map(to_release).collect(),
+            unreachable: unavailable,
         })
     }
 
     /// Whether the upgrade is complete.
     pub fn is_finished(&self) -> bool {
-        self.level == self.newest && self.older_than(self.level).is_empty() && self.away.is_empty()
+        self.level == self.newest && self.older_than(self.level).is_empty() && self.unreachable.is_empty()
     }
 
     /// Summarizes the releases, e.g. `nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0`.
     pub fn releases(&self) -> String {
         let mut releases = BTreeMap::<&str, Vec<NodeId>>::new();
-        for node_release in &self.programs {
+        for node_release in &self.node_versions {
             releases.entry(&node_release.release).or_default().push(node_release.node);
         }
-        if let (1, true, Some(release)) = (releases.len(), self.away.is_empty(), releases.keys().next()) {
+        if let (1, true, Some(release)) = (releases.len(), self.unreachable.is_empty(), releases.keys().next()) {
             return format!("all nodes run release {release}");
         }
         let format_group = |(release, ids): (&&str, &Vec<NodeId>)| {
             format!("{} {} release {release}", format_nodes(ids), if ids.len() == 1 { "runs" } else { "run" })
         };
-        let unavailable = (!self.away.is_empty()).then(|| {
-            format!("{} {} unavailable", format_nodes(&self.away), if self.away.len() == 1 { "is" } else { "are" })
+        let unavailable = (!self.unreachable.is_empty()).then(|| {
+            format!(
+                "{} {} unavailable",
+                format_nodes(&self.unreachable),
+                if self.unreachable.len() == 1 { "is" } else { "are" }
+            )
         });
         releases.iter().rev().map(format_group).chain(unavailable).collect::<Vec<_>>().join(", ")
     }
 
     /// Returns the nodes whose release does not support the given cluster version, with the coordinator last.
     fn older_than(&self, version: ClusterVersion) -> Vec<NodeId> {
-        let mut outdated: Vec<_> = self.programs.iter().filter(|node_release| node_release.newest < version).collect();
+        let mut outdated: Vec<_> =
+            self.node_versions.iter().filter(|node_release| node_release.max_cluster_version < version).collect();
         outdated.sort_by_key(|node_release| node_release.is_coordinator);
         outdated.into_iter().map(|node_release| node_release.node).collect()
     }
@@ -103,7 +109,7 @@ impl ClusterUpgradeStatus {
                 self.newest
             ));
         }
-        let node = self.away.first().filter(|_| self.level < self.newest)?;
+        let node = self.unreachable.first().filter(|_| self.level < self.newest)?;
         Some(format!(
             "cannot finish the upgrade: node {node} is unavailable; hint: start the node, or run `client members \
              remove {node}` if it is permanently lost"
@@ -122,10 +128,10 @@ impl ClusterUpgradeStatus {
         }
         if version == newest {
             let has_mixed_releases =
-                self.programs.iter().any(|node_release| node_release.release != self.programs[0].release);
+                self.node_versions.iter().any(|node_release| node_release.release != self.node_versions[0].release);
             return has_mixed_releases.then_some(releases);
         }
-        let next_step = match (self.away.first(), outdated.first()) {
+        let next_step = match (self.unreachable.first(), outdated.first()) {
             (Some(node), _) => format!("start node {node}, and do not stop another node until it is ready"),
             (None, Some(outdated)) => format!("restart node {outdated} with release {newest}"),
             (None, None) => "verify the cluster, then run `client upgrade finish`".to_owned(),
@@ -145,12 +151,17 @@ mod tests {
         let to_release = |(node, release, newest): &(u16, &str, u16)| NodeSoftwareVersion {
             node: NodeId(*node),
             release: (*release).to_owned(),
-            newest: ClusterVersion(*newest),
+            max_cluster_version: ClusterVersion(*newest),
             is_coordinator: *node == 2,
         };
         let releases: Vec<NodeSoftwareVersion> = specs.iter().map(to_release).collect();
-        let newest = releases.iter().map(|node_release| node_release.newest).max().unwrap();
-        ClusterUpgradeStatus { level: ClusterVersion(version), newest, programs: releases, away: Vec::new() }
+        let newest = releases.iter().map(|node_release| node_release.max_cluster_version).max().unwrap();
+        ClusterUpgradeStatus {
+            level: ClusterVersion(version),
+            newest,
+            node_versions: releases,
+            unreachable: Vec::new(),
+        }
     }
 
     #[test]
@@ -194,7 +205,8 @@ mod tests {
     /// With one node down, stopping a second would lose quorum.
     #[test]
     fn unavailable_node_must_be_started_first() {
-        let upgrade = ClusterUpgradeStatus { away: vec![NodeId(3)], ..upgrade(7, &[(1, "0.2.0", 8), (2, "0.1.0", 7)]) };
+        let upgrade =
+            ClusterUpgradeStatus { unreachable: vec![NodeId(3)], ..upgrade(7, &[(1, "0.2.0", 8), (2, "0.1.0", 7)]) };
         let description = upgrade.describe().unwrap();
         assert!(
             description.ends_with("Next: start node 3, and do not stop another node until it is ready"),

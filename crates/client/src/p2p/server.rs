@@ -184,7 +184,8 @@ fn record_peer_key(connection: &dyn Any, data: &mut Extensions) {
 #[derive(Deserialize)]
 struct DownloadOffsetParams {
     /// The offset of the first byte to send.
-    from: u64,
+    #[serde(rename = "from")]
+    offset: u64,
 }
 
 async fn serve_offer(
@@ -193,7 +194,7 @@ async fn serve_offer(
     number: web::Path<u64>,
     range: web::Query<DownloadOffsetParams>,
 ) -> HttpResponse {
-    match open_offered_file(&owner, &request, *number, range.from).await {
+    match open_offered_file(&owner, &request, *number, range.offset).await {
         Ok((file, bytes)) => HttpResponse::Ok().body(SizedStream::new(bytes, stream_chunks(file))),
         Err(status) => HttpResponse::new(status),
     }

@@ -122,15 +122,19 @@ impl ShareLinkImageCopy {
 struct ShareLinkSecrets {
     secret: String,
     name: String,
-    pictures: String,
+    #[serde(rename = "pictures")]
+    description: String,
 }
 
 /// The list of images that a share link's page loads.
 #[derive(Serialize, Deserialize)]
 struct ShareLinkManifest {
-    from: String,
-    to: String,
-    pictures: Vec<ManifestImageEntry>,
+    #[serde(rename = "from")]
+    sender: String,
+    #[serde(rename = "to")]
+    recipient: String,
+    #[serde(rename = "pictures")]
+    images: Vec<ManifestImageEntry>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -142,7 +146,8 @@ struct ManifestImageEntry {
     #[serde(rename = "type")]
     media_type: String,
     /// Whether views are limited.
-    counts: bool,
+    #[serde(rename = "counts")]
+    is_counted: bool,
 }
 
 impl ManifestImageEntry {
@@ -171,8 +176,11 @@ impl UserSession {
         if options.until.0 > self.about.now.0.saturating_add(MAX_LINK_TTL_MS) {
             return Err(SharingError::LongLink);
         }
-        let manifest =
-            ShareLinkManifest { from: self.identity.name().to_owned(), to: options.name.clone(), pictures: Vec::new() };
+        let manifest = ShareLinkManifest {
+            sender: self.identity.name().to_owned(),
+            recipient: options.name.clone(),
+            images: Vec::new(),
+        };
         self.publish_link(&ShareLinkSecret(random_bytes()?), options, manifest, renditions, limits).await
     }
 
@@ -186,7 +194,7 @@ impl UserSession {
     ) -> Result<CreatedShareLink, SharingError> {
         let secret = link.secret()?;
         let manifest = self.fetch_manifest(link, &secret).await?;
-        let options = ShareLinkOptions { name: manifest.to.clone(), views, until: link.until };
+        let options = ShareLinkOptions { name: manifest.recipient.clone(), views, until: link.until };
         self.publish_link(&secret, &options, manifest, renditions, limits).await
     }
 
@@ -225,9 +233,9 @@ impl UserSession {
         let secret = link.secret()?;
         let mut manifest = self.fetch_manifest(link, &secret).await?;
         let is_stale = |entry: &ManifestImageEntry| !entry.is_erased() && !retained.contains(&entry.image);
-        if manifest.pictures.iter().any(is_stale) {
-            manifest.pictures.iter_mut().filter(|entry| is_stale(entry)).for_each(ManifestImageEntry::erase);
-            let options = ShareLinkOptions { name: manifest.to.clone(), views: None, until: link.until };
+        if manifest.images.iter().any(is_stale) {
+            manifest.images.iter_mut().filter(|entry| is_stale(entry)).for_each(ManifestImageEntry::erase);
+            let options = ShareLinkOptions { name: manifest.recipient.clone(), views: None, until: link.until };
             self.publish_link(&secret, &options, manifest, &[], limits).await?;
         }
         Ok(())
@@ -244,7 +252,7 @@ impl UserSession {
             let json = sealed.ok().and_then(|sealed| secret.list_key().open_with_nonce(&sealed));
             let manifest: Option<ShareLinkManifest> = json.and_then(|manifest| serde_json::from_slice(&manifest).ok());
             let is_complete = |manifest: &ShareLinkManifest| {
-                link.rights.keys().all(|image| manifest.pictures.iter().any(|entry| entry.image == *image))
+                link.rights.keys().all(|image| manifest.images.iter().any(|entry| entry.image == *image))
             };
             if let Some(manifest) = manifest.filter(is_complete) {
                 return Ok(manifest);
@@ -263,11 +271,11 @@ impl UserSession {
         renditions: &[ShareLinkImageCopy],
         limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
-        let image_count = manifest.pictures.len() + renditions.len();
+        let image_count = manifest.images.len() + renditions.len();
         if image_count > MAX_IMAGES_PER_LINK {
             return Err(SharingError::LargeLink { have: image_count });
         }
-        let is_existing_link = !manifest.pictures.is_empty();
+        let is_existing_link = !manifest.images.is_empty();
         let terms = ShareOptions { expires: Some(options.until), ..ShareOptions::default() };
         let (mut linked_images, mut records) = (Vec::new(), Vec::new());
         for ShareLinkImageCopy { name, bytes, original, .. } in renditions {
@@ -276,7 +284,7 @@ impl UserSession {
             let sealed = image_cloud_image::seal::seal_without_cover(bytes, &header, &data_key);
             let key = BlobKey::derive(self.signer().secret(), &FileHash(*blake3::hash(&sealed).as_bytes()));
             let blob = self.cluster.upload_blob(self.signer(), key.seal(sealed).into()).await?;
-            manifest.pictures.push(ManifestImageEntry {
+            manifest.images.push(ManifestImageEntry {
                 image: header.image_id(),
                 file: blob.hash,
                 key: BASE64_STANDARD.encode(key.0),
@@ -284,7 +292,7 @@ impl UserSession {
                 media_type: ImageFileFormat::detect(bytes)
                     .map_or("application/octet-stream", ImageFileFormat::media_type)
                     .to_owned(),
-                counts: options.views.is_some(),
+                is_counted: options.views.is_some(),
             });
             let header_base64 = BASE64_STANDARD.encode(header.as_bytes());
             linked_images.push(ShareLinkImage { file: blob, header: header_base64.clone() });
@@ -321,13 +329,13 @@ impl UserSession {
 
     fn seal_note(&self, secret: &ShareLinkSecret, manifest: &ShareLinkManifest) -> Result<String, SharingError> {
         let names: Vec<&str> =
-            manifest.pictures.iter().filter(|entry| !entry.is_erased()).map(|entry| &*entry.name).collect();
+            manifest.images.iter().filter(|entry| !entry.is_erased()).map(|entry| &*entry.name).collect();
         let summary = match &names[..] {
             [] => "no images".to_owned(),
             [only] => (*only).to_owned(),
             [first, others @ ..] => format!("{first} and {}", pluralize(others.len() as u64, "other", "others")),
         };
-        let note = ShareLinkSecrets { secret: secret.encode(), name: manifest.to.clone(), pictures: summary };
+        let note = ShareLinkSecrets { secret: secret.encode(), name: manifest.recipient.clone(), description: summary };
         let note = serde_json::to_vec(&note).expect("note should serialize to JSON");
         let sealed =
             seal(&note, &self.signer().keys().agreement, &self.note_context()).ok_or(SharingError::NoClusterKey)?;
@@ -346,7 +354,7 @@ impl UserSession {
             let note = self.identity.secrets().find_map(|secret| open(&sealed, secret, &self.note_context()));
             let note: Option<ShareLinkSecrets> = note.and_then(|note| serde_json::from_slice(&note).ok());
             let url = note.as_ref().map(|note| format!("{}#{}", response.address, note.secret));
-            let (name, summary) = note.map(|note| (note.name, note.pictures)).unzip();
+            let (name, summary) = note.map(|note| (note.name, note.description)).unzip();
             let summary = summary.unwrap_or_else(|| pluralize(link.pictures.len() as u64, "image", "images"));
             let (number, until, opened, id) = (link.number, link.until, link.opened, link.id);
             DecryptedShareLink { number, name, pictures: summary, url, until, rights: link.pictures, opened, id }

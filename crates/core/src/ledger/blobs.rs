@@ -66,7 +66,7 @@ impl BlobRefCounts {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "OfferBlobsSnapshot")]
 #[serde(rename = "Kept")]
-pub struct OfferBlobs {
+pub struct OfferBlobTable {
     /// The owner and blob of each open offer, keyed by inbox item number.
     offers: OrdMap<u64, (UserId, OfferBlob)>,
     #[serde(skip_serializing)]
@@ -81,15 +81,15 @@ struct OfferBlobsSnapshot {
     offers: OrdMap<u64, (UserId, OfferBlob)>,
 }
 
-impl From<OfferBlobsSnapshot> for OfferBlobs {
-    fn from(OfferBlobsSnapshot { offers }: OfferBlobsSnapshot) -> OfferBlobs {
-        let mut table = OfferBlobs::default();
+impl From<OfferBlobsSnapshot> for OfferBlobTable {
+    fn from(OfferBlobsSnapshot { offers }: OfferBlobsSnapshot) -> OfferBlobTable {
+        let mut table = OfferBlobTable::default();
         offers.into_iter().for_each(|(number, (owner, offer))| table.insert(number, owner, offer));
         table
     }
 }
 
-impl OfferBlobs {
+impl OfferBlobTable {
     /// Sets an offer's blob, replacing any previous one.
     pub(super) fn insert(&mut self, number: u64, owner: UserId, offer: OfferBlob) {
         self.remove(number);

@@ -59,10 +59,10 @@ pub(super) struct ImageTable {
     records: OrdMap<ImageId, LedgerImageRecord>,
     /// Expiry index: when each record can be removed.
     #[serde(skip_serializing)]
-    due: OrdSet<(UnixMillis, ImageId)>,
+    by_expiry: OrdSet<(UnixMillis, ImageId)>,
     /// Index of images by owner.
     #[serde(skip_serializing)]
-    owned: OrdSet<(UserId, ImageId)>,
+    by_owner: OrdSet<(UserId, ImageId)>,
     /// Approximate size of each owner's records.
     #[serde(skip_serializing)]
     bytes: OrdMap<UserId, u64>,
@@ -87,7 +87,7 @@ impl From<ImageTableSnapshot> for ImageTable {
             *bytes.entry(record.terms.owner).or_default() += record.footprint_bytes();
         }
         let footprint_bytes = bytes.values().sum();
-        ImageTable { records, due, owned, bytes, footprint_bytes }
+        ImageTable { records, by_expiry: due, by_owner: owned, bytes, footprint_bytes }
     }
 }
 
@@ -95,16 +95,19 @@ impl From<ImageTableSnapshot> for ImageTable {
 #[serde(rename = "Record")]
 struct LedgerImageRecord {
     terms: UnwrappedAccessTerms,
-    standing: ImageRightsState,
+    #[serde(rename = "standing")]
+    state: ImageRightsState,
     #[serde(deserialize_with = "snapshot_serde::vector")]
     audit: Vector<ImageAuditEntry>,
     /// Maps each applied request to its audit entry number. Deduplicates requests for the lifetime of the record.
     #[serde(deserialize_with = "snapshot_serde::map::<(UserId, RequestId), _, _, _>")]
-    done: OrdMap<(UserId, RequestId), u64>,
+    #[serde(rename = "done")]
+    applied_requests: OrdMap<(UserId, RequestId), u64>,
     /// Returned views per lease, keyed by the request that created the lease.
     #[serde(deserialize_with = "snapshot_serde::map::<(UserId, RequestId), _, _, _>")]
     returned: OrdMap<(UserId, RequestId), ReturnedViewCounts>,
-    link: Link,
+    #[serde(rename = "link")]
+    audit_hash: Link,
 }
 
 /// The number of views returned from one lease, and the number of returns.
@@ -150,11 +153,11 @@ impl LedgerImageRecord {
     fn new(image: ImageId, terms: &UnwrappedAccessTerms) -> LedgerImageRecord {
         LedgerImageRecord {
             terms: terms.clone(),
-            standing: ImageRightsState::new(terms),
+            state: ImageRightsState::new(terms),
             audit: Vector::new(),
-            done: OrdMap::new(),
+            applied_requests: OrdMap::new(),
             returned: OrdMap::new(),
-            link: genesis_link(image, terms),
+            audit_hash: genesis_link(image, terms),
         }
     }
 
@@ -177,11 +180,11 @@ impl LedgerImageRecord {
 
     /// When the record can be removed, or `None` if it is permanent.
     fn removable_at(&self) -> Option<UnixMillis> {
-        Some(self.terms.expires?.max(self.standing.expires?))
+        Some(self.terms.expires?.max(self.state.expires?))
     }
 
     fn footprint_bytes(&self) -> u64 {
-        let rights = (self.standing.rights.len() + self.returned.len()) as u64;
+        let rights = (self.state.rights.len() + self.returned.len()) as u64;
         RECORD_BYTES + RIGHT_BYTES * rights + AUDIT_ENTRY_BYTES * self.audit.len() as u64
     }
 
@@ -192,7 +195,7 @@ impl LedgerImageRecord {
         id: RequestId,
         action: &ImageRightsAction,
     ) -> Option<Result<&ImageAuditEntry, LedgerError>> {
-        let number = *self.done.get(&(caller, id))?;
+        let number = *self.applied_requests.get(&(caller, id))?;
         let entry = self.audit.get(number as usize - 1)?;
         Some(if entry.action == *action { Ok(entry) } else { Err(LedgerError::IdReused) })
     }
@@ -200,7 +203,7 @@ impl LedgerImageRecord {
     /// Returns the lease created by the given request, or `None` if there is none or the user has reached the return
     /// limit.
     fn returnable_lease(&self, caller: UserId, id: RequestId) -> Option<ReturnableViewLease> {
-        let number = *self.done.get(&(caller, id))?;
+        let number = *self.applied_requests.get(&(caller, id))?;
         let ImageAuditEntry { at: leased_at, action: ImageRightsAction::Lease { views, for_ms: duration_ms }, .. } =
             *self.audit.get(number as usize - 1)?
         else {
@@ -227,22 +230,22 @@ impl LedgerImageRecord {
             id,
             action,
             right,
-            link: self.link,
+            link: self.audit_hash,
         };
-        entry.link = entry.compute_link(self.link);
-        self.link = entry.link;
+        entry.link = entry.compute_link(self.audit_hash);
+        self.audit_hash = entry.link;
         self.audit.push_back(entry);
-        self.done.insert((caller, id), number);
+        self.applied_requests.insert((caller, id), number);
     }
 
     fn to_image_record(&self) -> ImageRightsRecord {
         ImageRightsRecord {
             terms: self.terms.clone(),
-            expires: self.standing.expires,
-            rights: self.standing.rights.clone(),
-            leases_returnable: self.standing.leases_returnable,
+            expires: self.state.expires,
+            rights: self.state.rights.clone(),
+            leases_returnable: self.state.leases_returnable,
             entries: self.audit.len() as u64,
-            link: self.link,
+            link: self.audit_hash,
         }
     }
 }
@@ -385,7 +388,7 @@ impl ImageTable {
         let (image, action) = (context.command.image, &context.command.action);
         let existing = self.records.get(&image);
         if let Some(duplicate) = existing.and_then(|record| record.find_duplicate(context.caller, context.id, action)) {
-            let (expires, entry) = (existing.and_then(|record| record.standing.expires), duplicate?);
+            let (expires, entry) = (existing.and_then(|record| record.state.expires), duplicate?);
             let output = build_output(entry.at, &entry.action, entry.right, expires);
             return Ok(AppliedCommandOutput { commit: entry.commit, output, is_recorded: true });
         }
@@ -413,10 +416,10 @@ impl ImageTable {
             ImageRightsAction::Return { lease, .. } => record.returnable_lease(context.caller, lease),
             _ => None,
         };
-        let mut updated = record.standing.clone();
+        let mut updated = record.state.clone();
         let right = updated.perform(context, owner, lease)?;
         let output = build_output(context.entry_timestamp, action, right, updated.expires);
-        if updated == record.standing {
+        if updated == record.state {
             // No-op commands are never recorded, no matter how often they are repeated.
             return unrecorded(output);
         }
@@ -427,7 +430,7 @@ impl ImageTable {
             return Err(LedgerError::OwnerIsFull);
         }
         self.update(image, owner, new_record, |record| {
-            record.standing = updated;
+            record.state = updated;
             if let ImageRightsAction::Return { lease, views } = *action {
                 let returned = record.returned.entry((context.caller, lease)).or_default();
                 (returned.views, returned.times) = (returned.views + views, returned.times + 1);
@@ -448,7 +451,7 @@ impl ImageTable {
     /// Returns when the user's request was applied, if it was.
     pub fn applied_at(&self, image: ImageId, caller: UserId, id: RequestId) -> Option<UnixMillis> {
         let record = self.records.get(&image)?;
-        let number = *record.done.get(&(caller, id))?;
+        let number = *record.applied_requests.get(&(caller, id))?;
         record.audit.get(number as usize - 1).map(|entry| entry.at)
     }
 
@@ -473,7 +476,7 @@ impl ImageTable {
     ) {
         let bytes = self.bytes.entry(owner).or_default();
         if let Some(new_record) = new_record {
-            self.owned.insert((owner, image));
+            self.by_owner.insert((owner, image));
             self.records.insert(image, new_record);
         } else if let Some(record) = self.records.get(&image) {
             *bytes -= record.footprint_bytes();
@@ -488,22 +491,22 @@ impl ImageTable {
         if after != before
             && let Some(before) = before
         {
-            self.due.remove(&(before, image));
+            self.by_expiry.remove(&(before, image));
         }
         if let Some(after) = after {
-            self.due.insert((after, image));
+            self.by_expiry.insert((after, image));
         }
     }
 
     /// Removes expired records, up to a limit.
     pub fn expire(&mut self, max_timestamp: UnixMillis) {
-        let due = self.due.iter().take_while(|(date, _)| *date <= max_timestamp).take(MAX_EXPIRIES_PER_ENTRY);
+        let due = self.by_expiry.iter().take_while(|(date, _)| *date <= max_timestamp).take(MAX_EXPIRIES_PER_ENTRY);
         for (date, image) in due.copied().collect::<Vec<_>>() {
-            self.due.remove(&(date, image));
+            self.by_expiry.remove(&(date, image));
             if let Some(record) = self.records.remove(&image) {
                 let owner = record.terms.owner;
                 self.footprint_bytes -= record.footprint_bytes();
-                self.owned.remove(&(owner, image));
+                self.by_owner.remove(&(owner, image));
                 if let Some(bytes) = self.bytes.get_mut(&owner) {
                     *bytes -= record.footprint_bytes();
                     if *bytes == 0 {
@@ -515,12 +518,12 @@ impl ImageTable {
     }
 
     pub fn has_expired_records(&self, now: UnixMillis) -> bool {
-        self.due.get_min().is_some_and(|(date, _)| *date <= now)
+        self.by_expiry.get_min().is_some_and(|(date, _)| *date <= now)
     }
 
     /// Whether the owner has revoked the user's right to the image.
     pub fn is_revoked(&self, image: ImageId, user: UserId) -> bool {
-        let right = self.records.get(&image).and_then(|record| record.standing.rights.get(&user));
+        let right = self.records.get(&image).and_then(|record| record.state.rights.get(&user));
         right.is_some_and(|right| right.is_revoked)
     }
 
@@ -549,7 +552,7 @@ impl ImageTable {
     pub fn owned_by(&self, owner: UserId, after: Option<ImageId>, limit: usize) -> Vec<(ImageId, ImageRightsRecord)> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let start = after.map_or(Included((owner, ImageId([0; 32]))), |after| Excluded((owner, after)));
-        let owned_images = self.owned.range((start, Unbounded)).take_while(|(user, _)| *user == owner).take(limit);
+        let owned_images = self.by_owner.range((start, Unbounded)).take_while(|(user, _)| *user == owner).take(limit);
         owned_images.filter_map(|(_, image)| Some((*image, self.get(*image)?))).collect()
     }
 

@@ -18,7 +18,7 @@ use image_cloud_base::protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use super::blobs::OfferBlobs;
+use super::blobs::OfferBlobTable;
 use super::images::{ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
 use super::snapshot_serde;
 
@@ -37,12 +37,12 @@ const MAX_EXPIRIES_PER_ENTRY: usize = 1_000;
 #[serde(from = "InboxTableSnapshot")]
 pub struct InboxTable {
     /// The last assigned item number.
-    last: u64,
-    letters: OrdMap<u64, InboxRecord>,
-    present: OrdMap<UserId, UserPresenceRecord>,
+    last_number: u64,
+    items: OrdMap<u64, InboxRecord>,
+    presence: OrdMap<UserId, UserPresenceRecord>,
     /// Index of each user's sent and received items.
     #[serde(skip_serializing)]
-    of: OrdSet<(UserId, u64)>,
+    by_user: OrdSet<(UserId, u64)>,
     /// Index of open items by sender and recipient.
     #[serde(skip_serializing)]
     open: OrdSet<(UserId, UserId, u64)>,
@@ -56,27 +56,33 @@ pub struct InboxTable {
     footprint_bytes: u64,
     /// Expiry index for presence records.
     #[serde(skip_serializing)]
-    leaving: OrdSet<(UnixMillis, UserId)>,
+    presence_by_expiry: OrdSet<(UnixMillis, UserId)>,
     /// The offers' blobs. Serialized separately at the end of a snapshot, if the cluster version supports them.
     #[serde(skip_serializing)]
-    kept: OfferBlobs,
+    blobs: OfferBlobTable,
 }
 
 /// The snapshot representation of the table, without the derived indexes.
 #[derive(Deserialize)]
 #[serde(rename = "StoredLetters")]
 struct InboxTableSnapshot {
-    last: u64,
+    #[serde(rename = "last")]
+    last_number: u64,
     #[serde(deserialize_with = "snapshot_serde::map::<u64, _, _, _>")]
-    letters: OrdMap<u64, InboxRecord>,
+    #[serde(rename = "letters")]
+    items: OrdMap<u64, InboxRecord>,
     #[serde(deserialize_with = "snapshot_serde::map::<UserId, _, _, _>")]
-    present: OrdMap<UserId, UserPresenceRecord>,
+    #[serde(rename = "present")]
+    presence: OrdMap<UserId, UserPresenceRecord>,
 }
 
 impl From<InboxTableSnapshot> for InboxTable {
-    fn from(InboxTableSnapshot { last, letters, present }: InboxTableSnapshot) -> InboxTable {
+    fn from(
+        InboxTableSnapshot { last_number: last, items: letters, presence: present }: InboxTableSnapshot,
+    ) -> InboxTable {
         let leaving = present.iter().map(|(user, record)| (record.until, *user)).collect();
-        let mut table = InboxTable { last, present, leaving, ..InboxTable::default() };
+        let mut table =
+            InboxTable { last_number: last, presence: present, presence_by_expiry: leaving, ..InboxTable::default() };
         letters.into_iter().for_each(|(number, record)| table.insert(number, record));
         table
     }
@@ -96,7 +102,8 @@ pub struct InboxRecord {
     /// The request that created the item.
     id: RequestId,
     /// The request that last changed the item's state.
-    answered_by: Option<RequestId>,
+    #[serde(rename = "answered_by")]
+    resolved_by: Option<RequestId>,
 }
 
 impl InboxRecord {
@@ -150,19 +157,19 @@ impl InboxTable {
             InboxAction::OfferKept { letter: item, kept: blob, most_bytes: max_bytes } => {
                 let is_duplicate = self.ids.contains_key(&(caller, context.id));
                 let bytes =
-                    context.link_blob_bytes.saturating_add(self.kept.blobs().owner_bytes_with(caller, blob.file));
+                    context.link_blob_bytes.saturating_add(self.blobs.blobs().owner_bytes_with(caller, blob.file));
                 if !is_duplicate && bytes > *max_bytes {
                     return Err(LedgerError::TooMuchKept { most_bytes: *max_bytes });
                 }
                 let number = self.create_item(context, item, images, can_hold_rights)?;
-                if self.letters.get(&number).is_some_and(|record| is_fetchable(record.state)) {
-                    self.kept.insert(number, caller, blob.clone());
+                if self.items.get(&number).is_some_and(|record| is_fetchable(record.state)) {
+                    self.blobs.insert(number, caller, blob.clone());
                 }
                 number
             }
             InboxAction::Approve { number, views } => {
                 let record = self.get_for_user(caller, *number).filter(|record| record.letter.to == caller);
-                let InboxRecord { from, letter: item, state, answered_by, .. } =
+                let InboxRecord { from, letter: item, state, resolved_by: answered_by, .. } =
                     record.ok_or(LedgerError::NoSuchLetter)?;
                 let InboxItemKind::Request { views: requested } = item.matter else {
                     return Err(LedgerError::NoSuchLetter);
@@ -212,18 +219,18 @@ impl InboxTable {
                 *number
             }
             InboxAction::Appear(presence) => {
-                if let Some(previous) = self.present.remove(&caller) {
-                    self.leaving.remove(&(previous.until, caller));
+                if let Some(previous) = self.presence.remove(&caller) {
+                    self.presence_by_expiry.remove(&(previous.until, caller));
                 }
                 if !presence.is_offline() {
                     let until = UnixMillis(context.entry_timestamp.0.saturating_add(PRESENCE_TTL_MS));
-                    self.present.insert(caller, UserPresenceRecord { until, presence: presence.clone() });
-                    self.leaving.insert((until, caller));
+                    self.presence.insert(caller, UserPresenceRecord { until, presence: presence.clone() });
+                    self.presence_by_expiry.insert((until, caller));
                 }
                 return Ok(InboxOutcome { letter: None });
             }
         };
-        let state = self.letters.get(&number).map(|record| (number, record.state));
+        let state = self.items.get(&number).map(|record| (number, record.state));
         Ok(InboxOutcome { letter: state })
     }
 
@@ -244,7 +251,7 @@ impl InboxTable {
             at: *max_timestamp,
             state: InboxItemState::Open,
             id: *id,
-            answered_by: None,
+            resolved_by: None,
         };
         if to == *caller {
             return Err(LedgerError::ToOneself);
@@ -256,7 +263,7 @@ impl InboxTable {
         let open_items: Vec<(u64, ImageId)> = self.open_between(*caller, to, new_record.is_request()).collect();
         let existing = open_items.iter().find(|(_, image)| *image == item.image).map(|(number, _)| *number);
         if let Some(number) = existing
-            && self.letters.get(&number).is_some_and(|record| record.letter.matter == item.matter)
+            && self.items.get(&number).is_some_and(|record| record.letter.matter == item.matter)
         {
             // Store the new request's ID. If the response is lost, the client retries, possibly after the item was
             // closed, and must still get this item.
@@ -279,16 +286,16 @@ impl InboxTable {
             // than intended.
             self.set_state(number, InboxItemState::Withdrawn, *id);
         }
-        self.last += 1;
-        self.insert(self.last, new_record);
-        Ok(self.last)
+        self.last_number += 1;
+        self.insert(self.last_number, new_record);
+        Ok(self.last_number)
     }
 
     /// Returns the open items from one user to another, with their images: view requests if `want_requests` is `true`,
     /// otherwise offers.
     fn open_between(&self, from: UserId, to: UserId, want_requests: bool) -> impl Iterator<Item = (u64, ImageId)> {
         let numbers = self.open.range((from, to, 0)..=(from, to, u64::MAX)).map(|(_, _, number)| *number);
-        let records = numbers.filter_map(|number| Some((number, self.letters.get(&number)?)));
+        let records = numbers.filter_map(|number| Some((number, self.items.get(&number)?)));
         records
             .filter(move |(_, record)| record.is_request() == want_requests)
             .map(|(number, record)| (number, record.letter.image))
@@ -297,31 +304,31 @@ impl InboxTable {
     /// Sets an item's state and records the request that changed it.
     fn set_state(&mut self, number: u64, state: InboxItemState, id: RequestId) {
         if let Some(record) = self.remove(number) {
-            self.insert(number, InboxRecord { state, answered_by: Some(id), ..record });
+            self.insert(number, InboxRecord { state, resolved_by: Some(id), ..record });
         }
         if !is_fetchable(state) {
-            self.kept.remove(number);
+            self.blobs.remove(number);
         }
     }
 
     fn insert(&mut self, number: u64, record: InboxRecord) {
         let (from, to) = (record.from, record.letter.to);
-        self.of.insert((from, number));
-        self.of.insert((to, number));
+        self.by_user.insert((from, number));
+        self.by_user.insert((to, number));
         if record.state == InboxItemState::Open {
             self.open.insert((from, to, number));
         }
         self.ids.insert((from, record.id), number);
         *self.bytes.entry(from).or_default() += record.footprint_bytes();
         self.footprint_bytes += record.footprint_bytes();
-        self.letters.insert(number, record);
+        self.items.insert(number, record);
     }
 
     fn remove(&mut self, number: u64) -> Option<InboxRecord> {
-        let record = self.letters.remove(&number)?;
+        let record = self.items.remove(&number)?;
         let (from, to) = (record.from, record.letter.to);
-        self.of.remove(&(from, number));
-        self.of.remove(&(to, number));
+        self.by_user.remove(&(from, number));
+        self.by_user.remove(&(to, number));
         self.open.remove(&(from, to, number));
         self.ids.remove(&(from, record.id));
         self.footprint_bytes -= record.footprint_bytes();
@@ -337,59 +344,60 @@ impl InboxTable {
     /// Removes expired items and presence records, up to a limit.
     pub(super) fn expire(&mut self, max_timestamp: UnixMillis) {
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
-            let oldest = self.letters.get_min().filter(|(_, record)| record.expires_at() <= max_timestamp);
+            let oldest = self.items.get_min().filter(|(_, record)| record.expires_at() <= max_timestamp);
             let Some(number) = oldest.map(|(number, _)| *number) else { break };
             self.remove(number);
-            self.kept.remove(number);
+            self.blobs.remove(number);
         }
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
-            let Some(oldest) = self.leaving.get_min().copied().filter(|(until, _)| *until <= max_timestamp) else {
+            let Some(oldest) = self.presence_by_expiry.get_min().copied().filter(|(until, _)| *until <= max_timestamp)
+            else {
                 break;
             };
-            self.leaving.remove(&oldest);
-            self.present.remove(&oldest.1);
+            self.presence_by_expiry.remove(&oldest);
+            self.presence.remove(&oldest.1);
         }
     }
 
     /// Returns an item if the user is its sender or recipient.
     pub fn get_for_user(&self, user: UserId, number: u64) -> Option<&InboxRecord> {
-        self.letters.get(&number).filter(|record| record.from == user || record.letter.to == user)
+        self.items.get(&number).filter(|record| record.from == user || record.letter.to == user)
     }
 
     /// Lists the user's sent and received items, starting after number `after`.
     pub fn list_after(&self, user: UserId, after: u64) -> impl Iterator<Item = (u64, &InboxRecord)> {
-        let numbers = self.of.range((user, after.saturating_add(1))..=(user, u64::MAX)).map(|(_, number)| *number);
-        numbers.filter_map(|number| Some((number, self.letters.get(&number)?)))
+        let numbers = self.by_user.range((user, after.saturating_add(1))..=(user, u64::MAX)).map(|(_, number)| *number);
+        numbers.filter_map(|number| Some((number, self.items.get(&number)?)))
     }
 
     /// Returns the user's presence, unless it has expired by `now`.
     pub fn presence(&self, user: UserId, now: UnixMillis) -> Option<&UserPresence> {
-        self.present.get(&user).filter(|record| record.until > now).map(|record| &record.presence)
+        self.presence.get(&user).filter(|record| record.until > now).map(|record| &record.presence)
     }
 
     /// The next number to assign. Inbox items and share links use the same sequence.
     pub(super) fn next_number(&self) -> u64 {
-        self.last + 1
+        self.last_number + 1
     }
 
     /// Marks `number` as assigned.
     pub(super) fn reserve_number(&mut self, number: u64) {
-        self.last = number;
+        self.last_number = number;
     }
 
     /// The blobs referenced by open offers.
-    pub fn offer_blobs(&self) -> &OfferBlobs {
-        &self.kept
+    pub fn offer_blobs(&self) -> &OfferBlobTable {
+        &self.blobs
     }
 
     /// Attaches the offer blobs, which a snapshot stores separately.
-    pub fn with_offer_blobs(self, kept: OfferBlobs) -> InboxTable {
-        InboxTable { kept, ..self }
+    pub fn with_offer_blobs(self, kept: OfferBlobTable) -> InboxTable {
+        InboxTable { blobs: kept, ..self }
     }
 
     /// Approximate size of the table, in bytes.
     pub(super) fn footprint_bytes(&self) -> u64 {
-        self.footprint_bytes + PRESENCE_BYTES * self.present.len() as u64 + self.kept.footprint_bytes()
+        self.footprint_bytes + PRESENCE_BYTES * self.presence.len() as u64 + self.blobs.footprint_bytes()
     }
 }
 

@@ -22,12 +22,12 @@ pub(super) const MAX_KEY_EXPIRIES_PER_ENTRY: usize = 1024;
 pub(super) struct KvTable {
     values: OrdMap<Bytes, VersionedValue>,
     /// Expiry index: keys with a TTL, ordered by expiry time.
-    due: OrdSet<(LedgerTime, Bytes)>,
+    by_expiry: OrdSet<(LedgerTime, Bytes)>,
     /// Total size of all keys and values, in bytes.
     size_bytes: u64,
-    /// Total size of the keys duplicated in `due`, in bytes.
+    /// Total size of the keys duplicated in `by_expiry`, in bytes.
     #[serde(skip_serializing)]
-    due_bytes: u64,
+    expiry_index_bytes: u64,
 }
 
 /// The snapshot representation of the table.
@@ -37,14 +37,15 @@ struct KvTableSnapshot {
     #[serde(deserialize_with = "snapshot_serde::map::<snapshot_serde::SnapshotKvKey, _, _, _>")]
     values: OrdMap<Bytes, VersionedValue>,
     #[serde(deserialize_with = "snapshot_serde::set::<snapshot_serde::KvExpiryIndexEntry, _, _>")]
-    due: OrdSet<(LedgerTime, Bytes)>,
+    #[serde(rename = "due")]
+    by_expiry: OrdSet<(LedgerTime, Bytes)>,
     size_bytes: u64,
 }
 
 impl From<KvTableSnapshot> for KvTable {
-    fn from(KvTableSnapshot { values, due, size_bytes }: KvTableSnapshot) -> KvTable {
+    fn from(KvTableSnapshot { values, by_expiry: due, size_bytes }: KvTableSnapshot) -> KvTable {
         let due_bytes = due.iter().map(|(_, key)| key.len() as u64).sum();
-        KvTable { values, due, size_bytes, due_bytes }
+        KvTable { values, by_expiry: due, size_bytes, expiry_index_bytes: due_bytes }
     }
 }
 
@@ -166,8 +167,8 @@ impl KvTable {
         let old = self.values.insert(key.clone(), value);
         self.account_for_removal(key, old);
         if let Some(expires) = expires {
-            self.due.insert((expires, key.clone()));
-            self.due_bytes += key.len() as u64;
+            self.by_expiry.insert((expires, key.clone()));
+            self.expiry_index_bytes += key.len() as u64;
         }
     }
 
@@ -181,8 +182,8 @@ impl KvTable {
         let Some(old) = old else { return };
         self.size_bytes -= (key.len() + old.value.len()) as u64;
         if let Some(expires) = old.expires {
-            self.due.remove(&(expires, key.clone()));
-            self.due_bytes -= key.len() as u64;
+            self.by_expiry.remove(&(expires, key.clone()));
+            self.expiry_index_bytes -= key.len() as u64;
         }
     }
 
@@ -192,14 +193,14 @@ impl KvTable {
 
     /// Removes expired keys, at most [`MAX_KEY_EXPIRIES_PER_ENTRY`], and returns them.
     pub fn expire(&mut self, now: LedgerTime) -> Vec<Bytes> {
-        let expired = self.due.iter().take_while(|(expires, _)| *expires <= now).take(MAX_KEY_EXPIRIES_PER_ENTRY);
+        let expired = self.by_expiry.iter().take_while(|(expires, _)| *expires <= now).take(MAX_KEY_EXPIRIES_PER_ENTRY);
         let expired: Vec<Bytes> = expired.map(|(_, key)| key.clone()).collect();
         expired.iter().for_each(|key| self.remove(key));
         expired
     }
 
     pub fn has_expired_keys(&self, now: LedgerTime) -> bool {
-        self.due.get_min().is_some_and(|(expires, _)| *expires <= now)
+        self.by_expiry.get_min().is_some_and(|(expires, _)| *expires <= now)
     }
 
     pub fn get(&self, key: &[u8], now: LedgerTime) -> Option<VersionedKeyValue> {
@@ -239,15 +240,15 @@ impl KvTable {
     }
 
     /// Approximate size of the table in bytes, given an overhead of `key_overhead` bytes per key. A key with a TTL
-    /// counts twice, because it is also in `due`.
+    /// counts twice, because it is also in `by_expiry`.
     pub fn footprint_bytes(&self, key_overhead: u64) -> u64 {
-        let keys = (self.values.len() + self.due.len()) as u64;
-        self.size_bytes + self.due_bytes + keys * key_overhead
+        let keys = (self.values.len() + self.by_expiry.len()) as u64;
+        self.size_bytes + self.expiry_index_bytes + keys * key_overhead
     }
 
     /// Whether any key has a TTL.
     pub fn has_expiring_keys(&self) -> bool {
-        !self.due.is_empty()
+        !self.by_expiry.is_empty()
     }
 }
 

@@ -30,7 +30,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::blobs::OfferBlobs;
+pub use self::blobs::OfferBlobTable;
 pub use self::clock::{IDLE_TICK_INTERVAL_MS, LeaderClock};
 pub use self::dedup::DEDUP_TTL_MS;
 pub use self::inbox::{InboxRecord, InboxTable};
@@ -77,26 +77,32 @@ const MAX_REVISIONS_PER_MS: u64 = 1000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     revision: u64,
-    stamp: LedgerTime,
+    #[serde(rename = "stamp")]
+    time: LedgerTime,
     /// The highest wall-clock timestamp of any entry. Image and inbox expiry is checked against it. It never decreases,
     /// so an expired image stays expired across leader changes.
-    latest_date: UnixMillis,
-    /// The wall-clock timestamp of the last entry, used to validate signature timestamps. Earlier than `latest_date`
+    #[serde(rename = "latest_date")]
+    latest_timestamp: UnixMillis,
+    /// The wall-clock timestamp of the last entry, used to validate signature timestamps. Earlier than `latest_timestamp`
     /// only if a majority of clocks was once ahead.
-    entry_date: UnixMillis,
-    table: KvTable,
-    answers: DedupTable,
+    #[serde(rename = "entry_date")]
+    entry_timestamp: UnixMillis,
+    #[serde(rename = "table")]
+    kv: KvTable,
+    #[serde(rename = "answers")]
+    dedup: DedupTable,
     /// Cached results of image commands that were not added to the image's record, because they were rejected or were
     /// no-ops. Views are excluded, because a rejected view is reevaluated on retry.
-    without_trace: DedupTable,
+    #[serde(rename = "without_trace")]
+    unrecorded_image_results: DedupTable,
     users: UserTable,
     images: ImageTable,
     /// The inbox table. Serialized separately at the end of a snapshot; snapshots that predate the inbox omit it.
     #[serde(skip)]
-    letters: InboxTable,
+    inbox: InboxTable,
     /// The share link table. Also serialized separately.
     #[serde(skip)]
-    links: ShareLinkTable,
+    share_links: ShareLinkTable,
     /// Serialized separately, from cluster version 9.
     #[serde(skip)]
     withdrawals: WithdrawnBlobTable,
@@ -106,17 +112,17 @@ impl Ledger {
     /// Advances time to that of the next entry, before its writes are applied, and removes expired state and cached
     /// results. Returns the keys that expired.
     pub fn advance(&mut self, ledger_time: LedgerTime, timestamp: UnixMillis) -> Vec<KvChange> {
-        self.stamp = self.stamp.max(ledger_time);
-        self.entry_date = timestamp;
-        self.latest_date = self.latest_date.max(timestamp);
-        self.images.expire(self.latest_date);
-        self.letters.expire(self.latest_date);
-        self.links.expire(self.latest_date);
+        self.time = self.time.max(ledger_time);
+        self.entry_timestamp = timestamp;
+        self.latest_timestamp = self.latest_timestamp.max(timestamp);
+        self.images.expire(self.latest_timestamp);
+        self.inbox.expire(self.latest_timestamp);
+        self.share_links.expire(self.latest_timestamp);
         self.withdrawals.expire(timestamp);
-        let expired = self.table.expire(self.stamp);
+        let expired = self.kv.expire(self.time);
         self.revision += u64::from(!expired.is_empty());
-        self.answers.expire(self.stamp, DEDUP_TTL_MS);
-        self.without_trace.expire(self.stamp, UNRECORDED_DEDUP_TTL_MS);
+        self.dedup.expire(self.time, DEDUP_TTL_MS);
+        self.unrecorded_image_results.expire(self.time, UNRECORDED_DEDUP_TTL_MS);
         expired.into_iter().map(|key| KvChange::Gone { key, revision: self.revision }).collect()
     }
 
@@ -138,7 +144,7 @@ impl Ledger {
         let (commit, outcome) = match &write.request {
             LedgerRequest::Kv(operations) => return self.apply_operations(commit, write, operations),
             LedgerRequest::User { signed, command } => {
-                let output = self.users.apply(write.caller, *signed, command, self.entry_date);
+                let output = self.users.apply(write.caller, *signed, command, self.entry_timestamp);
                 (commit, output.map_or_else(reject, |()| Ok(CommandOutput::User)))
             }
             LedgerRequest::Image(command) => return self.apply_image(commit, write, command),
@@ -161,7 +167,7 @@ impl Ledger {
         operations: &[KvOperation],
     ) -> CommandResult {
         let fingerprint = dedup::kv_fingerprint(operations);
-        match self.answers.lookup(write.caller, write.id, fingerprint) {
+        match self.dedup.lookup(write.caller, write.id, fingerprint) {
             DedupLookup::Hit(result) => return result,
             DedupLookup::IdReused => {
                 let outcome = Err(LedgerCommandRejection { operation: 0, why: LedgerError::IdReused });
@@ -169,14 +175,14 @@ impl Ledger {
             }
             DedupLookup::Miss => {}
         }
-        let outcome = self.table.apply(operations, self.stamp, self.revision + 1);
+        let outcome = self.kv.apply(operations, self.time, self.revision + 1);
         let (outcome, changed) = match outcome {
             Ok((results, changed)) => (Ok(CommandOutput::Kv(results)), changed),
             Err(error) => (Err(error), false),
         };
         self.revision += u64::from(changed);
         let result = CommandResult { commit, revision: self.revision, outcome };
-        self.answers.insert(self.stamp, write.caller, write.id, fingerprint, &result);
+        self.dedup.insert(self.time, write.caller, write.id, fingerprint, &result);
         result
     }
 
@@ -190,20 +196,21 @@ impl Ledger {
             revision,
             outcome: Err(LedgerCommandRejection { operation: 0, why: reason }),
         };
-        let caller = match self.users.authenticate(write.caller, command.signed, self.entry_date) {
+        let caller = match self.users.authenticate(write.caller, command.signed, self.entry_timestamp) {
             Ok(caller) => caller,
             Err(reason) => return reject(reason),
         };
         let fingerprint = dedup::image_fingerprint(command);
-        match self.without_trace.lookup(write.caller, write.id, fingerprint) {
+        match self.unrecorded_image_results.lookup(write.caller, write.id, fingerprint) {
             DedupLookup::Hit(result) => return result,
             DedupLookup::IdReused => return reject(LedgerError::IdReused),
             DedupLookup::Miss => {}
         }
-        let (max_timestamp, entry_timestamp) = (self.latest_date, self.entry_date);
+        let (max_timestamp, entry_timestamp) = (self.latest_timestamp, self.entry_timestamp);
         let context = ImageCommandContext { commit, caller, id: write.id, command, max_timestamp, entry_timestamp };
-        let applied =
-            self.images.apply(&context, |user| self.users.can_hold_rights(user) || self.links.get(user).is_some());
+        let applied = self
+            .images
+            .apply(&context, |user| self.users.can_hold_rights(user) || self.share_links.get(user).is_some());
         let is_recorded = match &applied {
             Ok(applied) => applied.is_recorded,
             // The record already holds this ID, with the command that first used it.
@@ -216,7 +223,7 @@ impl Ledger {
             Err(reason) => reject(reason),
         };
         if !is_recorded && !command.action.is_reevaluated_on_retry() {
-            self.without_trace.insert(self.stamp, write.caller, write.id, fingerprint, &result);
+            self.unrecorded_image_results.insert(self.time, write.caller, write.id, fingerprint, &result);
         }
         result
     }
@@ -227,16 +234,16 @@ impl Ledger {
         write: &LedgerWriteCommand,
         command: &InboxCommand,
     ) -> Result<InboxOutcome, LedgerError> {
-        let caller = self.users.authenticate(write.caller, command.signed, self.entry_date)?;
-        let (id, max_timestamp, entry_timestamp) = (write.id, self.latest_date, self.entry_date);
-        let link_blob_bytes = self.links.blobs().owner_bytes(caller);
+        let caller = self.users.authenticate(write.caller, command.signed, self.entry_timestamp)?;
+        let (id, max_timestamp, entry_timestamp) = (write.id, self.latest_timestamp, self.entry_timestamp);
+        let link_blob_bytes = self.share_links.blobs().owner_bytes(caller);
         let context =
             InboxCommandContext { commit, caller, id, command, max_timestamp, entry_timestamp, link_blob_bytes };
         let closed_offer = match command.action {
-            InboxAction::Close { number } => self.letters.offer_blobs().owner_and_blob(number),
+            InboxAction::Close { number } => self.inbox.offer_blobs().owner_and_blob(number),
             _ => None,
         };
-        let output = self.letters.apply(&context, &mut self.images, |user| self.users.can_hold_rights(user))?;
+        let output = self.inbox.apply(&context, &mut self.images, |user| self.users.can_hold_rights(user))?;
         if let Some((owner, blob)) = closed_offer {
             self.record_withdrawal(owner, blob);
         }
@@ -250,13 +257,13 @@ impl Ledger {
 
     /// Whether an offer or a share link of `owner` references the blob.
     fn references(&self, owner: UserId, blob: BlobRef) -> bool {
-        self.letters.offer_blobs().blobs().contains(owner, blob) || self.links.blobs().contains(owner, blob)
+        self.inbox.offer_blobs().blobs().contains(owner, blob) || self.share_links.blobs().contains(owner, blob)
     }
 
     /// Marks a blob for prompt deletion, unless its owner still shares it with someone else.
     fn record_withdrawal(&mut self, owner: UserId, blob: BlobRef) {
         if !self.references(owner, blob) {
-            self.withdrawals.insert(blob.hash, self.entry_date);
+            self.withdrawals.insert(blob.hash, self.entry_timestamp);
         }
     }
 
@@ -268,7 +275,8 @@ impl Ledger {
         write: &LedgerWriteCommand,
         command: &ShareLinkCommand,
     ) -> Result<(u64, CommandOutput), LedgerError> {
-        let (id, max_timestamp, entry_timestamp, node) = (write.id, self.latest_date, self.entry_date, command.node);
+        let (id, max_timestamp, entry_timestamp, node) =
+            (write.id, self.latest_timestamp, self.entry_timestamp, command.node);
         let item_result =
             |number, state| Ok((commit, CommandOutput::Letter(InboxOutcome { letter: Some((number, state)) })));
         if let ShareLinkAction::View { image } = command.action {
@@ -301,13 +309,13 @@ impl Ledger {
         let caller = self.users.authenticate(write.caller, signed, entry_timestamp)?;
         match &command.action {
             ShareLinkAction::Make { link, most_bytes: max_bytes } => {
-                let existing = self.links.get(link.id);
+                let existing = self.share_links.get(link.id);
                 match existing {
                     Some(existing) if existing.owner != caller => return Err(LedgerError::IdReused),
                     Some(existing) if existing.made_by == id => {
                         return item_result(existing.number, InboxItemState::Open);
                     }
-                    None if self.links.owned_by(caller).count() >= MAX_OPEN_LINKS => {
+                    None if self.share_links.owned_by(caller).count() >= MAX_OPEN_LINKS => {
                         return Err(LedgerError::TooManyLetters);
                     }
                     _ => {}
@@ -316,14 +324,14 @@ impl Ledger {
                     return Err(LedgerError::Expired);
                 }
                 let updated = match existing {
-                    None => ShareLinkRecord::new(self.letters.next_number(), caller, max_timestamp, id, link),
+                    None => ShareLinkRecord::new(self.inbox.next_number(), caller, max_timestamp, id, link),
                     Some(existing) => existing.extended(id, link),
                 };
                 if updated.pictures.len() > MAX_IMAGES_PER_LINK {
                     return Err(LedgerError::TooManyLetters);
                 }
                 let used_bytes =
-                    self.links.blobs().owner_bytes(caller) + self.letters.offer_blobs().blobs().owner_bytes(caller);
+                    self.share_links.blobs().owner_bytes(caller) + self.inbox.offer_blobs().blobs().owner_bytes(caller);
                 let added_blobs =
                     updated.blobs().filter(|blob| existing.is_none_or(|existing| existing.file(blob.hash).is_none()));
                 if added_blobs.fold(used_bytes, |sum, blob| sum.saturating_add(blob.bytes)) > *max_bytes {
@@ -342,24 +350,24 @@ impl Ledger {
                 self.images = images;
                 let number = updated.number;
                 if existing.is_none() {
-                    self.letters.reserve_number(number);
+                    self.inbox.reserve_number(number);
                 }
                 updated.blobs().for_each(|blob| self.withdrawals.remove(blob.hash));
-                self.links.remove(link.id);
-                self.links.insert(link.id, updated);
+                self.share_links.remove(link.id);
+                self.share_links.insert(link.id, updated);
                 item_result(number, InboxItemState::Open)
             }
             ShareLinkAction::Close { number } => {
-                match self.links.id_by_number(caller, *number) {
+                match self.share_links.id_by_number(caller, *number) {
                     Some(id) => {
                         let blobs: Vec<BlobRef> =
-                            self.links.get(id).into_iter().flat_map(ShareLinkRecord::blobs).collect();
-                        self.links.remove(id);
+                            self.share_links.get(id).into_iter().flat_map(ShareLinkRecord::blobs).collect();
+                        self.share_links.remove(id);
                         blobs.into_iter().for_each(|blob| self.record_withdrawal(caller, blob));
                     }
                     // A retry finds the link already removed.
-                    None if *number < self.letters.next_number()
-                        && self.letters.get_for_user(caller, *number).is_none() => {}
+                    None if *number < self.inbox.next_number()
+                        && self.inbox.get_for_user(caller, *number).is_none() => {}
                     None => return Err(LedgerError::NoSuchLetter),
                 }
                 item_result(*number, InboxItemState::Withdrawn)
@@ -370,12 +378,12 @@ impl Ledger {
 
     /// Returns the share link with this ID if it has not expired and its owner is still allowed to share.
     pub fn active_link(&self, id: UserId) -> Option<&ShareLinkRecord> {
-        let link = self.links.get(id)?;
-        (link.until > self.latest_date && self.users.can_hold_rights(link.owner)).then_some(link)
+        let link = self.share_links.get(id)?;
+        (link.until > self.latest_timestamp && self.users.can_hold_rights(link.owner)).then_some(link)
     }
 
     pub fn links(&self) -> &ShareLinkTable {
-        &self.links
+        &self.share_links
     }
 
     pub fn resets(&self) -> &UserKeyResetTable {
@@ -391,12 +399,12 @@ impl Ledger {
     /// Whether an administrator has allowed the named user to register with new keys.
     pub fn is_key_reset_allowed(&self, name: &str) -> bool {
         let user = self.users.find_by_name(name);
-        user.is_some_and(|user| self.users.is_key_reset_allowed(user.id, self.entry_date))
+        user.is_some_and(|user| self.users.is_key_reset_allowed(user.id, self.entry_timestamp))
     }
 
     /// Attaches the share links, which a snapshot stores separately.
     pub fn with_links(self, links: ShareLinkTable) -> Ledger {
-        Ledger { links, ..self }
+        Ledger { share_links: links, ..self }
     }
 
     pub fn withdrawals(&self) -> &WithdrawnBlobTable {
@@ -409,38 +417,38 @@ impl Ledger {
     }
 
     pub fn inbox(&self) -> &InboxTable {
-        &self.letters
+        &self.inbox
     }
 
     /// Attaches the inbox table, which a snapshot stores separately.
     pub fn with_inbox(self, inbox: InboxTable) -> Ledger {
-        Ledger { letters: inbox, ..self }
+        Ledger { inbox, ..self }
     }
 
     /// Returns the blobs that the nodes must store. Blobs of expelled owners are excluded.
     pub fn referenced_blobs(&self) -> BTreeSet<BlobRef> {
         let can_share = |owner| self.users.can_hold_rights(owner);
-        let blobs = self.letters.offer_blobs().blobs().iter().chain(self.links.blobs().iter());
+        let blobs = self.inbox.offer_blobs().blobs().iter().chain(self.share_links.blobs().iter());
         blobs.filter(|(owner, _)| can_share(*owner)).map(|(_, blob)| blob).collect()
     }
 
     /// Returns the blob of an offer that the user sent or received, or the image list blob of one of the user's share
     /// links.
     pub fn find_blob(&self, user: UserId, number: u64) -> Option<BlobRef> {
-        let record = self.letters.get_for_user(user, number).filter(|record| self.users.can_hold_rights(record.from));
-        let offer_blob = record.and_then(|_| self.letters.offer_blobs().offer(number)).map(|offer| offer.file);
-        offer_blob.or_else(|| Some(self.links.get(self.links.id_by_number(user, number)?)?.list))
+        let record = self.inbox.get_for_user(user, number).filter(|record| self.users.can_hold_rights(record.from));
+        let offer_blob = record.and_then(|_| self.inbox.offer_blobs().offer(number)).map(|offer| offer.file);
+        offer_blob.or_else(|| Some(self.share_links.get(self.share_links.id_by_number(user, number)?)?.list))
     }
 
     /// Returns the entry for `key`, unless it is missing or expired.
     pub fn get(&self, key: &[u8]) -> Option<VersionedKeyValue> {
-        self.table.get(key, self.stamp)
+        self.kv.get(key, self.time)
     }
 
     /// Lists the keys with `prefix` in order, starting after `after`. A page holds at most `limit` keys and
     /// [`MAX_PAGE_BYTES`] bytes.
     pub fn list(&self, prefix: &[u8], after: Option<&[u8]>, limit: usize) -> KvPage {
-        self.table.list(prefix, after, limit, self.stamp)
+        self.kv.list(prefix, after, limit, self.time)
     }
 
     pub fn user(&self, id: UserId) -> Option<User> {
@@ -449,7 +457,7 @@ impl Ledger {
 
     /// Whether the invitation is still valid as of the last entry.
     pub fn is_invited(&self, invitation: InvitationId) -> bool {
-        self.users.is_invited(invitation, self.entry_date)
+        self.users.is_invited(invitation, self.entry_timestamp)
     }
 
     /// Looks up a user by name.
@@ -474,7 +482,7 @@ impl Ledger {
         terms: &UnwrappedAccessTerms,
         caller: UserId,
     ) -> Result<ImageRightsRecord, LedgerError> {
-        self.images.effective_rights(image, terms, caller, self.latest_date)
+        self.images.effective_rights(image, terms, caller, self.latest_timestamp)
     }
 
     /// Whether the image's owner has revoked the user's right to it.
@@ -518,32 +526,31 @@ impl Ledger {
 
     /// Returns the number of users, images and keys.
     pub fn record_counts(&self) -> RecordCounts {
-        let [users, images, keys] = [self.users.len(), self.images.len(), self.table.len()].map(|number| number as u64);
+        let [users, images, keys] = [self.users.len(), self.images.len(), self.kv.len()].map(|number| number as u64);
         RecordCounts { users, images, keys }
     }
 
     /// The ledger time of the last entry, used to measure durations.
     pub fn stamp(&self) -> LedgerTime {
-        self.stamp
+        self.time
     }
 
     /// The wall-clock timestamp of the last entry.
     pub fn date(&self) -> UnixMillis {
-        self.entry_date
+        self.entry_timestamp
     }
 
     /// Total size of all keys and values, in bytes.
     #[cfg(test)]
     pub fn size_bytes(&self) -> u64 {
-        self.table.size_bytes()
+        self.kv.size_bytes()
     }
 
     /// Approximate size of all tables, in bytes.
     pub fn footprint_bytes(&self) -> u64 {
-        let sharing_bytes =
-            self.users.footprint_bytes() + self.images.footprint_bytes() + self.letters.footprint_bytes();
-        let sharing_bytes = sharing_bytes + self.links.footprint_bytes();
-        self.table.footprint_bytes(KEY_OVERHEAD_BYTES) + sharing_bytes
+        let sharing_bytes = self.users.footprint_bytes() + self.images.footprint_bytes() + self.inbox.footprint_bytes();
+        let sharing_bytes = sharing_bytes + self.share_links.footprint_bytes();
+        self.kv.footprint_bytes(KEY_OVERHEAD_BYTES) + sharing_bytes
     }
 
     /// Whether the write can be applied under a size limit of `limit` bytes. A full ledger still accepts pure deletions
@@ -564,13 +571,13 @@ impl Ledger {
     pub fn is_duplicate(&self, write: &LedgerWriteCommand) -> bool {
         match &write.request {
             LedgerRequest::Kv(operations) => !matches!(
-                self.answers.lookup(write.caller, write.id, dedup::kv_fingerprint(operations)),
+                self.dedup.lookup(write.caller, write.id, dedup::kv_fingerprint(operations)),
                 DedupLookup::Miss
             ),
             LedgerRequest::Image(command) => match write.caller {
                 CommandCaller::User(user) => {
                     let fingerprint = dedup::image_fingerprint(command);
-                    let lookup = self.without_trace.lookup(write.caller, write.id, fingerprint);
+                    let lookup = self.unrecorded_image_results.lookup(write.caller, write.id, fingerprint);
                     !matches!(lookup, DedupLookup::Miss) || self.images.is_no_op(user, write.id, command)
                 }
                 CommandCaller::Anyone | CommandCaller::Administrator => false,
@@ -581,27 +588,27 @@ impl Ledger {
 
     /// Number of results cached for deduplication.
     pub fn dedup_len(&self) -> usize {
-        self.answers.len() + self.without_trace.len()
+        self.dedup.len() + self.unrecorded_image_results.len()
     }
 
     /// Approximate size of the cached key-value results, in bytes.
     pub fn dedup_bytes(&self) -> u64 {
-        self.answers.size_bytes()
+        self.dedup.size_bytes()
     }
 
     /// Approximate size of the cached results of unrecorded image commands, in bytes.
     pub fn unrecorded_dedup_bytes(&self) -> u64 {
-        self.without_trace.size_bytes()
+        self.unrecorded_image_results.size_bytes()
     }
 
     /// Whether any key or cached result is waiting to expire.
     pub fn has_pending_expiry(&self) -> bool {
-        self.table.has_expiring_keys() || self.dedup_len() > 0
+        self.kv.has_expiring_keys() || self.dedup_len() > 0
     }
 
     /// Whether any key has expired by `now`. Removing it requires a log entry.
     pub fn has_expired_keys(&self, now: LedgerTime) -> bool {
-        self.table.has_expired_keys(now)
+        self.kv.has_expired_keys(now)
     }
 
     /// Whether any image record has expired by `now`. Removing it requires a log entry.

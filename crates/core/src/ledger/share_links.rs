@@ -29,12 +29,12 @@ pub struct ShareLinkTable {
     links: OrdMap<UserId, ShareLinkRecord>,
     /// Index of links by owner and number.
     #[serde(skip_serializing)]
-    owned: OrdMap<(UserId, u64), UserId>,
+    by_owner: OrdMap<(UserId, u64), UserId>,
     /// Expiry index.
     #[serde(skip_serializing)]
-    due: OrdSet<(UnixMillis, UserId)>,
+    by_expiry: OrdSet<(UnixMillis, UserId)>,
     #[serde(skip_serializing)]
-    files: BlobRefCounts,
+    blobs: BlobRefCounts,
     #[serde(skip_serializing)]
     footprint_bytes: u64,
 }
@@ -119,25 +119,27 @@ impl ShareLinkRecord {
 
 impl ShareLinkTable {
     pub(super) fn insert(&mut self, id: UserId, link: ShareLinkRecord) {
-        self.owned.insert((link.owner, link.number), id);
-        self.due.insert((link.until, id));
-        link.blobs().for_each(|blob| self.files.add(link.owner, blob));
+        self.by_owner.insert((link.owner, link.number), id);
+        self.by_expiry.insert((link.until, id));
+        link.blobs().for_each(|blob| self.blobs.add(link.owner, blob));
         self.footprint_bytes += link.footprint_bytes();
         self.links.insert(id, link);
     }
 
     pub(super) fn remove(&mut self, id: UserId) {
         let Some(link) = self.links.remove(&id) else { return };
-        self.owned.remove(&(link.owner, link.number));
-        self.due.remove(&(link.until, id));
-        link.blobs().for_each(|blob| self.files.remove(link.owner, blob));
+        self.by_owner.remove(&(link.owner, link.number));
+        self.by_expiry.remove(&(link.until, id));
+        link.blobs().for_each(|blob| self.blobs.remove(link.owner, blob));
         self.footprint_bytes -= link.footprint_bytes();
     }
 
     /// Removes expired links, up to a limit.
     pub(super) fn expire(&mut self, max_timestamp: UnixMillis) {
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
-            let Some((_, id)) = self.due.get_min().copied().filter(|(until, _)| *until <= max_timestamp) else { break };
+            let Some((_, id)) = self.by_expiry.get_min().copied().filter(|(until, _)| *until <= max_timestamp) else {
+                break;
+            };
             self.remove(id);
         }
     }
@@ -148,17 +150,17 @@ impl ShareLinkTable {
 
     /// Lists an owner's links, oldest first.
     pub fn owned_by(&self, owner: UserId) -> impl Iterator<Item = (UserId, &ShareLinkRecord)> {
-        let ids = self.owned.range((owner, 0)..=(owner, u64::MAX)).map(|(_, id)| *id);
+        let ids = self.by_owner.range((owner, 0)..=(owner, u64::MAX)).map(|(_, id)| *id);
         ids.filter_map(|id| Some((id, self.links.get(&id)?)))
     }
 
     /// Returns the ID of the owner's link with this number.
     pub(super) fn id_by_number(&self, owner: UserId, number: u64) -> Option<UserId> {
-        self.owned.get(&(owner, number)).copied()
+        self.by_owner.get(&(owner, number)).copied()
     }
 
     pub(super) fn blobs(&self) -> &BlobRefCounts {
-        &self.files
+        &self.blobs
     }
 
     pub(super) fn footprint_bytes(&self) -> u64 {

@@ -66,7 +66,7 @@ struct UserRecord {
 
 impl UserRecord {
     fn to_user(&self, id: UserId, resets: &UserKeyResetTable) -> User {
-        let reset = resets.0.get(&id).and_then(|reset| reset.done);
+        let reset = resets.0.get(&id).and_then(|reset| reset.reset_at);
         User { id, name: self.name.clone(), keys: self.keys, is_expelled: self.is_expelled, reset }
     }
 }
@@ -84,7 +84,8 @@ struct UserKeyResetRecord {
     /// Deadline for registering the name with new keys.
     until: UnixMillis,
     /// When the keys were last reset.
-    done: Option<UnixMillis>,
+    #[serde(rename = "done")]
+    reset_at: Option<UnixMillis>,
 }
 
 fn fold_case(name: &str) -> String {
@@ -165,8 +166,8 @@ impl UserTable {
                 if record.is_expelled {
                     return Err(LedgerError::UserExpelled);
                 }
-                let last_reset = self.resets.0.get(user).and_then(|reset| reset.done);
-                self.resets.0.insert(*user, UserKeyResetRecord { until: *until, done: last_reset });
+                let last_reset = self.resets.0.get(user).and_then(|reset| reset.reset_at);
+                self.resets.0.insert(*user, UserKeyResetRecord { until: *until, reset_at: last_reset });
                 Ok(())
             }
         }
@@ -210,7 +211,7 @@ impl UserTable {
             if let Some(record) = self.users.get_mut(&owner) {
                 (record.keys, record.key) = (keys, keys.id());
             }
-            self.resets.0.insert(owner, UserKeyResetRecord { until: UnixMillis(0), done: Some(entry_timestamp) });
+            self.resets.0.insert(owner, UserKeyResetRecord { until: UnixMillis(0), reset_at: Some(entry_timestamp) });
             return Ok(());
         }
         self.name_bytes += name.len() as u64;

@@ -21,47 +21,48 @@ const MAX_ENTRIES: usize = 20_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WithdrawnBlobsSnapshot")]
 pub struct WithdrawnBlobTable {
-    dates: OrdMap<FileHash, UnixMillis>,
+    withdrawn_at: OrdMap<FileHash, UnixMillis>,
     #[serde(skip_serializing)]
-    by_date: OrdSet<(UnixMillis, FileHash)>,
+    by_time: OrdSet<(UnixMillis, FileHash)>,
 }
 
 #[derive(Deserialize)]
 struct WithdrawnBlobsSnapshot {
     #[serde(deserialize_with = "snapshot_serde::map::<FileHash, _, _, _>")]
-    dates: OrdMap<FileHash, UnixMillis>,
+    #[serde(rename = "dates")]
+    withdrawn_at: OrdMap<FileHash, UnixMillis>,
 }
 
 impl From<WithdrawnBlobsSnapshot> for WithdrawnBlobTable {
-    fn from(WithdrawnBlobsSnapshot { dates }: WithdrawnBlobsSnapshot) -> WithdrawnBlobTable {
+    fn from(WithdrawnBlobsSnapshot { withdrawn_at: dates }: WithdrawnBlobsSnapshot) -> WithdrawnBlobTable {
         let by_date = dates.iter().map(|(hash, timestamp)| (*timestamp, *hash)).collect();
-        WithdrawnBlobTable { dates, by_date }
+        WithdrawnBlobTable { withdrawn_at: dates, by_time: by_date }
     }
 }
 
 impl WithdrawnBlobTable {
     /// When the blob was withdrawn.
     pub fn withdrawn_at(&self, hash: FileHash) -> Option<UnixMillis> {
-        self.dates.get(&hash).copied()
+        self.withdrawn_at.get(&hash).copied()
     }
 
     pub(super) fn insert(&mut self, hash: FileHash, timestamp: UnixMillis) {
         self.remove(hash);
-        self.dates.insert(hash, timestamp);
-        self.by_date.insert((timestamp, hash));
+        self.withdrawn_at.insert(hash, timestamp);
+        self.by_time.insert((timestamp, hash));
         self.expire(timestamp);
     }
 
     pub(super) fn remove(&mut self, hash: FileHash) {
-        if let Some(timestamp) = self.dates.remove(&hash) {
-            self.by_date.remove(&(timestamp, hash));
+        if let Some(timestamp) = self.withdrawn_at.remove(&hash) {
+            self.by_time.remove(&(timestamp, hash));
         }
     }
 
     /// Evicts entries that are too old or exceed the size limit.
     pub(super) fn expire(&mut self, now: UnixMillis) {
-        while let Some(&(timestamp, hash)) = self.by_date.get_min()
-            && (self.dates.len() > MAX_ENTRIES || timestamp.0.saturating_add(ENTRY_TTL_MS) <= now.0)
+        while let Some(&(timestamp, hash)) = self.by_time.get_min()
+            && (self.withdrawn_at.len() > MAX_ENTRIES || timestamp.0.saturating_add(ENTRY_TTL_MS) <= now.0)
         {
             self.remove(hash);
         }

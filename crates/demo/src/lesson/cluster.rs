@@ -42,7 +42,7 @@ pub struct LessonCluster {
 impl LessonCluster {
     /// Starts the nodes and waits until they are ready.
     pub async fn start(run_id: &str, logs: &Path) -> Result<LessonCluster> {
-        let plan = LocalClusterSettings {
+        let settings = LocalClusterSettings {
             nodes: NODE_COUNT,
             workers: 1,
             failures: FailureConfig { random: false, ..FailureConfig::default() },
@@ -51,7 +51,7 @@ impl LessonCluster {
             logs: logs.to_owned(),
             echo: NodeLogEcho::Off,
         };
-        let mut local = LocalCluster::start(&plan)?;
+        let mut local = LocalCluster::start(&settings)?;
         let settings = local.client_settings(SEED);
         let status_client = Cluster::new(ClientSettings { query_timeout: STATUS_TIMEOUT, ..settings.clone() })?;
         let cluster = Cluster::new(settings)?;
@@ -125,7 +125,7 @@ impl LessonCluster {
     }
 
     /// Kills two followers, so that one more failure breaks quorum.
-    pub fn sabotage(&mut self) -> Result<()> {
+    pub fn kill_two_followers(&mut self) -> Result<()> {
         for node in nodes_except(&[self.initial_leader.node]).into_iter().rev().take(2) {
             self.local.kill(node)?;
         }

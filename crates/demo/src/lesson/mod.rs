@@ -136,7 +136,7 @@ async fn run_sequence(lessons: &[DemoLesson], arguments: &LessonArguments) -> Re
             lab => lab?,
         };
         if arguments.sabotage && completed.is_empty() {
-            lab.sabotage()?;
+            lab.kill_two_followers()?;
         }
         let settings = lab.local.client_settings(0);
         match &mut page {

@@ -48,13 +48,14 @@ pub enum LessonStepUpdate {
 pub struct LessonTranscript {
     pub lesson: DemoLesson,
     /// The guarantee that the lesson tests.
-    promise: &'static str,
+    #[serde(rename = "promise")]
+    claim: &'static str,
     /// The steps so far; the last one is current.
     pub steps: Vec<LessonStep>,
     #[serde(skip)]
-    tell: fn(&LessonTranscript, LessonStepUpdate),
+    on_update: fn(&LessonTranscript, LessonStepUpdate),
     #[serde(skip)]
-    board: Option<LessonPanel>,
+    panel: Option<LessonPanel>,
 }
 
 impl LessonTranscript {
@@ -65,13 +66,13 @@ impl LessonTranscript {
         on_update: fn(&LessonTranscript, LessonStepUpdate),
         board: Option<LessonPanel>,
     ) -> LessonTranscript {
-        LessonTranscript { lesson, promise: lesson.guarantee(), steps: Vec::new(), tell: on_update, board }
+        LessonTranscript { lesson, claim: lesson.guarantee(), steps: Vec::new(), on_update, panel: board }
     }
 
     /// Publishes an update to the terminal and the page.
     fn publish(&self, update: LessonStepUpdate) {
-        (self.tell)(self, update);
-        if let Some(board) = &self.board {
+        (self.on_update)(self, update);
+        if let Some(board) = &self.panel {
             board.show(self);
         }
     }
@@ -85,7 +86,7 @@ impl LessonTranscript {
 
     /// Waits for the user to press the button with this label. Returns immediately if there is no page.
     pub async fn wait_for_button(&self, button: &'static str) {
-        if let Some(board) = &self.board {
+        if let Some(board) = &self.panel {
             board.wait(button).await;
         }
     }

@@ -41,7 +41,7 @@ Exit codes:
   1         a check failed
   4         cluster unavailable
   130, 143  interrupted by Ctrl-C or SIGTERM")]
-pub struct TourArgs {
+pub struct TourArguments {
     /// Output directory for the images and index.html [default: runs/TIME-ID]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
@@ -51,7 +51,7 @@ pub struct TourArgs {
 }
 
 /// Runs the tour. Requires a tokio runtime.
-pub async fn run(arguments: TourArgs) -> ExitCode {
+pub async fn run(arguments: TourArguments) -> ExitCode {
     match run_tour(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
@@ -61,7 +61,7 @@ pub async fn run(arguments: TourArgs) -> ExitCode {
     }
 }
 
-async fn run_tour(arguments: &TourArgs) -> Result<u8> {
+async fn run_tour(arguments: &TourArguments) -> Result<u8> {
     let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
@@ -85,7 +85,7 @@ async fn run_tour(arguments: &TourArgs) -> Result<u8> {
 
 /// Starts the tour's cluster.
 fn prepare_tour<'a>(
-    arguments: &TourArgs,
+    arguments: &TourArguments,
     run_id: &str,
     directory: &Path,
     narrator: &'a mut TourNarrator,

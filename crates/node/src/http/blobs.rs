@@ -82,10 +82,12 @@ async fn receive_body(mut writer: Option<BlobWriter>, mut body: web::Payload) ->
 #[into_params(parameter_in = Query)]
 pub struct BlobParams {
     /// Number of an offer sent or received by the caller, or of one of the caller's share links.
-    letter: u64,
+    #[serde(rename = "letter")]
+    offer: u64,
     /// Byte offset to start from.
     #[serde(default)]
-    from: u64,
+    #[serde(rename = "from")]
+    offset: u64,
 }
 
 /// Download the stored image of an offer, or the image list of a share link
@@ -102,7 +104,7 @@ pub async fn get(
     query: web::Query<BlobParams>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = auth::authenticate_read(&node, &request).await?;
-    let BlobParams { letter, from } = query.into_inner();
+    let BlobParams { offer: letter, offset: from } = query.into_inner();
     let (mut file, blob, permit) = node.kept.open(signer.user, letter).await?;
     let Some(remaining) = blob.bytes.checked_sub(from) else {
         return Err(ApiError::new(

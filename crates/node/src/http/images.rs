@@ -37,7 +37,8 @@ pub struct SealImageParams {
     /// Encoding of the output PNG.
     #[serde(default)]
     #[param(inline)]
-    form: SealedImageEncoding,
+    #[serde(rename = "form")]
+    encoding: SealedImageEncoding,
     /// File name, which is encrypted with the image.
     #[serde(default)]
     #[param(max_length = 255)]
@@ -63,7 +64,8 @@ pub struct EmbedLabelParams {
     /// Encoding of the output PNG.
     #[serde(default)]
     #[param(inline)]
-    form: SealedImageEncoding,
+    #[serde(rename = "form")]
+    encoding: SealedImageEncoding,
 }
 
 /// Encrypt an image
@@ -87,7 +89,7 @@ pub async fn seal(
     query: web::Query<SealImageParams>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let SealImageParams { form, name, to, expires, leases_returnable } = query.into_inner();
+    let SealImageParams { encoding: form, name, to, expires, leases_returnable } = query.into_inner();
     if name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
         let detail =
             format!("the file name must be at most {MAX_NAME_BYTES} bytes and must not contain control characters");
@@ -144,7 +146,7 @@ pub async fn label(
     query: web::Query<EmbedLabelParams>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let EmbedLabelParams { to, quota, form } = query.into_inner();
+    let EmbedLabelParams { to, quota, encoding: form } = query.into_inner();
     let usernames: Vec<String> = to.split(',').map(|name| name.trim().to_owned()).collect();
     if usernames.len() > MAX_LABEL_USERS
         || usernames.iter().any(|name| name.is_empty() || name.chars().any(char::is_control))

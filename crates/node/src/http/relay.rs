@@ -149,7 +149,8 @@ impl Drop for RelaySlot {
 #[into_params(parameter_in = Query)]
 pub struct RelayParams {
     /// Number of the offer whose owner to connect to. If omitted, the caller waits for an incoming connection.
-    letter: Option<u64>,
+    #[serde(rename = "letter")]
+    offer: Option<u64>,
 }
 
 /// Connect to another user through this node
@@ -174,7 +175,7 @@ pub async fn joint(
     payload: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
     let relays = relays.into_inner();
-    let response = open_relay(&node, &relays, &request, query.letter, payload).await?;
+    let response = open_relay(&node, &relays, &request, query.offer, payload).await?;
     server::exempt_from_deadline(&request);
     Ok(response)
 }

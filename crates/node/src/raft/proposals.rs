@@ -1,5 +1,5 @@
 //! Batches ledger writes into log entries. Writes that arrive while an entry is being committed go into the next one,
-//! which also waits briefly for clients that are expected to write again ([`GroupCommit`]).
+//! which also waits briefly for clients that are expected to write again ([`GroupCommitPolicy`]).
 //!
 //! A lone write is proposed immediately, while hundreds of concurrent writes share one entry, its fsync and its
 //! messages.
@@ -22,7 +22,7 @@ use image_cloud_base::protocol::kv::MAX_OPERATIONS;
 use image_cloud_base::protocol::ledger::{CommandResult, LedgerRequest, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::user::{MAX_NAME_BYTES, UnixMillis};
 use image_cloud_base::time;
-use image_cloud_core::group_commit::GroupCommit;
+use image_cloud_core::group_commit::GroupCommitPolicy;
 use image_cloud_core::ledger::{IDLE_TICK_INTERVAL_MS, LeaderClock, Ledger};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
@@ -172,7 +172,7 @@ struct ProposalBatcher<R: AsyncRuntime> {
     max_dedup_bytes: u64,
     cluster_clock: ClusterClock,
     clock: LeaderClock,
-    group_commit: GroupCommit,
+    group_commit: GroupCommitPolicy,
     /// A proposal that did not fit in the previous entry and starts the next batch.
     carry_over: Option<WriteProposal>,
     /// Tracks how long the in-flight entry has waited for a quorum, excluding the expected transfer time.
@@ -204,7 +204,7 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
             max_dedup_bytes,
             cluster_clock,
             clock: LeaderClock::default(),
-            group_commit: GroupCommit::default(),
+            group_commit: GroupCommitPolicy::default(),
             carry_over: None,
             quorum_timer,
             is_expiring: false,
@@ -368,7 +368,7 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     /// Commits an empty entry to advance the ledger time, if needed. Under load, regular entries advance it.
     async fn advance_time(&mut self) {
         // The clients of the previous batch are no longer expected to write again soon.
-        self.group_commit = GroupCommit::default();
+        self.group_commit = GroupCommitPolicy::default();
         self.is_expiring = false;
         if let Some(timestamps) = self.empty_entry_timestamps() {
             self.commit(timestamps, Vec::new()).await;

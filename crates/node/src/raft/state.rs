@@ -8,7 +8,9 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::{self, CodecError};
 use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::ledger::{KvChange, LedgerWriteCommand};
-use image_cloud_core::ledger::{InboxTable, Ledger, OfferBlobs, ShareLinkTable, UserKeyResetTable, WithdrawnBlobTable};
+use image_cloud_core::ledger::{
+    InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UserKeyResetTable, WithdrawnBlobTable,
+};
 use serde::{Serialize, Serializer};
 
 use crate::raft::types::{RaftCommand, RaftCommandOutcome};
@@ -36,7 +38,7 @@ type SnapshotFormatPreInbox = (Option<ClusterId>, VecDeque<ElectionResult>, Ledg
 
 /// Snapshot formats of the frozen cluster versions. Version 9 appends [`WithdrawnBlobTable`] to the version 8 format.
 type SnapshotV7 = (SnapshotFormatPreInbox, InboxTable);
-type SnapshotV8 = (u8, ClusterVersion, SnapshotV7, OfferBlobs, ShareLinkTable, UserKeyResetTable);
+type SnapshotV8 = (u8, ClusterVersion, SnapshotV7, OfferBlobTable, ShareLinkTable, UserKeyResetTable);
 
 /// First byte of a snapshot that records its cluster version in the next field. Version 7 snapshots have no such tag:
 /// they start with 0 or 1, the `Option` tag of the cluster ID.

@@ -148,7 +148,7 @@ fn reject_directories(files: &[PathBuf], description: &str) -> Result<(), Comman
 pub struct InputImageArgument {
     /// Input image, or `-` for stdin
     #[arg(value_name = "FILE")]
-    picture: Option<PathBuf>,
+    image: Option<PathBuf>,
     /// Input image (alternative to the positional argument)
     #[arg(short, long, value_name = "FILE")]
     input: Option<PathBuf>,
@@ -156,7 +156,7 @@ pub struct InputImageArgument {
 
 impl InputImageArgument {
     pub fn path(&self) -> &Path {
-        self.picture.as_deref().or(self.input.as_deref()).expect("clap requires one of the two arguments")
+        self.image.as_deref().or(self.input.as_deref()).expect("clap requires one of the two arguments")
     }
 }
 
@@ -166,7 +166,7 @@ impl InputImageArgument {
 pub struct InputImagesArgument {
     /// Input images or directories, or `-` for stdin
     #[arg(value_name = "FILE")]
-    pictures: Vec<PathBuf>,
+    images: Vec<PathBuf>,
     /// Input images (alternative to the positional arguments)
     #[arg(short, long, value_name = "FILE", num_args = 1..)]
     input: Vec<PathBuf>,
@@ -177,7 +177,7 @@ pub struct InputImagesArgument {
 
 impl InputImagesArgument {
     fn raw_paths(&self) -> &[PathBuf] {
-        if self.pictures.is_empty() { &self.input } else { &self.pictures }
+        if self.images.is_empty() { &self.input } else { &self.images }
     }
 
     /// Returns the input if it is a single path and not a directory.

@@ -74,7 +74,8 @@ pub struct UserIdentityFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     secret: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    locked: Option<PassphraseEncryptedSecret>,
+    #[serde(rename = "locked")]
+    encrypted: Option<PassphraseEncryptedSecret>,
     /// Cluster connection details. Present only in keys exported for another machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joined: Option<ClusterConnectionDetails>,
@@ -136,12 +137,12 @@ impl UserIdentityFile {
             user,
             name: name.to_owned(),
             secret: None,
-            locked: None,
+            encrypted: None,
             joined: None,
         };
         match passphrase {
             None => file.secret = Some(BASE64_STANDARD.encode(secret)),
-            Some(passphrase) => file.locked = Some(file.encrypt(secret, passphrase)?),
+            Some(passphrase) => file.encrypted = Some(file.encrypt(secret, passphrase)?),
         }
         Ok(file)
     }
@@ -149,7 +150,7 @@ impl UserIdentityFile {
     /// Parses an identity file. Returns `None` if `text` is invalid.
     pub fn parse(text: &str) -> Option<UserIdentityFile> {
         let file: UserIdentityFile = toml::from_str(text).ok()?;
-        (file.format == FORMAT_VERSION && file.secret.is_some() != file.locked.is_some()).then_some(file)
+        (file.format == FORMAT_VERSION && file.secret.is_some() != file.encrypted.is_some()).then_some(file)
     }
 
     pub fn text(&self) -> String {
@@ -158,7 +159,7 @@ impl UserIdentityFile {
 
     /// Returns whether the secret is encrypted with a passphrase.
     pub fn is_encrypted(&self) -> bool {
-        self.locked.is_some()
+        self.encrypted.is_some()
     }
 
     /// Returns the secret. Requires a passphrase if [`is_encrypted`](UserIdentityFile::is_encrypted) is true.
@@ -167,7 +168,7 @@ impl UserIdentityFile {
     /// Fails if the passphrase is missing or wrong, or if the file was modified.
     pub fn secret(&self, passphrase: Option<&Passphrase>) -> Result<Zeroizing<[u8; SECRET_BYTES]>, SecretsError> {
         let wrong_passphrase = || SecretsError::WrongPassphrase { name: self.name.clone() };
-        let bytes = match (&self.secret, &self.locked) {
+        let bytes = match (&self.secret, &self.encrypted) {
             (_, Some(encrypted)) => {
                 let missing_passphrase = || SecretsError::NeedsPassphrase { name: self.name.clone() };
                 let candidates = passphrase.ok_or_else(missing_passphrase)?.candidates();
@@ -275,12 +276,12 @@ mod tests {
         );
         for legacy_form in [decomposed, "\u{feff}Cre\u{300}me\u{a0}bru\u{302}le\u{301}e"] {
             let mut legacy = identity_file(Some("another"));
-            let mut encrypted = legacy.locked.take().unwrap();
+            let mut encrypted = legacy.encrypted.take().unwrap();
             let (key, nonce) = encrypted.derive_key(legacy_form).unwrap();
             let mut sealed = SECRET.to_vec();
             key.seal_in_place_append_tag(nonce, Aad::from(legacy.associated_data()), &mut sealed).unwrap();
             encrypted.sealed = BASE64_STANDARD.encode(sealed);
-            legacy.locked = Some(encrypted);
+            legacy.encrypted = Some(encrypted);
             assert!(can_decrypt(&legacy, decomposed) && !can_decrypt(&legacy, "another"), "{legacy_form:?}");
         }
     }
@@ -297,7 +298,7 @@ mod tests {
         let renamed = UserIdentityFile { name: "mallory".into(), ..encrypted.clone() };
         assert!(matches!(renamed.secret(Some(&correct)), Err(SecretsError::WrongPassphrase { .. })));
         let mut oversized = encrypted;
-        oversized.locked.as_mut().unwrap().memory_kib = u32::MAX;
+        oversized.encrypted.as_mut().unwrap().memory_kib = u32::MAX;
         assert!(matches!(oversized.secret(Some(&correct)), Err(SecretsError::WrongPassphrase { .. })));
     }
 }

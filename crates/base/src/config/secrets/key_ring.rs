@@ -180,7 +180,7 @@ pub fn list(directory: &Path) -> Result<Vec<ClusterKeyMetadata>, SecretsError> {
     };
     let records = ring.keys.iter().filter_map(|key| Some((key, key_state(key)?)));
     let mut records: Vec<_> =
-        records.map(|(key, state)| ClusterKeyMetadata { id: key.id, state, made_ms: key.made_ms }).collect();
+        records.map(|(key, state)| ClusterKeyMetadata { id: key.id, state, made_ms: key.created_ms }).collect();
     records.sort_by_key(|key| (key.state != ClusterKeyState::Current, std::cmp::Reverse(key.made_ms), key.id));
     Ok(records)
 }
@@ -208,7 +208,8 @@ struct KeyRingFile {
 #[serde(rename = "Key")]
 struct KeyRingFileEntry {
     id: KeyId,
-    made_ms: u64,
+    #[serde(rename = "made_ms")]
+    created_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     retired_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -261,7 +262,7 @@ impl KeyRingFile {
     /// Returns the entry for `id`, inserting it if absent.
     fn entry(&mut self, id: KeyId, made_ms: u64) -> &mut KeyRingFileEntry {
         let index = self.keys.iter().position(|key| key.id == id).unwrap_or_else(|| {
-            self.keys.push(KeyRingFileEntry { id, made_ms, retired_ms: None, secret: None });
+            self.keys.push(KeyRingFileEntry { id, created_ms: made_ms, retired_ms: None, secret: None });
             self.keys.len() - 1
         });
         &mut self.keys[index]

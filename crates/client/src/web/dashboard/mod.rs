@@ -163,11 +163,12 @@ struct DashboardStateResponse {
     run: Option<String>,
     buttons: Vec<ButtonAction>,
     /// The run summary.
-    story: Vec<String>,
+    #[serde(rename = "story")]
+    summary: Vec<String>,
     #[serde(flatten)]
-    board: LessonPanelState,
+    lesson: LessonPanelState,
     #[serde(flatten)]
-    news: DashboardUpdate,
+    update: DashboardUpdate,
 }
 
 /// Serves the page for a running cluster. Must be called within a Tokio runtime. Pass `stats` if this process
@@ -217,17 +218,17 @@ async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<Dashb
             now,
             run: None,
             buttons: buttons.actions(),
-            story: stats.as_ref().map_or_else(Vec::new, SharedRequestStats::summary),
-            board,
-            news: watch.frames_after(query.after),
+            summary: stats.as_ref().map_or_else(Vec::new, SharedRequestStats::summary),
+            lesson: board,
+            update: watch.frames_after(query.after),
         },
         DashboardSource::Recorded(run) => DashboardStateResponse {
             now,
             run: Some(run.id.clone()),
             buttons: Vec::new(),
-            story: run.story.clone(),
-            board,
-            news: run.recent.after(query.after),
+            summary: run.story.clone(),
+            lesson: board,
+            update: run.recent.after(query.after),
         },
     })
 }

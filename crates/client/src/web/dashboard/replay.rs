@@ -48,7 +48,8 @@ pub enum RecordedRunError {
 pub struct RecordedRunReport {
     run: RecordedRunHeader,
     #[serde(default)]
-    story: Vec<String>,
+    #[serde(rename = "story")]
+    summary: Vec<String>,
     nodes: Vec<RecordedNodeId>,
     timeline: Vec<RecordedTimelineSample>,
 }
@@ -118,7 +119,7 @@ impl RecordedRun {
         };
         let events: Vec<NodeEvent> = lines.lines().enumerate().map(parse_event).collect::<Result<_, _>>()?;
         let history = build_frames(&report, events);
-        let summary = with_report_path(report.story, directory);
+        let summary = with_report_path(report.summary, directory);
         Ok(RecordedRun { id: report.run.id, story: summary, recent: history })
     }
 }

@@ -183,9 +183,11 @@ type JsonResult<T> = Result<Json<T>, Error>;
 struct GalleryInboxResponse {
     user: UserId,
     name: String,
-    letters: Vec<DecryptedInboxItem>,
+    #[serde(rename = "letters")]
+    items: Vec<DecryptedInboxItem>,
     /// The maximum size of an image to seal.
-    largest_bytes: u64,
+    #[serde(rename = "largest_bytes")]
+    max_image_bytes: u64,
 }
 
 /// Lists pending requests and offers.
@@ -194,7 +196,7 @@ async fn list_inbox(gallery: Data<GalleryAppState>) -> JsonResult<GalleryInboxRe
     let mut items = session.inbox().await.map_err(api_error)?;
     items.retain(|item| item.letter.state == InboxItemState::Open);
     let (user, name) = (session.identity.user(), session.identity.name().to_owned());
-    Ok(Json(GalleryInboxResponse { user, name, letters: items, largest_bytes: gallery.limits.original_bytes }))
+    Ok(Json(GalleryInboxResponse { user, name, items, max_image_bytes: gallery.limits.original_bytes }))
 }
 
 /// Responds to a request or an offer.
@@ -233,10 +235,12 @@ async fn fetch_progress(gallery: Data<GalleryAppState>, Query(offer): Query<Offe
 struct ReceivedImage {
     image: ImageId,
     file: String,
-    changed: Option<UnixMillis>,
+    #[serde(rename = "changed")]
+    modified_at: Option<UnixMillis>,
     /// The owner's name. `None` if the user has no right to the image, since the owner is not disclosed to other users.
     owner: Option<String>,
-    right: Option<ViewBalance>,
+    #[serde(rename = "right")]
+    balance: Option<ViewBalance>,
     expires: Option<UnixMillis>,
     /// Whether the image was opened but never displayed, so reopening it is free.
     is_unseen: bool,
@@ -284,9 +288,9 @@ async fn list_received(
             name: metadata.name,
             image,
             file,
-            changed,
+            modified_at: changed,
             owner: info.as_ref().map(|info| names.display_name(info.owner)),
-            right: info.as_ref().and_then(|info| info.right),
+            balance: info.as_ref().and_then(|info| info.right),
             expires: info.and_then(|info| info.expires),
             // A journal read error is reported when the image is opened.
             is_unseen: session.has_pending_view(image).unwrap_or(false),

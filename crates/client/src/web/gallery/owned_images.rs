@@ -25,17 +25,21 @@ pub struct OwnedImageCard {
     /// The sealed file's name, if it still exists.
     file: Option<String>,
     albums: Vec<String>,
-    changed: Option<UnixMillis>,
+    #[serde(rename = "changed")]
+    modified_at: Option<UnixMillis>,
     expires: Option<UnixMillis>,
     /// All images sealed from the same original: one for registered users and one per share link.
-    locked: Vec<SealedImageVersion>,
-    readers: Vec<ImageRecipient>,
+    #[serde(rename = "locked")]
+    sealed_versions: Vec<SealedImageVersion>,
+    #[serde(rename = "readers")]
+    recipients: Vec<ImageRecipient>,
 }
 
 #[derive(Serialize)]
 struct SealedImageVersion {
     image: ImageId,
-    entries: u64,
+    #[serde(rename = "entries")]
+    audit_entries: u64,
 }
 
 #[derive(Serialize)]
@@ -43,7 +47,8 @@ struct ImageRecipient {
     id: UserId,
     name: String,
     image: ImageId,
-    right: ViewBalance,
+    #[serde(rename = "right")]
+    balance: ViewBalance,
     /// Whether the recipient is a share link.
     is_link: bool,
     /// The share link's URL, if it is active.
@@ -62,7 +67,7 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
         paths.extend(entry.file.clone().filter(|path| path.is_file()).map(|path| (entry.image, path)));
         catalog.insert(entry.image, entry);
     }
-    paths.extend(gallery.sealed_files().await?.into_iter().map(|(path, file)| (file.image, path)));
+    paths.extend(gallery.sealed_files().await?.into_iter().map(|(path, header)| (header.image, path)));
     let albums = session.identity.albums().map_err(api_error)?;
     let album_names = |image| {
         let containing = albums.iter().filter(|album| album.pictures.contains(&image));
@@ -78,7 +83,7 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
                 id: *user,
                 name: names.display_name(*user),
                 image: image.image,
-                right: *right,
+                balance: *right,
                 is_link,
                 url,
             }
@@ -88,10 +93,10 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
             name: entry.map(|entry| entry.name.clone()),
             file: file_path.map(|path| display_name(path)),
             albums: album_names(image.image),
-            changed: file_path.and_then(|path| modified_at(path)),
+            modified_at: file_path.and_then(|path| modified_at(path)),
             expires: image.expires,
-            locked: vec![SealedImageVersion { image: image.image, entries: image.entries }],
-            readers: image.rights.iter().map(to_recipient).collect(),
+            sealed_versions: vec![SealedImageVersion { image: image.image, audit_entries: image.entries }],
+            recipients: image.rights.iter().map(to_recipient).collect(),
         };
         let is_for_link = entry.is_some_and(|entry| entry.link.is_some());
         (card, entry.and_then(|entry| entry.original.clone()), is_for_link)
@@ -108,8 +113,8 @@ fn merge_cards(mut cards: Vec<(OwnedImageCard, Option<OriginalImageHash>, bool)>
         if let Some(index) =
             original.as_ref().filter(|_| is_for_link).and_then(|original| index_by_original.get(original))
         {
-            merged[*index].locked.extend(card.locked);
-            merged[*index].readers.extend(card.readers);
+            merged[*index].sealed_versions.extend(card.sealed_versions);
+            merged[*index].recipients.extend(card.recipients);
             continue;
         }
         original.map(|original| index_by_original.entry(original).or_insert(merged.len()));
@@ -128,12 +133,14 @@ async fn share_links(gallery: &GalleryAppState) -> Result<Vec<DecryptedShareLink
 #[derive(Deserialize)]
 pub struct ViewHistoryParams {
     image: ImageId,
-    entries: u64,
+    #[serde(rename = "entries")]
+    audit_entries: u64,
 }
 
 #[derive(Serialize)]
 pub struct ViewHistoryEntry {
-    who: String,
+    #[serde(rename = "who")]
+    viewer: String,
     at: UnixMillis,
     /// The number of views leased, or `None` for a single online view.
     leased: Option<u64>,
@@ -144,8 +151,8 @@ pub async fn view_history(
     gallery: Data<GalleryAppState>,
     Query(query): Query<ViewHistoryParams>,
 ) -> JsonResult<Vec<ViewHistoryEntry>> {
-    let (session, file) = (&gallery.session, gallery.load_header(query.image).await?);
-    let request = file.rights_query(query.entries.saturating_sub(MAX_AUDIT_ENTRIES));
+    let (session, header) = (&gallery.session, gallery.load_header(query.image).await?);
+    let request = header.rights_query(query.audit_entries.saturating_sub(MAX_AUDIT_ENTRIES));
     let info = session.cluster.query_rights(session.signer(), new_request_id(), &request).await.map_err(api_error)?;
     let audit = info.owned.ok_or_else(|| api_error(SharingError::NotTheOwner))?.audit;
     let names = session.names(audit.iter().map(|entry| entry.by)).await.map_err(api_error)?;
@@ -155,7 +162,7 @@ pub async fn view_history(
             ImageRightsAction::Lease { views, .. } => Some(views),
             _ => return None,
         };
-        Some(ViewHistoryEntry { who: names.display_name(entry.by), at: entry.at, leased })
+        Some(ViewHistoryEntry { viewer: names.display_name(entry.by), at: entry.at, leased })
     };
     Ok(Json(audit.iter().rev().filter_map(to_record).collect()))
 }
@@ -163,13 +170,14 @@ pub async fn view_history(
 #[derive(Deserialize)]
 pub struct ImageRecipientParams {
     image: ImageId,
-    reader: UserId,
+    #[serde(rename = "reader")]
+    recipient: UserId,
 }
 
 /// Revokes a recipient's remaining views of an image. A share link that contains only this image is closed.
 pub async fn revoke_views(
     gallery: Data<GalleryAppState>,
-    Query(ImageRecipientParams { image, reader: recipient }): Query<ImageRecipientParams>,
+    Query(ImageRecipientParams { image, recipient }): Query<ImageRecipientParams>,
 ) -> JsonResult<()> {
     let session = &gallery.session;
     let links = share_links(&gallery).await?;
@@ -177,17 +185,17 @@ pub async fn revoke_views(
         session.cluster.revoke_share_link(session.signer(), link.number).await.map_err(api_error)?;
         return Ok(Json(()));
     }
-    let file = gallery.load_header(image).await?;
+    let header = gallery.load_header(image).await?;
     let revoke = ImageRightsAction::Revoke { user: recipient };
-    session.act(&file, revoke, new_request_id()).await.map(|_| Json(())).map_err(api_error)
+    session.act(&header, revoke, new_request_id()).await.map(|_| Json(())).map_err(api_error)
 }
 
 /// Grants a recipient one more view.
 pub async fn grant_view(
     gallery: Data<GalleryAppState>,
-    Query(ImageRecipientParams { image, reader: recipient }): Query<ImageRecipientParams>,
+    Query(ImageRecipientParams { image, recipient }): Query<ImageRecipientParams>,
 ) -> JsonResult<()> {
-    let file = gallery.load_header(image).await?;
+    let header = gallery.load_header(image).await?;
     let grant = ImageRightsAction::Grant { user: recipient, views: 1 };
-    gallery.session.act(&file, grant, new_request_id()).await.map(|_| Json(())).map_err(api_error)
+    gallery.session.act(&header, grant, new_request_id()).await.map(|_| Json(())).map_err(api_error)
 }

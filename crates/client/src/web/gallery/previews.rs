@@ -26,13 +26,14 @@ pub async fn received_preview(
 
 #[derive(Deserialize)]
 pub struct OfferPreviewParams {
-    letter: u64,
+    #[serde(rename = "letter")]
+    offer: u64,
 }
 
 /// Returns the preview of an offered image.
 pub async fn offer_preview(
     gallery: Data<GalleryAppState>,
-    Query(OfferPreviewParams { letter: number }): Query<OfferPreviewParams>,
+    Query(OfferPreviewParams { offer: number }): Query<OfferPreviewParams>,
 ) -> JsonResult<PreviewMetadata> {
     let session = &gallery.session;
     let item = session.inbox_item(number).await.map_err(api_error)?.letter;

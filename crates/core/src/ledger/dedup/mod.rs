@@ -70,13 +70,16 @@ pub(super) struct DedupTable {
 #[serde(rename = "Generation")]
 struct DedupGeneration {
     /// When the first result was added.
-    begun: LedgerTime,
+    #[serde(rename = "begun")]
+    started_at: LedgerTime,
     /// When the last result was added.
     last: LedgerTime,
     /// Results for anonymous callers, keyed by request ID. The IDs are consecutive if a client numbers its requests.
-    of_anyone: DedupResultStore,
+    #[serde(rename = "of_anyone")]
+    anonymous: DedupResultStore,
     /// Results for authenticated callers, keyed by a hash of the caller and request ID.
-    of_known: DedupResultStore,
+    #[serde(rename = "of_known")]
+    authenticated: DedupResultStore,
 }
 
 /// A cached result and its request's fingerprint. The layout is optimized for the common case of a single operation.
@@ -177,8 +180,8 @@ fn hash_fields(hasher: &mut blake3::Hasher, kind: u8, fields: &[&[u8]]) {
 impl DedupTable {
     pub fn lookup(&self, caller: CommandCaller, id: RequestId, fingerprint: RequestFingerprint) -> DedupLookup {
         let cached = match DedupKey::new(caller, id) {
-            DedupKey::Anonymous(id) => self.lookup_in(&id, |generation| &generation.of_anyone),
-            DedupKey::Authenticated(id) => self.lookup_in(&id, |generation| &generation.of_known),
+            DedupKey::Anonymous(id) => self.lookup_in(&id, |generation| &generation.anonymous),
+            DedupKey::Authenticated(id) => self.lookup_in(&id, |generation| &generation.authenticated),
         };
         match cached {
             None => DedupLookup::Miss,
@@ -201,16 +204,16 @@ impl DedupTable {
         fingerprint: RequestFingerprint,
         result: &CommandResult,
     ) {
-        if self.generations.back().is_none_or(|newest| now.0 - newest.begun.0 >= GENERATION_WINDOW_MS) {
+        if self.generations.back().is_none_or(|newest| now.0 - newest.started_at.0 >= GENERATION_WINDOW_MS) {
             self.generations.back_mut().into_iter().for_each(DedupGeneration::close);
-            self.generations.push_back(DedupGeneration { begun: now, ..DedupGeneration::default() });
+            self.generations.push_back(DedupGeneration { started_at: now, ..DedupGeneration::default() });
         }
         let Some(newest) = self.generations.back_mut() else { return };
         newest.last = now;
         let cached = CachedResult::new(fingerprint, result);
         match DedupKey::new(caller, id) {
-            DedupKey::Anonymous(id) => newest.of_anyone.insert(id, cached),
-            DedupKey::Authenticated(id) => newest.of_known.insert(id, cached),
+            DedupKey::Anonymous(id) => newest.anonymous.insert(id, cached),
+            DedupKey::Authenticated(id) => newest.authenticated.insert(id, cached),
         }
     }
 
@@ -225,19 +228,19 @@ impl DedupTable {
     pub fn size_bytes(&self) -> u64 {
         self.generations
             .iter()
-            .map(|generation| generation.of_anyone.size_bytes() + generation.of_known.size_bytes())
+            .map(|generation| generation.anonymous.size_bytes() + generation.authenticated.size_bytes())
             .sum()
     }
 
     pub fn len(&self) -> usize {
-        self.generations.iter().map(|generation| generation.of_anyone.len() + generation.of_known.len()).sum()
+        self.generations.iter().map(|generation| generation.anonymous.len() + generation.authenticated.len()).sum()
     }
 }
 
 impl DedupGeneration {
     fn close(&mut self) {
-        self.of_anyone.close();
-        self.of_known.close();
+        self.anonymous.close();
+        self.authenticated.close();
     }
 }
 

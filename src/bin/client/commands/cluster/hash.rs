@@ -54,7 +54,8 @@ struct NodeStateHash {
     commit: Option<u64>,
     hash: Option<String>,
     /// Why the node is unreachable or not receiving new entries.
-    problem: Option<String>,
+    #[serde(rename = "problem")]
+    error: Option<String>,
 }
 
 impl NodeStateHash {
@@ -65,9 +66,9 @@ impl NodeStateHash {
                 let without_quorum_ms = report.result.as_ref().ok().and_then(|status| status.without_quorum_ms);
                 let problem = without_quorum_ms
                     .map(|without_quorum_ms| format!("no quorum for {:.1} s", without_quorum_ms as f64 / 1000.0));
-                NodeStateHash { address, commit: Some(state.commit), hash: Some(state.hash), problem }
+                NodeStateHash { address, commit: Some(state.commit), hash: Some(state.hash), error: problem }
             }
-            Err(problem) => NodeStateHash { address, commit: None, hash: None, problem: Some(problem) },
+            Err(problem) => NodeStateHash { address, commit: None, hash: None, error: Some(problem) },
         }
     }
 }
@@ -78,8 +79,8 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Whether all connected nodes have applied the same entries. Nodes without quorum are ignored after
 /// [`REJOIN_TIMEOUT`].
 fn have_caught_up(rows: &[NodeStateHash], elapsed: Duration) -> bool {
-    let lacks_quorum = |row: &NodeStateHash| row.commit.is_some() && row.problem.is_some();
-    let mut commits = rows.iter().filter(|row| row.problem.is_none()).map(|row| row.commit);
+    let lacks_quorum = |row: &NodeStateHash| row.commit.is_some() && row.error.is_some();
+    let mut commits = rows.iter().filter(|row| row.error.is_none()).map(|row| row.commit);
     let first = commits.next();
     commits.all(|commit| Some(commit) == first) && (elapsed >= REJOIN_TIMEOUT || !rows.iter().any(lacks_quorum))
 }
@@ -113,7 +114,7 @@ pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArgu
                 for row in &hash_report.nodes {
                     let commit = row.commit.map_or_else(|| "-".to_owned(), |commit| commit.to_string());
                     let hash = row.hash.as_ref().map(|hash| layout.id(hash));
-                    let hash = hash.or_else(|| row.problem.as_ref().map(split_hints)).unwrap_or_default();
+                    let hash = hash.or_else(|| row.error.as_ref().map(split_hints)).unwrap_or_default();
                     table.add_row([row.address.clone(), commit, hash]);
                 }
                 table
@@ -147,7 +148,7 @@ fn describe_lag(rows: &[NodeStateHash]) -> String {
     let max_commit = rows.iter().filter_map(|row| row.commit).max().unwrap_or_default();
     let lagging = rows.iter().filter_map(|row| {
         let commit = row.commit.filter(|commit| *commit < max_commit)?;
-        let reason = row.problem.as_ref().map_or_else(String::new, |problem| format!(" ({problem})"));
+        let reason = row.error.as_ref().map_or_else(String::new, |problem| format!(" ({problem})"));
         Some(format!("{} has applied {commit} of {max_commit} entries{reason}", row.address))
     });
     format!("{}; hint: run `client status` for details", lagging.collect::<Vec<_>>().join(", "))
@@ -218,7 +219,7 @@ mod tests {
             address: String::new(),
             commit,
             hash: None,
-            problem: problem.map(str::to_owned),
+            error: problem.map(str::to_owned),
         };
         let healing = [row(Some(5), None), row(Some(5), None), row(Some(3), Some("no quorum for 3.0 s"))];
         assert!(!have_caught_up(&healing, Duration::ZERO) && have_caught_up(&healing, REJOIN_TIMEOUT));
@@ -234,7 +235,7 @@ mod tests {
                 address: String::new(),
                 commit: replica.map(|(commit, _)| commit),
                 hash: replica.map(|(_, hash)| hash.to_owned()),
-                problem: None,
+                error: None,
             };
             StateHashComparison::from_rows(&nodes.iter().map(row).collect::<Vec<_>>())
         };

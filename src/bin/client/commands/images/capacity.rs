@@ -12,7 +12,7 @@ use crate::support::target::ClusterConnectionArguments;
 #[command(after_help = "Examples:\n  client capacity cat.jpg\n\nSupported formats: PNG, JPEG and WebP.")]
 pub struct LabelCapacityArguments {
     #[command(flatten)]
-    pub pictures: InputImagesArgument,
+    pub images: InputImagesArgument,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: OutputFormat,
@@ -21,5 +21,5 @@ pub struct LabelCapacityArguments {
 pub async fn run(arguments: &LabelCapacityArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let limits = target.limits();
     let measure = async |path: &Path| Ok(image_cloud_image::capacity(&files::read_original(path, &limits)?, &limits)?);
-    run_and_print_values(arguments.pictures.paths(), "measured", arguments.output, measure).await
+    run_and_print_values(arguments.images.paths(), "measured", arguments.output, measure).await
 }

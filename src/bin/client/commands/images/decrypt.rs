@@ -27,7 +27,7 @@ use crate::support::target::ClusterConnectionArguments;
 )]
 pub struct DecryptArguments {
     #[command(flatten)]
-    pub pictures: InputImagesArgument,
+    pub images: InputImagesArgument,
     /// Cluster key file (old keys in the same directory are also used, but retired keys are not)
     #[arg(long, value_name = "PATH")]
     pub cluster_key: PathBuf,
@@ -47,7 +47,7 @@ pub async fn run(
     let old = old.into_iter().map(|key| ClusterKey::new(key.0));
     let keys = KeyRing::new(ClusterKey::new(current.0), old, retired);
     let limits = target.limits();
-    let inputs = arguments.pictures.sealed_paths()?;
+    let inputs = arguments.images.sealed_paths()?;
     if let (Some(output_path), [_, _, ..]) = (&arguments.output.output, &inputs[..])
         && !ensure_output_directory(output_path)?
     {

@@ -36,7 +36,7 @@ const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
      --input is optional: `client encrypt cat.jpg` also works.")]
 pub struct EncryptArguments {
     #[command(flatten)]
-    pub pictures: InputImagesArgument,
+    pub images: InputImagesArgument,
     /// Owner of the image, who has unlimited views and controls access
     #[arg(long, visible_alias = "user", value_name = "NAME")]
     pub owner: Option<String>,
@@ -56,8 +56,8 @@ pub struct EncryptArguments {
     #[command(flatten)]
     pub output: ImageOutputArguments,
     /// Encoding of the encrypted image
-    #[arg(long, value_enum, default_value_t)]
-    pub form: ImageEncodingArgument,
+    #[arg(long = "form", value_name = "FORM", value_enum, default_value_t)]
+    pub encoding: ImageEncodingArgument,
     #[command(flatten)]
     pub deadline: DeadlineArguments,
     #[command(flatten)]
@@ -69,8 +69,18 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let EncryptArguments { pictures, owner, to, expires, leases_returnable, local, output, form, deadline, keys } =
-        arguments;
+    let EncryptArguments {
+        images: pictures,
+        owner,
+        to,
+        expires,
+        leases_returnable,
+        local,
+        output,
+        encoding: form,
+        deadline,
+        keys,
+    } = arguments;
     let destinations = match (pictures.single(), &output.output) {
         (Some(input), None) => vec![(input.to_owned(), output.sink(Path::new(DEFAULT_OUTPUT))?)],
         _ => resolve_outputs(pictures.paths(), &output, |_| Path::new(""))?,

@@ -21,7 +21,7 @@ use crate::support::target::ClusterConnectionArguments;
 )]
 pub struct InspectImageArguments {
     #[command(flatten)]
-    pub pictures: InputImagesArgument,
+    pub images: InputImagesArgument,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: OutputFormat,
@@ -34,7 +34,7 @@ struct InspectImageResult {
     /// The image ID used by commands and the cluster.
     image: ImageId,
     #[serde(flatten)]
-    seen: SealedImageInfo,
+    info: SealedImageInfo,
 }
 
 pub async fn run(arguments: &InspectImageArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
@@ -42,7 +42,7 @@ pub async fn run(arguments: &InspectImageArguments, target: &ClusterConnectionAr
     let inspect = async |path: &Path| {
         let file = sealed_files::read_bytes(path, &arguments.store, target)?;
         let image = image_cloud_image::read_header(&file, &limits)?.image_id();
-        Ok(InspectImageResult { image, seen: image_cloud_image::inspect(&file, &limits)? })
+        Ok(InspectImageResult { image, info: image_cloud_image::inspect(&file, &limits)? })
     };
-    run_and_print_values(&arguments.pictures.sealed_paths()?, "inspected", arguments.output, inspect).await
+    run_and_print_values(&arguments.images.sealed_paths()?, "inspected", arguments.output, inspect).await
 }

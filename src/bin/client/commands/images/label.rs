@@ -24,7 +24,7 @@ const DEFAULT_OUTPUT: &str = "labelled_image.png";
 )]
 pub struct EmbedLabelArguments {
     #[command(flatten)]
-    pub picture: InputImageArgument,
+    pub image: InputImageArgument,
     /// Users allowed to view the image, comma-separated
     #[arg(long, value_name = "NAMES", required = true)]
     pub to: Vec<String>,
@@ -48,7 +48,7 @@ pub async fn run(
     let names = arguments.to.iter().flat_map(|names| names.split([',', ';']));
     let usernames = names.map(|name| name.trim().to_owned()).collect();
     let label = ImageLabel { usernames, quota: arguments.quota };
-    let (input, deadline) = (arguments.picture.path(), Some(arguments.deadline.deadline));
+    let (input, deadline) = (arguments.image.path(), Some(arguments.deadline.deadline));
     let image = files::read_original(input, &target.limits())?;
     let submit = async |cluster: &Cluster, work| {
         let processed =

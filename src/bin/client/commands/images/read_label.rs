@@ -13,11 +13,11 @@ Examples:
   client read-label labelled_image.png")]
 pub struct ReadLabelArguments {
     #[command(flatten)]
-    pub pictures: InputImagesArgument,
+    pub images: InputImagesArgument,
 }
 
 pub async fn run(arguments: &ReadLabelArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let limits = target.limits();
     let read_one = async |path: &Path| Ok(image_cloud_image::read_label(&files::read(path, &limits)?, &limits)?);
-    run_per_image(arguments.pictures.paths(), read_one, |_| ()).await.print_json("read the labels of")
+    run_per_image(arguments.images.paths(), read_one, |_| ()).await.print_json("read the labels of")
 }

@@ -35,8 +35,8 @@ pub struct SendTestImagesArguments {
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
     /// Encoding of the encrypted images
-    #[arg(long, value_enum, default_value_t)]
-    pub form: ImageEncodingArgument,
+    #[arg(long = "form", value_name = "FORM", value_enum, default_value_t)]
+    pub encoding: ImageEncodingArgument,
     #[command(flatten)]
     pub deadline: DeadlineArguments,
 }
@@ -114,7 +114,7 @@ async fn send_one(
     directory: &Path,
     limits: &ImageSizeLimits,
 ) -> Result<Result<(Report, NodeId), JobError>, CommandError> {
-    let SendTestImagesArguments { client, requests, form, .. } = *arguments;
+    let SendTestImagesArguments { client, requests, encoding: form, .. } = *arguments;
     let image = test_images::generate(client, number)
         .map_err(|error| CommandError::new(CliExitCode::Failure, format!("cannot generate a test image: {error}")))?;
     let (input, input_bytes) = (image.name.clone(), image.file.len());

@@ -55,7 +55,7 @@ pub struct AlbumArguments {
     pub name: Option<String>,
     /// Images or directories of images to add
     #[arg(value_name = "FILE", requires = "name")]
-    pub pictures: Vec<PathBuf>,
+    pub images: Vec<PathBuf>,
     /// Recipients of all current and future images, with views per image, e.g. bob=3,carol=1
     #[arg(long, value_name = "USER=VIEWS,…", value_parser = parse_recipients, requires = "name")]
     pub to: Vec<RecipientQuotas>,
@@ -69,10 +69,10 @@ pub struct AlbumArguments {
     #[arg(long, value_name = "NAME", requires = "name")]
     pub remove: Vec<String>,
     /// Revoke all access and delete the album, but not its image files
-    #[arg(long, requires = "name", conflicts_with_all = ["pictures", "to", "link", "remove"])]
+    #[arg(long, requires = "name", conflicts_with_all = ["images", "to", "link", "remove"])]
     pub delete: bool,
     /// Show recipients a small preview of images added from now on: blurred, or unblurred with =sharp
-    #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", requires = "pictures")]
+    #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", requires = "images")]
     pub preview: Option<PreviewSharpnessArgument>,
     #[command(flatten)]
     pub user: UserIdentityArguments,
@@ -86,7 +86,7 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let AlbumArguments { name, pictures, to, link, expires, remove, delete, preview, user, output } = arguments;
+    let AlbumArguments { name, images: pictures, to, link, expires, remove, delete, preview, user, output } = arguments;
     if let Some(missing) = pictures.iter().find(|path| !path.exists()) {
         let message = format!(
             "file not found: {}; hint: if this is part of the album name, put the name in quotes",

@@ -37,12 +37,12 @@ pub struct CommonInboxArguments {
 )]
 pub struct RequestViewsArguments {
     #[command(flatten)]
-    pub pictures: InputImagesArgument,
+    pub images: InputImagesArgument,
     /// Number of views to request per image
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = integer_parser(1..=MAX_VIEWS))]
     pub views: u64,
     #[command(flatten)]
-    pub letter: CommonInboxArguments,
+    pub common: CommonInboxArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -55,7 +55,7 @@ pub struct InboxArguments {
     #[arg(short, long)]
     pub all: bool,
     #[command(flatten)]
-    pub letter: CommonInboxArguments,
+    pub common: CommonInboxArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -70,7 +70,7 @@ pub struct ApproveViewsArguments {
     #[arg(long, value_name = "N", value_parser = integer_parser(1..=MAX_VIEWS))]
     pub views: Option<u64>,
     #[command(flatten)]
-    pub letter: CommonInboxArguments,
+    pub common: CommonInboxArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -78,14 +78,14 @@ pub struct CloseInboxItemArguments {
     #[command(flatten)]
     pub numbers: InboxItemsArgument,
     #[command(flatten)]
-    pub letter: CommonInboxArguments,
+    pub common: CommonInboxArguments,
 }
 
 pub async fn request(
     arguments: &RequestViewsArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let RequestViewsArguments { pictures: inputs, views, letter: common } = arguments;
+    let RequestViewsArguments { images: inputs, views, common } = arguments;
     let (inputs, session) = (inputs.sealed_paths()?, common.user.open(target, None).await?);
     let items = session.inbox().await?;
     let request = async |path: &Path| {
@@ -122,7 +122,7 @@ pub async fn approve(
     arguments: &ApproveViewsArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let ApproveViewsArguments { numbers, views, letter: common } = arguments;
+    let ApproveViewsArguments { numbers, views, common } = arguments;
     let session = common.user.open(target, None).await?;
     let user_id = session.identity.user();
     let is_eligible = |item: &InboxItem| {
@@ -166,7 +166,7 @@ pub async fn withdraw(
 }
 
 async fn close(
-    CloseInboxItemArguments { numbers, letter: common }: &CloseInboxItemArguments,
+    CloseInboxItemArguments { numbers, common }: &CloseInboxItemArguments,
     target: &ClusterConnectionArguments,
     is_withdrawal: bool,
 ) -> Result<(), CommandError> {
@@ -249,7 +249,7 @@ async fn respond_to_each(
 }
 
 pub async fn inbox(
-    InboxArguments { all, letter: common }: &InboxArguments,
+    InboxArguments { all, common }: &InboxArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let session = common.user.open(target, None).await?;

@@ -46,7 +46,7 @@ pub struct PermissionChangeArguments {
 )]
 pub struct ListRightsArguments {
     #[command(flatten)]
-    pub about: ImageQueryArguments,
+    pub query: ImageQueryArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -236,7 +236,7 @@ async fn apply_action(
 }
 
 pub async fn rights(
-    ListRightsArguments { about }: &ListRightsArguments,
+    ListRightsArguments { query: about }: &ListRightsArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let (images, session) = (about.images.paths()?, about.user.open(target, None).await?);

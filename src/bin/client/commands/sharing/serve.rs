@@ -31,8 +31,8 @@ pub struct ServeImagesArguments {
     #[arg(long, value_name = "PORT", default_value_t = 7300)]
     pub page_port: u16,
     /// Directory where the gallery reads and saves encrypted images
-    #[arg(long, value_name = "DIR", default_value = ".")]
-    pub pictures: PathBuf,
+    #[arg(long = "pictures", value_name = "DIR", default_value = ".")]
+    pub image_directory: PathBuf,
     #[command(flatten)]
     pub user: UserIdentityArguments,
 }
@@ -44,7 +44,7 @@ pub async fn run(
 ) -> Result<(), CommandError> {
     let (mut interrupt, mut terminate) =
         (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
-    let ServeImagesArguments { port, page_port, pictures, user } = arguments;
+    let ServeImagesArguments { port, page_port, image_directory: pictures, user } = arguments;
     let directory_error = |error| {
         let text = format!(
             "cannot use {} as the image directory: {error}; hint: choose another directory with --pictures",

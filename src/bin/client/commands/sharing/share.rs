@@ -51,7 +51,7 @@ impl From<PreviewSharpnessArgument> for PreviewKind {
 )]
 pub struct ShareArguments {
     #[command(flatten)]
-    pub pictures: InputImagesArgument,
+    pub images: InputImagesArgument,
     /// Recipients and their view quotas, e.g. bob=3,carol=1
     #[arg(long, value_name = "USER=VIEWS,…", required_unless_present = "link", value_parser = parse_recipients)]
     pub to: Vec<RecipientQuotas>,
@@ -74,8 +74,8 @@ pub struct ShareArguments {
     #[arg(short, long, value_name = "DIR")]
     pub output: Option<PathBuf>,
     /// Encoding of the encrypted images
-    #[arg(long, value_enum, default_value_t)]
-    pub form: ImageEncodingArgument,
+    #[arg(long = "form", value_name = "FORM", value_enum, default_value_t)]
+    pub encoding: ImageEncodingArgument,
     /// Do not store a copy in the cluster; recipients fetch from this machine while `client serve` is running
     #[arg(long)]
     pub no_keep: bool,
@@ -91,7 +91,7 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let ShareArguments {
-        pictures,
+        images: pictures,
         to,
         link,
         original,
@@ -99,7 +99,7 @@ pub async fn run(
         expires,
         local: _,
         output,
-        form,
+        encoding: form,
         no_keep,
         deadline,
         user,

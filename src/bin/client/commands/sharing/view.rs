@@ -35,7 +35,7 @@ use crate::support::target::ClusterConnectionArguments;
 )]
 pub struct ViewImageArguments {
     #[command(flatten)]
-    pub pictures: InputImagesArgument,
+    pub images: InputImagesArgument,
     /// Output file or directory, or `-` for stdout [default: viewable_image with the original's extension, numbered if
     /// it already exists]
     #[arg(short, long, value_name = "FILE")]
@@ -54,7 +54,7 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let ViewImageArguments { pictures, output, force, user, .. } = arguments;
+    let ViewImageArguments { images: pictures, output, force, user, .. } = arguments;
     output.iter().try_for_each(|output| reject_format_as_file_name(output))?;
     let existing = OverwritePolicy::from(*force);
     let find = |sealed_path: &Path| sealed_files::find_with_contents(sealed_path, &user.keys, target);

@@ -29,7 +29,7 @@ use crate::support::target::ClusterConnectionArguments;
 )]
 pub struct ViewHistoryArguments {
     #[command(flatten)]
-    pub about: ImageQueryArguments,
+    pub query: ImageQueryArguments,
 }
 
 /// Arguments for commands that query images.
@@ -79,7 +79,7 @@ pub enum AuditSubcommand {
 }
 
 pub async fn views(
-    ViewHistoryArguments { about }: &ViewHistoryArguments,
+    ViewHistoryArguments { query: about }: &ViewHistoryArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let (images, session) = (about.images.paths()?, about.user.open(target, None).await?);
