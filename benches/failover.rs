@@ -29,7 +29,7 @@ use image_cloud_base::protocol::job::{SealedImageEncoding, route};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, NodeAddress};
-use image_cloud_demo::images;
+use image_cloud_demo::test_images;
 use rustix::process::Signal;
 use testkit::{TestCluster, wait_for};
 
@@ -107,7 +107,7 @@ impl BackgroundJobClients {
     async fn start(cluster: &TestCluster) -> BackgroundJobClients {
         let nodes = (1..=NODES).map(|id| NodeAddress { node: Some(NodeId(id)), url: cluster.url(id) }).collect();
         let client = Cluster::new(ClientSettings::new(nodes, 1)).unwrap();
-        let images: Arc<[_]> = images::generate(1).unwrap().into();
+        let images: Arc<[_]> = test_images::generate(1).unwrap().into();
         let (succeeded, failed) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         let latencies = Arc::<Mutex<Vec<f64>>>::default();
         let mut clients = tokio::task::JoinSet::new();

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use image_cloud_base::id::{ClusterId, RequestId};
 use image_cloud_base::identity::{AuthorizationHeader, SignedRequestFields, UserPrivateKeys};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::frame::PeerWireFrame;
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_base::protocol::peer_frame::PeerWireFrame;
 use image_cloud_image::{
     BufferPool, ClusterKey, DataKey, ImageError, ImageKeyWrap, ImageSizeLimits, KeyRing, PublicSealHeader,
     SealedImageHeader,

@@ -40,7 +40,7 @@ pub mod client {
         };
 
         pub mod sentences {
-            pub use image_cloud_client::observe::describe::{
+            pub use image_cloud_client::observe::describe_events::{
                 describe_cause as occasion, describe_coordinator as who_leads, describe_election as how_elected,
                 describe_election_reason as why_it_leads, describe_event as told, describe_win as merit,
                 format_nodes as nodes,
@@ -151,7 +151,7 @@ pub mod core {
     }
 
     pub mod compaction {
-        pub use image_cloud_core::compaction::{
+        pub use image_cloud_core::log_compaction::{
             RaftLogSizes as Seen, SnapshotScheduler as Compaction, SnapshotThresholds as Limits,
         };
     }
@@ -182,7 +182,7 @@ pub mod core {
     }
 
     pub mod jobs {
-        pub use image_cloud_core::admission::{
+        pub use image_cloud_core::job_admission::{
             AdmissionController as Jobs, CompletedJob as Done, JobAdmissionDecision as Admission,
             JobAdmissionSettings as Settings, JobCounters as Counters, JobPhase as Phase, OverloadRejection as Busy,
         };
@@ -222,27 +222,27 @@ pub mod core {
     }
 
     pub mod placement {
-        pub use image_cloud_core::placement::{
+        pub use image_cloud_core::job_placement::{
             JobPlacementEffect as Effect, JobPlacementInput as Input, JobPlacementSettings as Settings,
             NodeLoadTable as Placement,
         };
     }
 
     pub mod presence {
-        pub use image_cloud_core::presence::{
+        pub use image_cloud_core::member_presence::{
             MemberPresenceView as Seen, NodeAbsenceTracker as Presence, PRESENCE_WINDOW as PRESENT,
         };
     }
 
     pub mod recovery {
-        pub use image_cloud_core::recovery::{
+        pub use image_cloud_core::node_recovery::{
             NodeRecovery as Recovery, NodeRecoveryEffect as Effect, NodeRecoveryInput as Input,
             NodeRecoverySettings as Settings,
         };
     }
 
     pub mod redirect {
-        pub use image_cloud_core::redirect::KnownLeader as LeaderKnowledge;
+        pub use image_cloud_core::leader_redirect::KnownLeader as LeaderKnowledge;
     }
 }
 
@@ -252,14 +252,14 @@ pub mod daemon {
     };
 
     pub mod raft_logs {
-        pub use image_cloud_node::daemon::log_position::WeakRaftHandle as RaftLogs;
+        pub use image_cloud_node::daemon::raft_log_source::WeakRaftHandle as RaftLogs;
     }
 }
 
 pub mod demo {
 
     pub mod afterwards {
-        pub use image_cloud_demo::keep_running::keep_running;
+        pub use image_cloud_demo::idle_after_report::keep_running;
     }
 
     pub mod checker {
@@ -267,7 +267,7 @@ pub mod demo {
     }
 
     pub mod clients {
-        pub use image_cloud_demo::clients::{
+        pub use image_cloud_demo::load_clients::{
             LoadTestClient as Client, LoadTestContext as Load, LoadTestCounters as Counters, LoadTestTarget as Service,
             MAX_IN_FLIGHT_PER_CLIENT as IN_FLIGHT_PER_CLIENT, MAX_SEND_DELAY as NOT_SENT_AFTER,
             RequestArrivalModel as Model, SendAllRequests as SendAll,
@@ -275,21 +275,21 @@ pub mod demo {
     }
 
     pub mod cluster {
-        pub use image_cloud_demo::cluster::{
+        pub use image_cloud_demo::local_cluster::{
             LocalCluster as OwnCluster, LocalClusterError as ClusterError, LocalClusterSettings as ClusterPlan,
             NODE_ARGUMENT, NodeLogEcho as Echo, SharedLocalCluster as SharedCluster, run_as_node,
         };
     }
 
     pub mod compare {
-        pub use image_cloud_demo::compare::{
+        pub use image_cloud_demo::compare_runs::{
             CompareArguments as Arguments, ComparedRunReport as Run, format_comparison as table, read_report as read,
             run,
         };
     }
 
     pub mod driver {
-        pub use image_cloud_demo::driver::{
+        pub use image_cloud_demo::scenario_driver::{
             FailureScenarioDriver as Driver, POLL_INTERVAL as LOOK_EVERY, build_observation as observation,
             execute_command as perform, watch_nodes,
         };
@@ -304,7 +304,9 @@ pub mod demo {
     }
 
     pub mod load {
-        pub use image_cloud_demo::load::{LoadTestResult as LoadResult, LoadTestResult as Loaded, run_load as load};
+        pub use image_cloud_demo::load_phase::{
+            LoadTestResult as LoadResult, LoadTestResult as Loaded, run_load as load,
+        };
     }
 
     pub mod machine {
@@ -343,7 +345,7 @@ pub mod demo {
     }
 
     pub mod pictures {
-        pub use image_cloud_demo::images::{
+        pub use image_cloud_demo::test_images::{
             InputImage as Picture, InputImageError as PictureError, LoadedImages as OwnPictures, generate as make, load,
         };
     }
@@ -365,7 +367,7 @@ pub mod demo {
     }
 
     pub mod record {
-        pub use image_cloud_demo::record::{
+        pub use image_cloud_demo::request_record::{
             FailedRequestError as Refused, LoadRequestKind as Kind, LoadRequestOutcome as Outcome,
             LoadRequestRecord as Record, RequestAttemptRecord as AttemptRecord,
         };
@@ -385,7 +387,7 @@ pub mod demo {
         };
 
         pub mod hdr {
-            pub use image_cloud_demo::report::hdr::{encode_hlog as hlog, format_hgrm as hgrm};
+            pub use image_cloud_demo::report::hdr_histogram::{encode_hlog as hlog, format_hgrm as hgrm};
         }
 
         pub mod html {
@@ -443,17 +445,19 @@ pub mod demo {
     }
 
     pub mod share {
-        pub use image_cloud_demo::share::{
+        pub use image_cloud_demo::share_workload::{
             REQUESTS_IN_FLIGHT_PER_CLIENT as LANES, SealedImageCheck as ToCheck, ShareOperation as Next,
             ShareWorkload as Share, WorkloadResponse as Answered,
         };
 
         pub mod plan {
-            pub use image_cloud_demo::share::plan::{ShareWorkloadPlan as SharePlan, ViewTargetSelector as Shelf};
+            pub use image_cloud_demo::share_workload::plan::{
+                ShareWorkloadPlan as SharePlan, ViewTargetSelector as Shelf,
+            };
         }
 
         pub mod proof {
-            pub use image_cloud_demo::share::reconcile::{
+            pub use image_cloud_demo::share_workload::reconcile::{
                 ImageViewAccounting as Account, ViewOutcomes as Asked, ViewReconciliationTotals as RightsProof,
             };
         }
@@ -486,7 +490,7 @@ pub mod demo {
     }
 
     pub mod verify {
-        pub use image_cloud_demo::verifier::{
+        pub use image_cloud_demo::verification_workers::{
             ResponseChecker as Checker, ResponseVerifyMode as Verify, VerificationJob as Check,
             VerificationQueue as Queue, VerificationResults as Findings, VerificationWorkers as Workers,
             compare_bytes as same_bytes, spawn_workers as start,
@@ -530,8 +534,8 @@ pub mod identity {
 }
 
 pub mod image {
-    pub use image_cloud_image::label::label;
-    pub use image_cloud_image::probe::probe;
+    pub use image_cloud_image::lsb_label::label;
+    pub use image_cloud_image::probe_header::probe;
     pub use image_cloud_image::resize::downscale as smaller;
     pub use image_cloud_image::seal::seal;
     pub use image_cloud_image::unseal::unseal;
@@ -564,11 +568,11 @@ pub mod image {
     }
 
     pub mod format {
-        pub use image_cloud_image::format::ImageFileFormat as Format;
+        pub use image_cloud_image::file_format::ImageFileFormat as Format;
     }
 
     pub mod header {
-        pub use image_cloud_image::header::{
+        pub use image_cloud_image::seal_header::{
             DataKey, FORMAT_VERSION as VERSION, ImageAccessTerms as Terms, ImageKeyWrap as Wrap,
             MAX_NAME_BYTES as LONGEST_NAME, MAX_RIGHTS as MOST_RIGHTS, PublicSealHeader as PublicPart,
             SealedImageHeader as Header,
@@ -576,11 +580,11 @@ pub mod image {
     }
 
     pub mod keys {
-        pub use image_cloud_image::keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
+        pub use image_cloud_image::cluster_keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
     }
 
     pub mod label {
-        pub use image_cloud_image::label::{
+        pub use image_cloud_image::lsb_label::{
             LabelCapacity as Capacity, capacity, estimate_label_memory as decoded_bytes, label, read_label,
         };
     }
@@ -602,7 +606,7 @@ pub mod image {
     }
 
     pub mod probe {
-        pub use image_cloud_image::probe::{ImageInfo as Probe, detect_corruption as damage, probe};
+        pub use image_cloud_image::probe_header::{ImageInfo as Probe, detect_corruption as damage, probe};
     }
 
     pub mod scratch {
@@ -671,7 +675,7 @@ pub mod node {
     }
 
     pub mod logs {
-        pub use image_cloud_node::daemon::log_position::WeakRaftHandle as RaftLogs;
+        pub use image_cloud_node::daemon::raft_log_source::WeakRaftHandle as RaftLogs;
     }
 
     pub mod resources {
@@ -711,14 +715,14 @@ pub mod pages {
         }
 
         pub mod buttons {
-            pub use image_cloud_client::web::dashboard::actions::{
+            pub use image_cloud_client::web::dashboard::fault_buttons::{
                 ButtonAction as What, DashboardButtonSet as Buttons, FaultButtonOutcome as Outcome,
                 FaultButtonPress as Press, KillNodeFn as Kill,
             };
         }
 
         pub mod frame {
-            pub use image_cloud_client::web::dashboard::frame::{
+            pub use image_cloud_client::web::dashboard::view_model::{
                 ClusterObservation as Scene, DashboardFrame as Frame, FaultyLinkDisplay as LinkShown,
                 LiveMetrics as Figures, NodeDisplay as NodeShown, NodeDisplayKind as Kind, NodeObservation as Seen,
                 ServiceAvailability as Verdict,
@@ -802,7 +806,7 @@ pub mod protocol {
     }
 
     pub mod frame {
-        pub use image_cloud_base::protocol::frame::{
+        pub use image_cloud_base::protocol::peer_frame::{
             HandshakeRejection as Refusal, MAGIC, MAX_HANDSHAKE_BYTES as HELLO_LIMIT_BYTES, OpaqueBytes as Opaque,
             PREAMBLE_BYTES, PeerHandshakeRequest as Hello, PeerHandshakeResponse as Welcome,
             PeerTrafficClass as Purpose, PeerWireFrame as NodeFrame, RaftConnectionKind as Lane,
@@ -932,7 +936,7 @@ pub mod protocol {
     }
 
     pub mod problem {
-        pub use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails as Problem};
+        pub use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails as Problem};
     }
 
     pub mod refused {
@@ -952,7 +956,7 @@ pub mod protocol {
     }
 
     pub mod sharing {
-        pub use image_cloud_base::protocol::sharing::{
+        pub use image_cloud_base::protocol::sharing_api::{
             ClusterIdentityResponse as ClusterIdentity, ImageRightsActionRequest as RightsRequest,
             ImageRightsActionResponse as RightsAnswer, ImageRightsLookupRequest as LookRequest, InvitationRequest,
             InvitationResponse as Invitation, OwnedImage, OwnedImageList as Images, OwnerDetails as OwnersLook,
@@ -962,7 +966,7 @@ pub mod protocol {
         };
 
         pub mod route {
-            pub use image_cloud_base::protocol::sharing::route::{
+            pub use image_cloud_base::protocol::sharing_api::route::{
                 HEADER, IDENTITY, IMAGES, INVITATIONS, KEYS, RIGHTS, RIGHTS_INFO as LOOK, USER, USERS,
             };
         }
@@ -1023,7 +1027,7 @@ pub mod raft {
     pub mod forward {}
 
     pub mod group {
-        pub use image_cloud_node::raft::group::{
+        pub use image_cloud_node::raft::handle::{
             LOCAL_RAFT_TIMEOUT as ELECTION_WAIT, PEER_RPC_TIMEOUT as ANSWER_WAIT, REQUEST_TIMEOUT as ANSWER_LIMIT,
             RaftGroup as Group, request_timeout_error as no_answer_in_time,
         };
@@ -1055,7 +1059,7 @@ pub mod raft {
     }
 
     pub mod state {
-        pub use image_cloud_node::raft::state::{
+        pub use image_cloud_node::raft::replicated_state::{
             MAX_ELECTION_HISTORY as ELECTIONS_LIMIT, MAX_REMOVED_MEMBERS as REMOVED_LIMIT, ReplicatedState as State,
         };
     }
@@ -1077,21 +1081,21 @@ pub mod raft {
 }
 
 pub mod runner {
-    pub use image_cloud_client::runner::{
+    pub use image_cloud_client::node_runner::{
         CombinedNodeLog as Log, NodeProcesses as Processes, NodeRunner as Runner, NodeRunnerConfig as Plan,
         NodeRunnerError as RunnerError, ProgressSender as Say, RotatingLogFile as BoundedFile,
         SelectedCluster as Chosen, StdinHandles as Inputs, find_free_addresses as free_place, is_listening as listens,
     };
 
     pub mod control {
-        pub use image_cloud_client::runner::control_socket::{
+        pub use image_cloud_client::node_runner::control_socket::{
             ControlServer as Control, RunnerControlRequest as Request, send_request as ask, wait_for_exit as ended,
         };
     }
 }
 
 pub mod scheduling {
-    pub use image_cloud_base::scheduling::{
+    pub use image_cloud_base::thread_scheduling::{
         set_background_scheduling as bulk_in_the_background, set_batch_scheduling as bulk,
     };
 }
@@ -1163,7 +1167,7 @@ pub mod upkeep {
     pub use image_cloud_node::admin::NodeError;
 
     pub mod data_dir {
-        pub use image_cloud_node::admin::data_dir::{DataDir, DataDirError};
+        pub use image_cloud_node::data_dir::{DataDir, DataDirError};
     }
 
     pub mod init {

@@ -15,7 +15,7 @@ use testkit::namespaces::{self, NODES, NetworkNamespaceCluster, address, command
 use testkit::users::unique_request_id;
 use testkit::wait_for;
 
-use crate::load::VALUE_BYTES;
+use crate::load_generator::VALUE_BYTES;
 use crate::support::{arg_or, describe_machine, format_verdict, quantile};
 
 /// One-way link latency.

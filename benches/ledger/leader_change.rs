@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use testkit::TestCluster;
 use tokio::task::LocalSet;
 
-use crate::load::VALUE_BYTES;
+use crate::load_generator::VALUE_BYTES;
 use crate::support::{arg_or, describe_machine, format_verdict, quantile};
 
 const NODES: u16 = 3;

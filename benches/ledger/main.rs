@@ -15,17 +15,17 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
-mod growth;
-mod grpc;
+mod clusters;
+mod etcd_client;
 mod high_latency;
-mod http1;
+mod http_client;
+mod kv_client;
 mod leader_change;
-mod load;
-mod nats;
+mod load_generator;
+mod nats_client;
 mod restart;
-mod servers;
-mod session;
-mod table;
+mod results_table;
+mod store_growth;
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -35,11 +35,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use load::{KvBenchMeasurement, KvBenchOperation, KvLoadGenerator, VALUE_BYTES};
-use servers::{BenchmarkedCluster, BenchmarkedSystem};
-use session::CLIENTS_PER_CONNECTION;
+use clusters::{BenchmarkedCluster, BenchmarkedSystem};
+use kv_client::CLIENTS_PER_CONNECTION;
+use load_generator::{KvBenchMeasurement, KvBenchOperation, KvLoadGenerator, VALUE_BYTES};
+use results_table::BenchResultTable;
 use support::{arg_or, describe_machine, print_help_if_requested};
-use table::BenchResultTable;
 
 const HELP: &str = "Benchmark the ledger against etcd and NATS JetStream: durable writes, counters, reads, views of one image, \
      throughput with a node down,\nCPU time and memory.\n\ncargo bench --bench ledger [-- OPTIONS]\ncargo bench \
@@ -100,7 +100,7 @@ fn main() {
     }
     let binary: PathBuf = arg_or("--program", env!("CARGO_BIN_EXE_cloud-node").into());
     if std::env::args().any(|arg| arg == "growth") {
-        return growth::run(&BenchmarkedSystem::Ours { name: "ours", binary });
+        return store_growth::run(&BenchmarkedSystem::Ours { name: "ours", binary });
     }
     let duration = Duration::from_secs_f64(arg_or("--seconds", 3.0));
     let scenarios: String = arg_or("--rows", SCENARIOS.map(|scenario| scenario.0).join(","));
@@ -155,7 +155,7 @@ fn main() {
     }
     println!("{table}");
     table.print_degraded_throughput();
-    table.print_view_overhead(load::view_crypto_cpu());
+    table.print_view_overhead(load_generator::view_crypto_cpu());
 }
 
 fn select_systems(binary: PathBuf) -> Vec<BenchmarkedSystem> {
@@ -166,7 +166,7 @@ fn select_systems(binary: PathBuf) -> Vec<BenchmarkedSystem> {
         "etcd" => vec![BenchmarkedSystem::Etcd],
         "jetstream" => vec![BenchmarkedSystem::JetStream],
         "peers" => vec![BenchmarkedSystem::Etcd, BenchmarkedSystem::JetStream],
-        path => return vec![ours, BenchmarkedSystem::Ours { name: servers::OTHER_BUILD, binary: path.into() }],
+        path => return vec![ours, BenchmarkedSystem::Ours { name: clusters::OTHER_BUILD, binary: path.into() }],
     };
     let (installed, missing): (Vec<_>, Vec<_>) =
         competitors.into_iter().partition(|competitor| competitor.version().is_some());
@@ -183,10 +183,10 @@ async fn run_scenario(
     duration: Duration,
 ) -> KvBenchMeasurement {
     load.run(WARM_UP_DURATION).await;
-    let (server_cpu_before, client_cpu_before) = (servers.cpu_seconds(), servers::client_cpu_seconds());
+    let (server_cpu_before, client_cpu_before) = (servers.cpu_seconds(), clusters::client_cpu_seconds());
     let mut measurement = load.run(duration).await;
     measurement.server_cpu = servers.cpu_seconds() - server_cpu_before;
-    measurement.client_cpu = servers::client_cpu_seconds() - client_cpu_before;
+    measurement.client_cpu = clusters::client_cpu_seconds() - client_cpu_before;
     measurement.memory_mib = servers.memory_mib();
     if load.operation == KvBenchOperation::Decrement {
         load.check_floor(servers).await;

@@ -14,12 +14,12 @@ use image_cloud_base::protocol::kv::route;
 use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time;
-use image_cloud_node::admin::data_dir::DataDir;
+use image_cloud_node::data_dir::DataDir;
 use image_cloud_node::raft::{RaftCommand, RaftConfig, RaftNode};
 use testkit::single_raft::{NullTransport, unused_addresses};
 use testkit::{TestCluster, wait_for};
 
-use crate::load::VALUE_BYTES;
+use crate::load_generator::VALUE_BYTES;
 use crate::support::{describe_machine, format_verdict};
 
 const ENTRIES: u64 = 100_000;

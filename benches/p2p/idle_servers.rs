@@ -7,7 +7,7 @@ use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
-use image_cloud_base::protocol::sharing::RegisterUserRequest;
+use image_cloud_base::protocol::sharing_api::RegisterUserRequest;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
 use image_cloud_client::{ClientSettings, Cluster, UserRequestSigner};

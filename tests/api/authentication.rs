@@ -13,10 +13,10 @@ use image_cloud_base::config::secrets::{
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::identity::UserPrivateKeys;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::frame::PeerTrafficClass;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::sharing::{self, InvitationResponse, RegisterUserRequest, UserChangeResponse};
+use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::sharing_api::{self, InvitationResponse, RegisterUserRequest, UserChangeResponse};
 use image_cloud_base::time::unix_millis;
 use image_cloud_node::transport::NodeTlsConfig;
 use image_cloud_node::transport::dial::{DialTarget, dial};
@@ -391,7 +391,7 @@ async fn invited_users_authenticate_by_signature() {
         let body = RegisterUserRequest { name: user.name.clone(), keys: user.secret.public(), invitation };
         user.post_with_retries::<UserChangeResponse>(
             &cluster,
-            sharing::route::USERS,
+            sharing_api::route::USERS,
             &body,
             testkit::users::unique_request_id(),
         )
@@ -404,7 +404,7 @@ async fn invited_users_authenticate_by_signature() {
     let invite = |request: reqwest::RequestBuilder| {
         request.header("content-type", "application/json").body(r#"{"for_ms":60000}"#)
     };
-    let invitations = format!("{url}{}", sharing::route::INVITATIONS);
+    let invitations = format!("{url}{}", sharing_api::route::INVITATIONS);
     assert_eq!(invite(http.post(&invitations)).send().await.unwrap().status(), 401);
     let response = invite(http.post(&invitations).bearer_auth(token.secret())).send().await.unwrap();
     let invitation: InvitationResponse = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
@@ -417,14 +417,14 @@ async fn invited_users_authenticate_by_signature() {
 
     let get =
         |user: &TestUser, path: &str| user.sign_request("GET", path, Vec::new(), testkit::users::unique_request_id());
-    assert!(alice.send_for_bytes(&url, &get(&alice, sharing::route::USERS)).await.is_ok());
+    assert!(alice.send_for_bytes(&url, &get(&alice, sharing_api::route::USERS)).await.is_ok());
     let store_error = alice.send_for_bytes(&url, &get(&alice, "/api/v1/kv")).await.unwrap_err();
     assert_eq!(store_error.code, ProblemCode::Unauthorized, "a user signature must not grant access to the store");
-    let unregistered_error = mallory.send_for_bytes(&url, &get(&mallory, sharing::route::USERS)).await.unwrap_err();
+    let unregistered_error = mallory.send_for_bytes(&url, &get(&mallory, sharing_api::route::USERS)).await.unwrap_err();
     assert_eq!(unregistered_error.code, ProblemCode::SignatureRefused);
     let stale_request = alice.sign_request_at(
         "GET",
-        sharing::route::USERS,
+        sharing_api::route::USERS,
         Vec::new(),
         testkit::users::unique_request_id(),
         unix_millis() - 600_000,

@@ -4,15 +4,15 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use testkit::binary_paths;
 use testkit::empty_home::{CommandOutcome, run_in_home};
-use testkit::paths;
 
 /// Each binary, one of its subcommands, and a long flag of that subcommand.
 const BINARIES: [(&str, &str, &str); 3] =
     [("client", "share", "link"), ("cloud-node", "up", "detach"), ("demo", "lesson", "page")];
 
 fn run(binary: &str, home: &Path, arguments: &str) -> CommandOutcome {
-    run_in_home(Command::new(paths::binary(binary)), home, arguments, "")
+    run_in_home(Command::new(binary_paths::binary(binary)), home, arguments, "")
 }
 
 /// Loads `script` in Bash and returns the candidates for the last of `words`.

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::{TestCluster, test_png};
 
 fn cloud_node(arguments: &[&str]) -> Output {

@@ -6,13 +6,13 @@
 mod albums;
 mod authentication;
 mod client;
+mod cluster_key_rotation;
 mod completions;
-mod env;
+mod env_config;
 mod events;
 mod http_conformance;
 mod invalid_input;
-mod join;
-mod keys;
+mod join_errors;
 mod observability;
 mod openapi;
 mod privacy;

@@ -11,11 +11,11 @@ use image_cloud_base::protocol::job::route as job;
 use image_cloud_base::protocol::kv::route as kv;
 use image_cloud_base::protocol::membership::route as membership;
 use image_cloud_base::protocol::share_links::route::SHARE_LINKS;
-use image_cloud_base::protocol::sharing::route as sharing;
+use image_cloud_base::protocol::sharing_api::route as sharing;
 use reqwest::header::{CONTENT_TYPE, ETAG, HeaderMap, IF_NONE_MATCH, RETRY_AFTER};
 use reqwest::redirect::Policy;
 use serde_json::{Value, json};
-use testkit::schema::find_violation;
+use testkit::json_schema::find_violation;
 use testkit::users::TestUser;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 

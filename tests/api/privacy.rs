@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use serde_json::json;
-use testkit::web::{PageServerProcess, assert_routes_require_code, path_variants, raw_status};
+use testkit::local_pages::{PageServerProcess, assert_routes_require_code, path_variants, raw_status};
 use testkit::{SharingFixture, TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -3,7 +3,7 @@
 use std::fs;
 
 use futures::future::join_all;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};
 

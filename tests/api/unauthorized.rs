@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::identity::{self, HpkeContext, UserPrivateKeys};
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
-use image_cloud_base::protocol::sharing::{
+use image_cloud_base::protocol::sharing_api::{
     ImageRightsActionResponse, ImageRightsLookupRequest, RegisterUserRequest, RotateUserKeysRequest,
     SealedImageHeaderRequest, SealedImageHeaderResponse, UserChangeResponse, route,
 };

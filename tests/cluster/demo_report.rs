@@ -8,7 +8,7 @@ use std::process::{Child, Command, Output};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use testkit::demo::{DemoSandbox, combined_output, report_schema, wait_for};
-use testkit::schema::find_violation;
+use testkit::json_schema::find_violation;
 
 /// A demo process that is killed on drop.
 struct DemoProcess(Option<Child>);

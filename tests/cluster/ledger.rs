@@ -9,9 +9,9 @@ use image_cloud_base::protocol::kv::{
     KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, route, text_or_base64,
 };
 use image_cloud_base::protocol::ledger::KvOperationResult;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_client::{ClientError, ClientSettings, Cluster, ReadConsistency};
-use image_cloud_node::raft::group::REQUEST_TIMEOUT;
+use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
 use rustix::process::Signal;
 use testkit::kv::{add, assert_output, connect, problem_code, put, request_id, run_client};
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for, write_with_retries};

@@ -249,7 +249,7 @@ async fn full_disk_preserves_partial_download() {
     fs::write(&fault_file, Errno::NOSPC.raw_os_error().to_string()).unwrap();
     let mut client = fixture.cluster.client_command(&fixture.expand_args("fetch 2 --user bob -o @bob"));
     client
-        .env("LD_PRELOAD", testkit::interposer::file_io_library())
+        .env("LD_PRELOAD", testkit::ld_preload::file_io_library())
         .env("WATCHED_ROOT", directory.canonicalize().unwrap());
     let output = client.env("FAULT_FROM", &fault_file).output().await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);

@@ -1,6 +1,6 @@
 //! Network fault tests with real processes: partitions, delays and message loss injected through `client`.
 //!
-//! Tests that assert long-term stability run in the simulator (`tests/model/stability.rs`).
+//! Tests that assert long-term stability run in the simulator (`tests/model/leader_stability.rs`).
 
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::route;

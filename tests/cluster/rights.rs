@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, genesis_link};
-use image_cloud_base::protocol::sharing::{ImageRightsActionResponse, RightsInfo, route};
+use image_cloud_base::protocol::sharing_api::{ImageRightsActionResponse, RightsInfo, route};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use testkit::users::{TestUser, image_id, read_header, unique_request_id};

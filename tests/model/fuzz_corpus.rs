@@ -11,8 +11,8 @@ use image_cloud_base::id::{ClusterId, Incarnation, LogPosition, MemberId, NodeId
 use image_cloud_base::identity::{SignedRequestFields, UserPrivateKeys};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::frame::{OpaqueBytes, PeerWireFrame};
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_base::protocol::peer_frame::{OpaqueBytes, PeerWireFrame};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use image_cloud_image::*;

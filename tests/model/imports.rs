@@ -27,9 +27,12 @@ const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
 
 /// The layers of top-level modules, lowest first. A module may import only from lower layers.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("base", &["cli id time fs scheduling terminal units", "signals protocol", "identity config"]),
-    ("node", &["raft transport", "state upgrade", "jobs", "actor", "services", "http admin", "daemon"]),
-    ("client", &["api", "jobs keystore observe", "sharing", "p2p runner", "web"]),
+    ("base", &["cli id time fs thread_scheduling terminal units", "signals protocol", "identity config"]),
+    (
+        "node",
+        &["raft transport", "state cluster_upgrade data_dir", "jobs", "actor", "services", "http admin", "daemon"],
+    ),
+    ("client", &["api", "jobs keystore observe", "sharing", "p2p node_runner", "web"]),
     ("bin-client", &["support", "commands", "args", "shell"]),
 ];
 
@@ -46,8 +49,8 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("indicatif::", &["demo"]),
     ("hdrhistogram::", &["demo"]),
     ("sysinfo::", &["node/actor/process_stats", "node/transport/lan_addresses", "demo"]),
-    ("thread_priority::", &["base/scheduling"]),
-    ("toml::", &["base/config", "demo", "node/admin/data_dir"]),
+    ("thread_priority::", &["base/thread_scheduling"]),
+    ("toml::", &["base/config", "demo", "node/data_dir"]),
     ("png::", &["image"]),
     ("rustls::crypto::hpke", &["base/identity"]),
     ("Instant::now", &["base/time"]),

@@ -4,11 +4,11 @@
 
 mod crash_points;
 mod election_model;
-mod elections;
+mod election_simulation;
 mod fuzz_corpus;
-mod history_checks;
 mod imports;
+mod leader_stability;
+mod linearizability_checkers;
 mod raft_simulation;
 mod raft_storage;
 mod released_formats;
-mod stability;

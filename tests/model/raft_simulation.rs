@@ -1,6 +1,6 @@
 //! Deterministic simulation of Raft: the same seed always produces the same run.
 //!
-//! The Raft library, `raft::group` (campaigns, leadership transfer, proposals), `raft::network` (request encoding,
+//! The Raft library, `raft::handle` (campaigns, leadership transfer, proposals), `raft::network` (request encoding,
 //! chunked snapshots) and the state machine are real. The clock, scheduler, transport (delay, loss, one-way partitions,
 //! closed ports) and disk (slow fsyncs, loss of unsynced data on crash) are simulated.
 //!
@@ -17,15 +17,15 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_base::protocol::membership::MembershipChangeKind;
-use image_cloud_node::raft::group::{LOCAL_RAFT_TIMEOUT, RaftGroup};
+use image_cloud_node::raft::handle::{LOCAL_RAFT_TIMEOUT, RaftGroup};
 use image_cloud_node::raft::{ElectionCampaignError, LeadershipTransferError};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
-use sim::clients::{CLIENT_COUNT, InjectedClientBug, SimClients};
 use sim::disk::FsyncMode;
-use sim::history::{KvRequest, by_index, by_search};
+use sim::history::{KvRequest, check_by_commit_index, check_by_search};
 use sim::invariants::{InvariantViolation, RaftInvariant};
+use sim::kv_clients::{CLIENT_COUNT, InjectedClientBug, SimClients};
 use sim::raft_cluster::{NODES, SLOTS, SimWorld, member, members};
 
 const TICK: Duration = Duration::from_millis(5);
@@ -58,8 +58,8 @@ fn simulate(seed: u64, disk_mode: FsyncMode, fault: InjectedClientBug) -> Result
     let calls = clients.history();
     let not_linearizable =
         |error: sim::history::LinearizabilityError| InvariantViolation::new(RaftInvariant::Linearizability, error.0);
-    by_search::check(&calls).map_err(not_linearizable)?;
-    let summary = by_index::check(&calls).map_err(not_linearizable)?;
+    check_by_search::check(&calls).map_err(not_linearizable)?;
+    let summary = check_by_commit_index::check(&calls).map_err(not_linearizable)?;
     Ok(SimRunStats {
         trace_hash: hasher.finish(),
         acknowledged: world.acknowledged().len(),

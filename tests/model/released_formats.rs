@@ -15,14 +15,14 @@ use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ProbeVerdict};
 use image_cloud_base::protocol::election_cause::ElectionCause;
-use image_cloud_base::protocol::frame::{
-    HandshakeRejection, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame,
-    RaftConnectionKind,
-};
 use image_cloud_base::protocol::inbox::{InboxAction, InboxItemKind, InboxItemState};
 use image_cloud_base::protocol::ledger::{
     self, CommandCaller, CommandOutput, CommandResult, KvOperation, KvOperationResult, KvPrecondition,
     LedgerCommandRejection, LedgerError,
+};
+use image_cloud_base::protocol::peer_frame::{
+    HandshakeRejection, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame,
+    RaftConnectionKind,
 };
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::ShareLinkAction;
@@ -35,7 +35,7 @@ use image_cloud_node::raft::messages::{
     AppendRequest, AppendResponse, LeaderTransferRejection, LeaderTransferRequest, RaftRpcResponse, RequestVoteRequest,
     RequestVoteResponse,
 };
-use image_cloud_node::raft::state::ReplicatedState;
+use image_cloud_node::raft::replicated_state::ReplicatedState;
 use image_cloud_node::raft::types::{Entry, LogId, Payload, RaftCommand, SnapshotMeta, StoredMembership, Vote};
 use serde::Serialize;
 use serde_json::Value;

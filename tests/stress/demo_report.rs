@@ -3,7 +3,7 @@
 use std::fs;
 
 use testkit::demo::{DemoSandbox, combined_output, report_schema};
-use testkit::schema::find_violation;
+use testkit::json_schema::find_violation;
 
 #[test]
 fn tour_writes_expected_images_and_cleans_up() {

@@ -1,6 +1,6 @@
 //! Disk fault tests: a running node's disk fills up, fails or becomes read-only. The node exits with code 1 and a
 //! clear error while the others continue, and it restarts with all acknowledged writes. Faults are injected by the
-//! interposer (`crates/testkit/src/interposer/`).
+//! interposer (`crates/testkit/src/ld_preload/`).
 
 use std::fs;
 
@@ -62,7 +62,7 @@ async fn run_disk_fault(error: Errno, expected: &[&str]) {
         cluster.spawn_with_env(
             id,
             &[
-                ("LD_PRELOAD", testkit::interposer::file_io_library()),
+                ("LD_PRELOAD", testkit::ld_preload::file_io_library()),
                 ("WATCHED_ROOT", watched_dir),
                 ("FAULT_FROM", fault_file),
             ],

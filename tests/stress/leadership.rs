@@ -11,7 +11,7 @@ use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::job::{SealedImageEncoding, route};
 use image_cloud_base::protocol::kv;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, NodeAddress};

@@ -2,7 +2,7 @@
 
 use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, KvBulkRequestItem, KvWriteResponse};
 use image_cloud_base::protocol::ledger::KvOperationResult;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_client::ReadConsistency;
 use testkit::kv::{assert_output, connect, problem_code, put, request_id, run_client};
 use testkit::{RELAXED_TIMINGS, TestCluster, write_with_retries};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, P2pTransferError, fetch, tls};
 use rustix::process::Signal;
 use testkit::p2p::{UNREACHABLE_ADDRESS, announce_presence, offer_large_file, open_session, serve, signal_and_wait};

@@ -9,11 +9,11 @@ use crate::api::{
 use crate::keystore::{
     CatalogEntry, KeyStore, OriginalImageHash, RequestJournalEntry, UserIdentity, ViewLeaseError, ViewLeaseStore,
 };
+use crate::node_runner::{CombinedNodeLog, NodeProcesses, NodeRunner, NodeRunnerError};
 use crate::observe::{
     ClusterObserver, ClusterOverview, ClusterPollResult, ClusterUpgradeStatus, LogComparisonTable, NodeOverview,
 };
 use crate::p2p::{IncomingOffer, P2pServer, P2pTransferError};
-use crate::runner::{CombinedNodeLog, NodeProcesses, NodeRunner, NodeRunnerError};
 use crate::sharing::albums::Album;
 use crate::sharing::audit::ImageAuditReport;
 use crate::sharing::output_file::{OutputDestination, OutputWriteError, OverwritePolicy, PendingOutputWriter};
@@ -22,12 +22,12 @@ use crate::sharing::{
     ShareLinkImageCopy, ShareLinkOptions, ShareOptions, SharingError, UploadedBlob, UserNames, UserSession,
     ViewOutputTarget,
 };
-use crate::web::dashboard::actions::{ButtonAction, DashboardButtonSet};
-use crate::web::dashboard::frame::{ClusterObservation, DashboardFrame, LiveMetrics};
+use crate::web::dashboard::fault_buttons::{ButtonAction, DashboardButtonSet};
 use crate::web::dashboard::history::{DashboardHistory, DashboardUpdate, TimelineEvent};
 use crate::web::dashboard::lesson_panel::{LessonPanel, LessonPanelState};
 use crate::web::dashboard::poller::ClusterMonitor;
 use crate::web::dashboard::request_stats::SharedRequestStats;
+use crate::web::dashboard::view_model::{ClusterObservation, DashboardFrame, LiveMetrics};
 use crate::web::dashboard::{DashboardError, DashboardServer};
 use bytes::Bytes;
 use image_cloud_base::config::ClusterConfig;
@@ -39,10 +39,10 @@ use image_cloud_base::protocol::inbox::{InboxItem, InboxRequest, InboxResponse};
 use image_cloud_base::protocol::invitation::InvitationCode;
 use image_cloud_base::protocol::log_tail::LogTail;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::{CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkList};
-use image_cloud_base::protocol::sharing::{
+use image_cloud_base::protocol::sharing_api::{
     ClusterIdentityResponse, ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest, RightsInfo,
     UserChangeResponse,
 };

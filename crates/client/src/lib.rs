@@ -11,7 +11,7 @@
 //! | [`keystore`] | users' keys, leases and image catalog on this machine |
 //! | [`sharing`] | register, seal, offer, view and lease images |
 //! | [`p2p`] | image transfers between users' machines |
-//! | [`runner`] | a supervisor for local node processes |
+//! | [`node_runner`] | a supervisor for local node processes |
 //! | [`web`] | the dashboard and the gallery, served on loopback |
 
 #[macro_use(verbose)]
@@ -21,9 +21,9 @@ pub mod api;
 mod deprecated;
 pub mod jobs;
 pub mod keystore;
+pub mod node_runner;
 pub mod observe;
 pub mod p2p;
-pub mod runner;
 pub mod sharing;
 pub mod web;
 

@@ -1,21 +1,21 @@
 //! Forwarders that keep the released names of renamed methods working. New code must not call them.
 
-use crate::admission::{AdmissionController, JobAdmissionDecision};
 use crate::election::Election;
+use crate::job_admission::{AdmissionController, JobAdmissionDecision};
+use crate::leader_redirect::KnownLeader;
 use crate::ledger::{
     InboxRecord, InboxTable, Ledger, MajorityClock, OfferBlobTable, ShareLinkRecord, WithdrawnBlobTable,
 };
 use crate::membership::connection_policy::{AckedLogPositions, AdmissionContext};
 use crate::membership::{InvalidMembershipChangeError, Membership, ValidatedMembershipChange};
 use crate::network_faults::{LinkFaultTable, MessageDirection};
-use crate::redirect::KnownLeader;
 use image_cloud_base::id::{ImageId, LogPosition, MemberId, NodeId, RequestId, Term, UserId};
 use image_cloud_base::protocol::backup::RecordCounts;
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::protocol::frame::{HandshakeRejection, PeerHandshakeRequest};
 use image_cloud_base::protocol::ledger::{LedgerError, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::membership::{MemberAddresses, MembershipChangeRequest};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerHandshakeRequest};
 use image_cloud_base::protocol::rights::{ImageRightsRecord, UnwrappedAccessTerms};
 use image_cloud_base::protocol::status::ClockSkew;
 use image_cloud_base::protocol::user::UnixMillis;

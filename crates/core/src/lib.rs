@@ -1,23 +1,23 @@
 //! Pure state machines ("cores") with no clock, I/O or framework dependencies. All randomness comes from a seeded
 //! generator, and no core imports another.
 //!
-//! Time-driven cores expose `step(now, input) -> effects`: `election`, `failure_detector`, `presence`, `recovery`, `failure_injection`,
-//! `placement`, `compaction` and `blob_gc`. The others use plain method calls: the replicated state (`ledger`), job
-//! admission (`admission`), network fault injection (`network_faults`), membership changes (`membership`), write batching
-//! (`group_commit`) and leader redirects (`redirect`).
+//! Time-driven cores expose `step(now, input) -> effects`: `election`, `failure_detector`, `member_presence`, `node_recovery`, `failure_injection`,
+//! `job_placement`, `log_compaction` and `blob_gc`. The others use plain method calls: the replicated state (`ledger`), job
+//! admission (`job_admission`), network fault injection (`network_faults`), membership changes (`membership`), write batching
+//! (`group_commit`) and leader redirects (`leader_redirect`).
 
-pub mod admission;
 pub mod blob_gc;
-pub mod compaction;
 mod deprecated;
 pub mod election;
 pub mod failure_detector;
 pub mod failure_injection;
 pub mod group_commit;
+pub mod job_admission;
+pub mod job_placement;
+pub mod leader_redirect;
 pub mod ledger;
+pub mod log_compaction;
+pub mod member_presence;
 pub mod membership;
 pub mod network_faults;
-pub mod placement;
-pub mod presence;
-pub mod recovery;
-pub mod redirect;
+pub mod node_recovery;

@@ -18,7 +18,7 @@ use image_cloud_base::protocol::membership::{
     DEFAULT_CATCH_UP_TIMEOUT_MS, HandshakeNodeStatus, MAX_CATCH_UP_TIMEOUT_MS, MAX_MEMBERS, MemberAddresses,
     MemberRole, MembershipChangeKind, MembershipChangeRequest, format_node_ids, majority,
 };
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use thiserror::Error;
 
 /// The latest membership in a node's log, which may not be committed yet. [`places`](Self::places) also includes the

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_client::ClientSettings;
-use image_cloud_client::web::dashboard::actions::{DashboardButtonSet, KillNodeFn};
+use image_cloud_client::web::dashboard::fault_buttons::{DashboardButtonSet, KillNodeFn};
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::web::dashboard::{self, DashboardServer};
 
-use crate::cluster::SharedLocalCluster;
+use crate::local_cluster::SharedLocalCluster;
 use crate::observer::DemoClusterObserver;
 use crate::progress::ProgressDisplay;
 use crate::terminal;

@@ -1,17 +1,17 @@
 //! Forwarders that keep the released names of renamed methods working. New code must not call them.
 
-use crate::cluster::{LocalCluster, LocalClusterError};
-use crate::images::InputImage;
+use crate::local_cluster::{LocalCluster, LocalClusterError};
 use crate::observer::{DemoClusterObserver, PolledClusterState};
 use crate::options::DemoRunOptions;
 use crate::outages::ResponseTimestamps;
 use crate::progress::{ProgressDisplay, RequestRateMeter};
-use crate::record::LoadRequestRecord;
 use crate::report::{LoadTestReport, ReportInputs, ThresholdResult, ToolVersion};
-use crate::share::ShareWorkload;
-use crate::share::plan::ShareWorkloadPlan;
-use crate::share::reconcile::{ImageViewAccounting, ViewReconciliationTotals};
+use crate::request_record::LoadRequestRecord;
+use crate::share_workload::ShareWorkload;
+use crate::share_workload::plan::ShareWorkloadPlan;
+use crate::share_workload::reconcile::{ImageViewAccounting, ViewReconciliationTotals};
 use crate::statistics::{LoadTestMetrics, RequestStatistics};
+use crate::test_images::InputImage;
 use crate::threshold::MetricThreshold;
 use anyhow::Result;
 use image_cloud_base::id::NodeId;

@@ -4,7 +4,7 @@ use image_cloud_base::id::NodeId;
 use serde::Serialize;
 
 use crate::outages::{NodeFailureReport, ResponseTimestamps};
-use crate::record::LoadRequestRecord;
+use crate::request_record::LoadRequestRecord;
 use crate::write_probe::WriteProbeSample;
 
 /// Metrics for normal operation, or for one failure up to the node becoming Active again.
@@ -132,8 +132,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::fixture::{self, START_UNIX_MS};
     use crate::outages;
+    use crate::test_fixtures::{self, START_UNIX_MS};
 
     #[test]
     fn normal_period_excludes_failures() {
@@ -141,14 +141,14 @@ mod tests {
         // 4.14 s.
         let timestamps = (1..=60).map(|index| index * 100).filter(|at| !(2001..2500).contains(at));
         let records: Vec<LoadRequestRecord> =
-            timestamps.map(|at| fixture::success_record(at, 2, at - 40, at)).collect();
+            timestamps.map(|at| test_fixtures::success_record(at, 2, at - 40, at)).collect();
         let write = |sent, finished, is_done| WriteProbeSample {
             sent: Duration::from_millis(sent),
             finished: Duration::from_millis(finished),
             is_done,
         };
         let writes = [write(1000, 1010, true), write(2050, 2300, true), write(5000, 5005, false)];
-        let failures = outages::extract_failures(&fixture::events(), &[], &records, START_UNIX_MS);
+        let failures = outages::extract_failures(&test_fixtures::events(), &[], &records, START_UNIX_MS);
         let [normal, failure] = compute_periods(&failures, &records, &writes).try_into().unwrap();
         assert_eq!((normal.failed, failure.failed), (None, Some(NodeId(1))));
         assert!((normal.seconds - 3.86).abs() < 1e-6 && (failure.seconds - 2.14).abs() < 1e-6);
@@ -168,8 +168,8 @@ mod tests {
     #[test]
     fn latency_counts_in_each_overlapping_failure() {
         // The second request is sent while node 1 is down (2.0 s to 4.14 s) and completes long after.
-        let records = [fixture::success_record(0, 2, 100, 140), fixture::success_record(1, 2, 3000, 9900)];
-        let failures = outages::extract_failures(&fixture::events(), &[], &records, START_UNIX_MS);
+        let records = [test_fixtures::success_record(0, 2, 100, 140), test_fixtures::success_record(1, 2, 3000, 9900)];
+        let failures = outages::extract_failures(&test_fixtures::events(), &[], &records, START_UNIX_MS);
         let [normal, failure] = compute_periods(&failures, &records, &[]).try_into().unwrap();
         assert_eq!((normal.max_ms, failure.max_ms), (Some(40.0), Some(6900.0)));
         assert_eq!(

@@ -4,55 +4,55 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`options`], [`threshold`] | Command line |
-//! | [`request_plan`], [`images`] | Requests and test images, derived from the seed |
+//! | [`request_plan`], [`test_images`] | Requests and test images, derived from the seed |
 //! | [`failure_scenario`] | Pure failure schedule, driven by progress and node states |
-//! | [`cluster`], [`observer`], [`driver`] | Start local nodes; poll nodes; inject failures |
-//! | [`clients`], [`verifier`], [`response_check`] | Client actors; verification workers; verification rules |
+//! | [`local_cluster`], [`observer`], [`scenario_driver`] | Start local nodes; poll nodes; inject failures |
+//! | [`load_clients`], [`verification_workers`], [`response_check`] | Client actors; verification workers; verification rules |
 //! | [`dashboard`] | Live page for the demo's cluster |
-//! | [`share`] | Users racing for counted views, and a pure proof that none was overspent or lost |
+//! | [`share_workload`] | Users racing for counted views, and a pure proof that none was overspent or lost |
 //! | [`tour`] | Step-by-step walkthrough of sealing one photo |
 //! | [`lesson`] | Five guided experiments for learners |
 //! | [`replica_check`] | Replica consistency check, used by the tour and the lessons |
 //! | [`write_probe`] | Write-availability probe for the key-value store |
-//! | [`record`] → [`statistics`], [`outages`], [`failure_impact`] → [`report`] | Pure pipeline from raw results to the report |
-//! | [`compare`] | Comparison of two runs |
-//! | [`run`] | The phases of a run: [`setup`], [`load`], report and [`keep_running`] |
+//! | [`request_record`] → [`statistics`], [`outages`], [`failure_impact`] → [`report`] | Pure pipeline from raw results to the report |
+//! | [`compare_runs`] | Comparison of two runs |
+//! | [`run`] | The phases of a run: [`setup`], [`load_phase`], report and [`idle_after_report`] |
 //! | [`run_directory`], [`progress`], [`terminal`] | Output files, progress bar, stdout |
 //! | [`interrupt`], [`host_info`] | Signal handling; host information |
 
-pub mod clients;
-pub mod cluster;
-pub mod compare;
+pub mod compare_runs;
 pub mod dashboard;
 mod deprecated;
-pub mod driver;
 pub mod failure_impact;
 pub mod failure_scenario;
 pub mod host_info;
-pub mod images;
+pub mod idle_after_report;
 pub mod interrupt;
-pub mod keep_running;
 pub mod lesson;
-pub mod load;
+pub mod load_clients;
+pub mod load_phase;
+pub mod local_cluster;
 pub mod observer;
 pub mod options;
 pub mod outages;
 pub mod progress;
-pub mod record;
 pub mod replica_check;
 pub mod report;
 pub mod request_plan;
+pub mod request_record;
 pub mod response_check;
 pub mod run;
 pub mod run_directory;
+pub mod scenario_driver;
 pub mod setup;
-pub mod share;
+pub mod share_workload;
 pub mod statistics;
 pub mod terminal;
+pub mod test_images;
 pub mod threshold;
 pub mod tour;
-pub mod verifier;
+pub mod verification_workers;
 pub mod write_probe;
 
 #[cfg(test)]
-mod fixture;
+mod test_fixtures;

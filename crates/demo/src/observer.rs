@@ -11,7 +11,7 @@ use image_cloud_client::observe::{self, ClusterPollResult};
 use image_cloud_client::{ClientError, ClientSettings, Cluster};
 use parking_lot::Mutex;
 
-use crate::cluster::LocalClusterError;
+use crate::local_cluster::LocalClusterError;
 use crate::outages::{self, UnresponsivePeriod};
 use crate::report::{NodeReportRow, ResourceUsage, text};
 
@@ -321,7 +321,7 @@ mod tests {
     use image_cloud_base::id::Term;
 
     use super::*;
-    use crate::fixture;
+    use crate::test_fixtures;
 
     #[test]
     fn settled_requires_active_nodes_and_coordinator() {
@@ -344,8 +344,10 @@ mod tests {
 
     #[test]
     fn format_event_skips_minor_events() {
-        let lines: Vec<String> =
-            fixture::events().iter().filter_map(|event| format_event(event, fixture::START_UNIX_MS)).collect();
+        let lines: Vec<String> = test_fixtures::events()
+            .iter()
+            .filter_map(|event| format_event(event, test_fixtures::START_UNIX_MS))
+            .collect();
         assert_eq!(lines.len(), 5);
         assert!(lines[0].contains("node 1") && lines[0].contains("[COORDINATOR]"), "{}", lines[0]);
         assert_eq!(lines[1], "t=+2.00 s  node 1: Active → Failed: commanded");

@@ -12,8 +12,8 @@ use thiserror::Error;
 
 use crate::request_plan::OperationMix;
 use crate::threshold::MetricThreshold;
-use crate::verifier::ResponseVerifyMode;
-use crate::{compare, lesson, tour};
+use crate::verification_workers::ResponseVerifyMode;
+use crate::{compare_runs, lesson, tour};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -122,7 +122,7 @@ pub enum DemoSubcommand {
     /// Run five guided experiments with node failures and network partitions
     Lesson(lesson::LessonArguments),
     /// Compare two runs and show whether the differences exceed noise
-    Compare(compare::CompareArguments),
+    Compare(compare_runs::CompareArguments),
 }
 
 /// How failures are injected during the load.

@@ -15,7 +15,7 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::NodeState;
 use serde::Serialize;
 
-use crate::record::LoadRequestRecord;
+use crate::request_record::LoadRequestRecord;
 
 /// A confirmed election. Times are seconds since the load started, so the first election's time is negative.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -362,7 +362,7 @@ mod tests {
     use image_cloud_client::JobPlacementSource;
 
     use super::*;
-    use crate::fixture::{self, START_UNIX_MS};
+    use crate::test_fixtures::{self, START_UNIX_MS};
 
     fn approx_eq(left: Option<f64>, right: f64) -> bool {
         left.is_some_and(|value| (value - right).abs() < 1e-6)
@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn elections_are_sorted_with_relative_times() {
-        let elections = extract_elections(&fixture::events(), START_UNIX_MS);
+        let elections = extract_elections(&test_fixtures::events(), START_UNIX_MS);
         let actual: Vec<_> = elections.iter().map(|election| (election.at_s, election.coordinator().0)).collect();
         assert_eq!(actual, [(-0.4, 1), (2.18, 2)]);
     }
@@ -379,16 +379,16 @@ mod tests {
     fn failure_reports_span_window_affected_requests_and_recovery() {
         // Responses arrive every 100 ms until the failure at 2.0 s, pause until 2.35 s, then resume until 5 s.
         let mut records: Vec<LoadRequestRecord> =
-            (0..20).map(|index| fixture::success_record(index, 1, index * 100, index * 100 + 50)).collect();
+            (0..20).map(|index| test_fixtures::success_record(index, 1, index * 100, index * 100 + 50)).collect();
         records.extend(
-            (0..27).map(|index| fixture::success_record(20 + index, 2, 2300 + index * 100, 2350 + index * 100)),
+            (0..27).map(|index| test_fixtures::success_record(20 + index, 2, 2300 + index * 100, 2350 + index * 100)),
         );
         // Two requests were in flight on node 1 when it failed. One succeeded on node 3 at 3.2 s; the other timed out.
-        let mut retried = fixture::success_record(90, 3, 1900, 3200);
-        retried.attempts.insert(0, fixture::attempt(Some(1), JobPlacementSource::Coordinator, Some("timeout")));
+        let mut retried = test_fixtures::success_record(90, 3, 1900, 3200);
+        retried.attempts.insert(0, test_fixtures::attempt(Some(1), JobPlacementSource::Coordinator, Some("timeout")));
         records.push(retried);
-        records.push(fixture::failed_record(91, "timeout", 1950, 3300));
-        let failures = extract_failures(&fixture::events(), &[], &records, START_UNIX_MS);
+        records.push(test_fixtures::failed_record(91, "timeout", 1950, 3300));
+        let failures = extract_failures(&test_fixtures::events(), &[], &records, START_UNIX_MS);
         assert_eq!(failures.len(), 1);
         let failure = &failures[0];
         assert!(failure.was_coordinator);
@@ -406,9 +406,9 @@ mod tests {
     fn restarted_node_may_reuse_sequence_numbers() {
         use NodeState::{Active, Failed, Recovering};
         let events = [
-            fixture::state_change(1, 2, -800, Recovering, Active),
-            fixture::state_change(1, 0, 1000, Active, Failed),
-            fixture::state_change(1, 2, 3200, Recovering, Active),
+            test_fixtures::state_change(1, 2, -800, Recovering, Active),
+            test_fixtures::state_change(1, 0, 1000, Active, Failed),
+            test_fixtures::state_change(1, 2, 3200, Recovering, Active),
         ];
         let failures = extract_failures(&events, &[], &[], START_UNIX_MS);
         let NodeFailureReport { from_s, until_s, active_again_s, .. } = failures[0];
@@ -419,10 +419,10 @@ mod tests {
     fn failure_during_recovery_counts_separately() {
         use NodeState::{Active, Failed, Recovering};
         let events = [
-            fixture::state_change(1, 1, 1000, Active, Failed),
-            fixture::state_change(1, 2, 2000, Failed, Recovering),
-            fixture::state_change(1, 3, 2100, Recovering, Failed),
-            fixture::state_change(1, 4, 3000, Recovering, Active),
+            test_fixtures::state_change(1, 1, 1000, Active, Failed),
+            test_fixtures::state_change(1, 2, 2000, Failed, Recovering),
+            test_fixtures::state_change(1, 3, 2100, Recovering, Failed),
+            test_fixtures::state_change(1, 4, 3000, Recovering, Active),
         ];
         let actual = extract_failures(&events, &[], &[], START_UNIX_MS);
         let spans: Vec<_> = actual.iter().map(|failure| (failure.from_s, failure.active_again_s)).collect();
@@ -431,8 +431,8 @@ mod tests {
 
     #[test]
     fn unfinished_failure_after_load_has_no_window_or_end() {
-        let events = &fixture::events()[..2];
-        let failures = extract_failures(events, &[], &[fixture::success_record(0, 1, 0, 50)], START_UNIX_MS);
+        let events = &test_fixtures::events()[..2];
+        let failures = extract_failures(events, &[], &[test_fixtures::success_record(0, 1, 0, 50)], START_UNIX_MS);
         assert_eq!(
             (failures[0].until_s, failures[0].active_again_s, failures[0].cluster_window_ms),
             (None, None, None)
@@ -452,8 +452,8 @@ mod tests {
 
     #[test]
     fn was_coordinator_reflects_time_of_failure() {
-        let mut events = fixture::events();
-        events.push(fixture::state_change(3, 1, 5000, NodeState::Active, NodeState::Failed));
+        let mut events = test_fixtures::events();
+        events.push(test_fixtures::state_change(3, 1, 5000, NodeState::Active, NodeState::Failed));
         let failures = extract_failures(&events, &[], &[], START_UNIX_MS);
         assert_eq!(
             failures.iter().map(|failure| (failure.node.0, failure.was_coordinator)).collect::<Vec<_>>(),
@@ -470,13 +470,13 @@ mod tests {
         };
         let (unix_ms, active) = (|ms: i64| START_UNIX_MS.saturating_add_signed(ms), NodeState::Active);
         let events = [
-            fixture::election_event(1, 1, -90_000, 1, ElectionCause::FirstStart),
-            fixture::election_event(2, 1, 1200, 2, ElectionCause::ConnectionRefused),
-            fixture::state_change(1, 1, 5000, NodeState::Recovering, active),
-            fixture::event(2, 2, 7000, cut(&[1, 3])),
-            fixture::event(1, 2, 7000, cut(&[2])),
-            fixture::event(3, 1, 7000, cut(&[2])),
-            fixture::event(2, 3, 9000, cut(&[])),
+            test_fixtures::election_event(1, 1, -90_000, 1, ElectionCause::FirstStart),
+            test_fixtures::election_event(2, 1, 1200, 2, ElectionCause::ConnectionRefused),
+            test_fixtures::state_change(1, 1, 5000, NodeState::Recovering, active),
+            test_fixtures::event(2, 2, 7000, cut(&[1, 3])),
+            test_fixtures::event(1, 2, 7000, cut(&[2])),
+            test_fixtures::event(3, 1, 7000, cut(&[2])),
+            test_fixtures::event(2, 3, 9000, cut(&[])),
         ];
         let period = |node, from, until| UnresponsivePeriod {
             node: NodeId(node),

@@ -4,8 +4,8 @@
 use image_cloud_client::JobSpec;
 use image_cloud_image::{ClusterKey, ImageSizeLimits, read_label, unseal};
 
-use crate::images::InputImage;
-use crate::verifier::{ResponseChecker, compare_bytes};
+use crate::test_images::InputImage;
+use crate::verification_workers::{ResponseChecker, compare_bytes};
 
 pub struct ImageChecker {
     /// The cluster key, if known. Required only for verifying sealed images.

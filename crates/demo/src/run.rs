@@ -7,20 +7,22 @@ use clap::CommandFactory;
 use image_cloud_base::cli::{format_error, run_generator, with_generators};
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::time::unix_millis;
-use image_cloud_base::{config, scheduling};
+use image_cloud_base::{config, thread_scheduling};
 use image_cloud_client::web::dashboard::with_report_path;
 
-use crate::cluster::{NODE_ARGUMENT, run_as_node};
-use crate::images::InputImage;
-use crate::load::{LoadTestResult, run_load};
+use crate::load_phase::{LoadTestResult, run_load};
+use crate::local_cluster::{NODE_ARGUMENT, run_as_node};
 use crate::options::{DemoArguments, DemoRunOptions, DemoSubcommand};
-use crate::record::LoadRequestRecord;
 use crate::report::{InputImageStats, LoadTestReport, LoadTestSettings, ReportInputs, summary, text};
+use crate::request_record::LoadRequestRecord;
 use crate::setup::{PreparedLoadTest, SetupError, prepare};
-use crate::share::reconcile::ViewReconciliationTotals;
+use crate::share_workload::reconcile::ViewReconciliationTotals;
 use crate::statistics::RequestStatistics;
+use crate::test_images::InputImage;
 use crate::threshold::ThresholdMetric;
-use crate::{compare, failure_impact, interrupt, keep_running, lesson, outages, run_directory, terminal, tour};
+use crate::{
+    compare_runs, failure_impact, idle_after_report, interrupt, lesson, outages, run_directory, terminal, tour,
+};
 
 const EXIT_THRESHOLD_MISSED: u8 = 99;
 
@@ -45,14 +47,14 @@ pub fn main() -> ExitCode {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         builder
             .enable_all()
-            .on_thread_start(scheduling::set_batch_scheduling)
+            .on_thread_start(thread_scheduling::set_batch_scheduling)
             .build()
             .expect("failed to build the Tokio runtime")
     };
     match arguments.command {
         Some(DemoSubcommand::Tour(tour)) => return runtime().block_on(tour::run(tour)),
         Some(DemoSubcommand::Lesson(lesson)) => return runtime().block_on(lesson::run(lesson)),
-        Some(DemoSubcommand::Compare(runs)) => return compare::run(&runs),
+        Some(DemoSubcommand::Compare(runs)) => return compare_runs::run(&runs),
         None => {}
     }
     let result = DemoRunOptions::resolve(arguments, fresh_seed)
@@ -97,7 +99,7 @@ async fn run(options: DemoRunOptions) -> Result<u8> {
     }
     let arguments = &prepared.options.arguments;
     if arguments.keep_running || (terminal::is_terminal() && !arguments.exit) {
-        let keep_alive = keep_running::keep_running(&prepared, report.run.started_unix_ms);
+        let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
         if signals.run_until_interrupted(keep_alive).await.is_err() {
             terminal::print("\nstopping\n");
         }

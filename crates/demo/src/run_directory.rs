@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow, bail};
 use image_cloud_base::protocol::event::NodeEvent;
 
-use crate::record::LoadRequestRecord;
-use crate::report::{LoadTestReport, hdr, html, json, svg, text};
+use crate::report::{LoadTestReport, hdr_histogram, html, json, svg, text};
+use crate::request_record::LoadRequestRecord;
 use crate::statistics::RequestStatistics;
 
 /// Default parent of run directories.
@@ -80,7 +80,9 @@ pub fn write_report(
     records: &[LoadRequestRecord],
     events: &[NodeEvent],
 ) -> Result<()> {
-    let hlog = hdr::encode_hlog(records, report.run.started_unix_ms).map_err(anyhow::Error::msg).context("run.hlog")?;
+    let hlog = hdr_histogram::encode_hlog(records, report.run.started_unix_ms)
+        .map_err(anyhow::Error::msg)
+        .context("run.hlog")?;
     let mut lines = String::new();
     for event in events {
         writeln!(lines, "{}", serde_json::to_string(event)?)?;
@@ -90,7 +92,7 @@ pub fn write_report(
         text::render_text(report).into(),
         json::render_json(report).into(),
         svg::render_svg_file(report).into(),
-        hdr::format_hgrm(&statistics.all).into(),
+        hdr_histogram::format_hgrm(&statistics.all).into(),
         hlog,
         lines.into(),
     ];

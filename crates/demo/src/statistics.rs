@@ -13,7 +13,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_client::JobPlacementSource;
 use serde::Serialize;
 
-use crate::record::{LoadRequestOutcome, LoadRequestRecord};
+use crate::request_record::{LoadRequestOutcome, LoadRequestRecord};
 
 /// Upper bound of the histogram. Larger samples saturate, but the reported maximum stays exact.
 const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
@@ -313,7 +313,7 @@ fn build_timeline(records: &[LoadRequestRecord]) -> Vec<TimelineBucket> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture;
+    use crate::test_fixtures;
 
     fn percentiles_of(count: u64) -> [u64; 6] {
         let mut distribution = LatencyDistribution::default();
@@ -353,10 +353,10 @@ mod tests {
     #[test]
     fn only_correct_responses_count_toward_success_rate_and_throughput() {
         let records = [
-            fixture::success_record(0, 1, 0, 500),
-            fixture::success_record(1, 2, 0, 1000),
-            fixture::failed_record(2, "timeout", 0, 2000),
-            fixture::corrupt_record(3, 1, 0, 700),
+            test_fixtures::success_record(0, 1, 0, 500),
+            test_fixtures::success_record(1, 2, 0, 1000),
+            test_fixtures::failed_record(2, "timeout", 0, 2000),
+            test_fixtures::corrupt_record(3, 1, 0, 700),
         ];
         let statistics = RequestStatistics::from_records(&records);
         let metrics = statistics.metrics();
@@ -369,7 +369,7 @@ mod tests {
 
     #[test]
     fn open_loop_latency_is_measured_from_scheduled_send_time() {
-        let mut record = fixture::success_record(0, 1, 900, 1000);
+        let mut record = test_fixtures::success_record(0, 1, 900, 1000);
         record.intended = Duration::from_millis(100);
         let statistics = RequestStatistics::from_records(&[record]);
         assert_eq!(statistics.all.summary().unwrap().max, 900.0);
@@ -378,9 +378,9 @@ mod tests {
 
     #[test]
     fn attempts_are_counted_as_placements_and_retries() {
-        let mut record = fixture::success_record(0, 2, 0, 300);
-        record.attempts.insert(0, fixture::attempt(Some(1), JobPlacementSource::Client, Some("timeout")));
-        record.attempts.insert(0, fixture::attempt(None, JobPlacementSource::Client, Some("no_node")));
+        let mut record = test_fixtures::success_record(0, 2, 0, 300);
+        record.attempts.insert(0, test_fixtures::attempt(Some(1), JobPlacementSource::Client, Some("timeout")));
+        record.attempts.insert(0, test_fixtures::attempt(None, JobPlacementSource::Client, Some("no_node")));
         let statistics = RequestStatistics::from_records(&[record]);
         assert_eq!(statistics.decisions, PlacementCounts { total: 2, by_coordinator: 1, by_clients: 1 });
         assert_eq!(statistics.attempts, 3);
@@ -389,7 +389,7 @@ mod tests {
 
     #[test]
     fn timeline_includes_seconds_without_responses() {
-        let records = [fixture::success_record(0, 1, 0, 500), fixture::success_record(1, 2, 2000, 2400)];
+        let records = [test_fixtures::success_record(0, 1, 0, 500), test_fixtures::success_record(1, 2, 2000, 2400)];
         let seconds = RequestStatistics::from_records(&records).seconds;
         assert_eq!(
             seconds.iter().map(|second| (second.t, second.completed)).collect::<Vec<_>>(),
@@ -401,9 +401,9 @@ mod tests {
     #[test]
     fn balance_ranges_from_one_over_n_to_one() {
         let records = [
-            fixture::success_record(0, 1, 0, 1),
-            fixture::success_record(1, 2, 0, 1),
-            fixture::success_record(2, 3, 0, 1),
+            test_fixtures::success_record(0, 1, 0, 1),
+            test_fixtures::success_record(1, 2, 0, 1),
+            test_fixtures::success_record(2, 3, 0, 1),
         ];
         assert_eq!(RequestStatistics::from_records(&records).balance(3), Some(1.0));
         assert_eq!(RequestStatistics::from_records(&records[..1]).balance(3), Some(1.0 / 3.0));

@@ -15,10 +15,10 @@ use zune_jpeg::zune_core::options::DecoderOptions;
 
 use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
-use crate::format::ImageFileFormat;
+use crate::file_format::ImageFileFormat;
 use crate::limits::ImageSizeLimits;
 use crate::png::PngChunkIter;
-use crate::probe::ImageInfo;
+use crate::probe_header::ImageInfo;
 
 /// A decoded image.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
-use crate::format::ImageFileFormat;
+use crate::file_format::ImageFileFormat;
 use crate::limits::ImageSizeLimits;
 
 impl BufferPool {

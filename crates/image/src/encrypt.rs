@@ -1,8 +1,8 @@
 //! Convenience wrappers that expose sealing and unsealing under the names encrypt and decrypt.
 
 use crate::buffer_pool::BufferPool;
+use crate::cluster_keys::ClusterKey;
 use crate::error::ImageError;
-use crate::keys::ClusterKey;
 use crate::limits::ImageSizeLimits;
 use crate::seal::{SealKeys, SealOptions, seal};
 use crate::unseal::{UnsealedImage, unseal};

@@ -1,11 +1,11 @@
 //! Errors from labeling and sealing. Each message is a single line that includes a next step.
 
 use image_cloud_base::id::KeyId;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::units::format::format_size;
 use thiserror::Error;
 
-use crate::format::ImageFileFormat;
+use crate::file_format::ImageFileFormat;
 
 /// The reason an image was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -1,7 +1,7 @@
 //! Sanitizes file names that another user chose. The share page applies the same rules in JavaScript, and both
 //! implementations are tested against `tests/file_names.json`.
 
-use crate::format::ImageFileFormat;
+use crate::file_format::ImageFileFormat;
 
 /// File systems allow 255 bytes. The remainder is reserved for prefixes and suffixes such as `locked_`, `-2` and
 /// `.part`.

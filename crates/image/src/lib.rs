@@ -52,46 +52,46 @@
 //! (`state/cluster_keys.rs`).
 //!
 //! **Altered copies.** If an image has no sealed data, the reader checks whether it shows the banner
-//! (`cover/detect.rs`). If so, it reports that the copy was recompressed, scaled or color-reduced. Any other image is
+//! (`cover/detect_banner.rs`). If so, it reports that the copy was recompressed, scaled or color-reduced. Any other image is
 //! reported as not encrypted.
 
 pub mod buffer_pool;
 mod carrier;
+mod carrier_layout;
+pub mod cluster_keys;
 pub mod cover;
 mod decode;
 mod deprecated;
 pub mod encrypt;
 pub mod error;
+pub mod file_format;
 pub mod file_name;
-pub mod format;
-pub mod header;
-pub mod keys;
-pub mod label;
-mod layout;
+mod job_kind;
 pub mod limits;
 pub mod lsb;
+pub mod lsb_label;
 mod png;
-pub mod probe;
+pub mod probe_header;
 pub mod resize;
 pub mod seal;
+pub mod seal_header;
 pub mod synthetic_photo;
-mod task;
 pub mod unseal;
 
 pub use buffer_pool::BufferPool;
+pub use cluster_keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
 pub use cover::CoverImage;
 pub use encrypt::{decrypt_image, encrypt_image};
 pub use error::ImageError;
+pub use file_format::ImageFileFormat;
 pub use file_name::safe_file_name;
-pub use format::ImageFileFormat;
-pub use header::{DataKey, ImageAccessTerms, ImageKeyWrap, PublicSealHeader, SealedImageHeader};
-pub use keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
-pub use label::{LabelCapacity, capacity, estimate_label_memory, label, read_label};
+pub use job_kind::ImageTask;
 pub use limits::ImageSizeLimits;
-pub use probe::{ImageInfo, detect_corruption, probe};
+pub use lsb_label::{LabelCapacity, capacity, estimate_label_memory, label, read_label};
+pub use probe_header::{ImageInfo, detect_corruption, probe};
 pub use resize::{PreviewKind, downscale, preview};
 pub use seal::{SealKeys, SealOptions, estimate_seal_memory, seal, seal_with_header};
-pub use task::ImageTask;
+pub use seal_header::{DataKey, ImageAccessTerms, ImageKeyWrap, PublicSealHeader, SealedImageHeader};
 pub use unseal::{
     SealedImageInfo, UnsealedImage, check_integrity, has_sealed_prefix, inspect, read_header, unseal,
     unseal_with_data_key, unseal_with_key_ring,

@@ -10,7 +10,7 @@ use crate::buffer_pool::BufferPool;
 use crate::decode::{DecodedImage, corruption_error, decode};
 use crate::error::ImageError;
 use crate::limits::ImageSizeLimits;
-use crate::probe::probe;
+use crate::probe_header::probe;
 
 /// Maximum width or height of a downscaled copy, in pixels. Larger than most screens.
 pub const MAX_SIDE: u32 = 2560;

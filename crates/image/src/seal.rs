@@ -6,13 +6,13 @@ use image_cloud_base::protocol::job::SealedImageEncoding;
 use crate::buffer_pool::BufferPool;
 use crate::carrier::plan_layout;
 use crate::carrier::write::{max_file_bytes, write_carrier};
+use crate::cluster_keys::{ClusterId, ClusterKey, ImageNonce};
 use crate::cover::CoverImage;
 use crate::error::ImageError;
+use crate::file_format::ImageFileFormat;
 use crate::file_name::base_name;
-use crate::format::ImageFileFormat;
-use crate::header::{DataKey, ImageAccessTerms, ImageKeyWrap, MAX_NAME_BYTES, SealedImageHeader, TAG_BYTES};
-use crate::keys::{ClusterId, ClusterKey, ImageNonce};
 use crate::limits::ImageSizeLimits;
+use crate::seal_header::{DataKey, ImageAccessTerms, ImageKeyWrap, MAX_NAME_BYTES, SealedImageHeader, TAG_BYTES};
 
 /// The key material for sealing one image. The sealing node generates a new nonce and data key for each image.
 #[derive(Clone, Debug)]

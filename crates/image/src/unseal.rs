@@ -6,16 +6,16 @@ use serde::Serialize;
 
 use crate::carrier::LAYOUT_CHUNK;
 use crate::carrier::read::{SealedImageReader, has_valid_checksums};
-use crate::cover::detect::contains_banner;
+use crate::cluster_keys::{ClusterKey, KeyRing};
+use crate::cover::detect_banner::contains_banner;
 use crate::error::ImageError;
-use crate::format::ImageFileFormat;
-use crate::header::{
-    DataKey, ImageAccessTerms, ImageKeyWrap, PUBLIC_HEADER_BYTES, PublicSealHeader, SealedImageHeader, TAG_BYTES,
-};
-use crate::keys::{ClusterKey, KeyRing};
+use crate::file_format::ImageFileFormat;
 use crate::limits::ImageSizeLimits;
 use crate::png::{PngChunkIter, SIGNATURE};
 use crate::seal::sanitize_name;
+use crate::seal_header::{
+    DataKey, ImageAccessTerms, ImageKeyWrap, PUBLIC_HEADER_BYTES, PublicSealHeader, SealedImageHeader, TAG_BYTES,
+};
 
 /// The contents of an unsealed image.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use crate::describe::MessageKind;
-use crate::playback::{RecordedSimulation, TraceStepKind, TraceSubject};
-use crate::script::{SimulationAction, SimulationScript, VERSION};
+use crate::describe_messages::MessageKind;
+use crate::record_simulation::{RecordedSimulation, TraceStepKind, TraceSubject};
+use crate::simulation_script::{SimulationAction, SimulationScript, VERSION};
 
 /// A lesson and its recorded run.
 #[derive(Clone, Serialize)]
@@ -82,7 +82,7 @@ fn find_arrival(run: &RecordedSimulation, message: MessageKind) -> usize {
 }
 
 fn simulate_lesson(script: SimulationScript) -> RecordedSimulation {
-    crate::playback::simulate(script).expect("lesson scripts are covered by tests")
+    crate::record_simulation::simulate(script).expect("lesson scripts are covered by tests")
 }
 
 /// Simulates and returns all lessons.
@@ -226,7 +226,7 @@ mod tests {
     }
 
     use super::*;
-    use crate::playback::with_node_snapshots;
+    use crate::record_simulation::with_node_snapshots;
 
     #[test]
     fn least_loaded_node_wins_and_lost_vote_delays_election() {

@@ -4,11 +4,11 @@
 //! It runs the production election and Raft code. The network, disk and clock are simulated (`crates/sim`), so time can
 //! be paused and individual messages can be dropped.
 
-mod describe;
+mod describe_messages;
 mod lessons;
 mod page;
-mod playback;
-mod script;
+mod record_simulation;
+mod simulation_script;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

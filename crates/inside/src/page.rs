@@ -6,8 +6,8 @@ use actix_web::{HttpResponse, web};
 use image_cloud_client::web::{PageAssets, WebPageServer};
 
 use crate::lessons;
-use crate::playback::simulate;
-use crate::script::SimulationScript;
+use crate::record_simulation::simulate;
+use crate::simulation_script::SimulationScript;
 
 const HTML: &str = include_str!("page/page.html");
 const STYLE: &str = concat!(include_str!("../../client/src/web/common.css"), include_str!("page/style.css"));
@@ -52,6 +52,6 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn every_route_requires_the_access_code() {
         let page = super::open(0).unwrap();
-        testkit::web::assert_routes_require_code(&page.address, include_str!("page.rs")).await;
+        testkit::local_pages::assert_routes_require_code(&page.address, include_str!("page.rs")).await;
     }
 }

@@ -2,16 +2,16 @@
 
 use crate::actor::node_core::{KnownPeers, NodeCore, NodeCoreEffect};
 use crate::admin::NodeError;
-use crate::admin::data_dir::{DataDir, DataDirError};
 use crate::admin::restore::DisasterRecoveryPlan;
 use crate::admin::restore_error::DisasterRecoveryError;
+use crate::data_dir::{DataDir, DataDirError};
 use crate::jobs::JobQueue;
 use crate::jobs::ResponseMemoryGuard;
 use crate::raft::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError};
-use crate::raft::group::RaftGroup;
+use crate::raft::handle::RaftGroup;
 use crate::raft::log_store::LogStore;
+use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::stall_timer::StallTimer;
-use crate::raft::state::ReplicatedState;
 use crate::raft::{AppliedWrite, ExportedState, MembershipError, RaftNode};
 use crate::services::BlobStoreError;
 use crate::services::{
@@ -35,12 +35,12 @@ use image_cloud_base::protocol::inbox::{InboxPage, InboxRequest, InboxResponse};
 use image_cloud_base::protocol::ledger::LedgerWriteCommand;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::problem::ProblemDetails;
+use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::{
     CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkStatus, ShareLinkViewRequest, ShareLinkViewResponse,
 };
-use image_cloud_base::protocol::sharing::{
+use image_cloud_base::protocol::sharing_api::{
     ImageRightsActionResponse, RightsInfo, SealedImageHeaderRequest, SealedImageHeaderResponse,
 };
 use image_cloud_base::protocol::status::{ClockSkew, ElectedCoordinator, StaleData};

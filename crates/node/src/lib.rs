@@ -5,7 +5,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`raft`], [`transport`] | Consensus and the log store; TLS connections between nodes |
-//! | [`state`], [`upgrade`] | State shared across threads; raising the cluster version |
+//! | [`state`], [`data_dir`], [`cluster_upgrade`] | State shared across threads; the data directory; raising the cluster version |
 //! | [`jobs`] | The image job queue and its worker threads |
 //! | [`actor`] | The node actor, which drives the pure cores |
 //! | [`services`] | The ledger, rights, users, membership and blobs, as the HTTP handlers call them |
@@ -17,7 +17,9 @@ extern crate image_cloud_base;
 
 pub mod actor;
 pub mod admin;
+pub mod cluster_upgrade;
 pub mod daemon;
+pub mod data_dir;
 mod deprecated;
 pub mod http;
 pub mod jobs;
@@ -25,4 +27,3 @@ pub mod raft;
 pub mod services;
 pub mod state;
 pub mod transport;
-pub mod upgrade;

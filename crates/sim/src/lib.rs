@@ -3,9 +3,9 @@
 
 #![allow(clippy::unwrap_used, reason = "the simulator reports failures by panicking")]
 
-pub mod clients;
 pub mod disk;
 pub mod history;
 pub mod invariants;
+pub mod kv_clients;
 pub mod node_cluster;
 pub mod raft_cluster;

@@ -14,11 +14,11 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::{self, KvAtomicBatch, KvWriteResponse, StateHashResponse};
 use image_cloud_base::protocol::membership::PEER_PORT_OFFSET;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::now;
-use image_cloud_client::runner::{NodeProcesses, find_free_addresses};
+use image_cloud_client::node_runner::{NodeProcesses, find_free_addresses};
 use image_cloud_client::{ClientError, Cluster};
 use rustix::process::Signal;
 
@@ -81,7 +81,7 @@ impl TestCluster {
             .timeout(Duration::from_secs(10))
             .build()
             .unwrap();
-        let binary = crate::paths::binary("cloud-node");
+        let binary = crate::binary_paths::binary("cloud-node");
         let (node_ids, processes) = (BTreeMap::new(), NodeProcesses::default());
         TestCluster { directory, ports, node_ids, processes, http, binary }
     }
@@ -269,7 +269,7 @@ impl TestCluster {
 
     /// Returns a `client` command configured for this cluster.
     pub fn client_command(&self, arguments: &str) -> tokio::process::Command {
-        let mut command = tokio::process::Command::new(crate::paths::binary("client"));
+        let mut command = tokio::process::Command::new(crate::binary_paths::binary("client"));
         command.args(arguments.split_whitespace()).arg("--config").arg(self.directory.path().join("cluster.toml"));
         command.env_remove("CLOUD_NODES").env_remove("RUST_LOG");
         command

@@ -50,7 +50,7 @@ impl DemoSandbox {
     }
 
     pub fn base_command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(crate::paths::binary("demo"));
+        let mut command = Command::new(crate::binary_paths::binary("demo"));
         command
             .args(arguments)
             .arg("--out")

@@ -4,7 +4,7 @@ use std::process::{Command, Output, Stdio};
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_client::{ClientError, ClientSettings, Cluster};
 
 use crate::TestCluster;
@@ -12,7 +12,7 @@ use crate::TestCluster;
 /// Runs the `client` binary against the cluster.
 pub fn run_client(cluster: &TestCluster, arguments: &[&str]) -> Output {
     let config = cluster.directory().join("cluster.toml");
-    let mut command = Command::new(crate::paths::binary("client"));
+    let mut command = Command::new(crate::binary_paths::binary("client"));
     command.args(arguments).arg("--config").arg(config).stdin(Stdio::null()).output().unwrap()
 }
 

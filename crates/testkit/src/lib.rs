@@ -2,25 +2,25 @@
 
 #![allow(clippy::unwrap_used, reason = "tests and their helpers report failures by panicking")]
 
+pub mod binary_paths;
 mod cli_fixture;
 mod cluster;
 pub mod demo;
 pub mod empty_home;
-pub mod interposer;
+pub mod json_schema;
 pub mod kv;
+pub mod ld_preload;
 pub mod linearizability;
+pub mod local_pages;
 pub mod membership;
 pub mod namespaces;
 pub mod nemesis;
+pub mod node_runner;
 pub mod p2p;
-pub mod paths;
-pub mod runner;
-pub mod schema;
 pub mod share_link;
 pub mod single_raft;
 pub mod users;
 pub mod wait;
-pub mod web;
 
 pub use cli_fixture::SharingFixture;
 pub use cluster::{RELAXED_TIMINGS, TestCluster, write_with_retries};

@@ -12,12 +12,14 @@ use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{
     KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, KvItem, KvWriteResponse,
 };
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time;
 use image_cloud_client::{ClientError, ClientSettings, Cluster, NodeRequestError, ReadConsistency};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use sim::history::{KvRequest, KvResponse, KvResponsePayload, NEVER, RecordedKvCall, VersionedValue, by_index};
+use sim::history::{
+    KvRequest, KvResponse, KvResponsePayload, NEVER, RecordedKvCall, VersionedValue, check_by_commit_index,
+};
 
 use crate::TestCluster;
 use crate::nemesis::Nemesis;
@@ -259,9 +261,9 @@ pub async fn run(seed: u64, nodes: u16, concurrency: usize, operations: usize) {
     cluster.assert_replicas_converge(&(1..=nodes).collect::<Vec<_>>()).await;
     let elapsed = time::now().since(start);
     let check_start = time::now();
-    let summary = by_index::check(&calls).unwrap_or_else(|error| {
+    let summary = check_by_commit_index::check(&calls).unwrap_or_else(|error| {
         // Timing is not reproducible, so save the history.
-        let path = crate::paths::artifact(&format!("history-{seed}.txt"));
+        let path = crate::binary_paths::artifact(&format!("history-{seed}.txt"));
         std::fs::write(&path, format!("{calls:#?}")).unwrap();
         panic!("SEED={seed}: {error}; history saved to {}", path.display())
     });

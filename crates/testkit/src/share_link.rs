@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::identity::{BlobKey, ShareLinkSecret};
-use image_cloud_base::protocol::problem::ProblemDetails;
+use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::protocol::share_links::{ShareLinkStatus, ShareLinkViewRequest, ShareLinkViewResponse};
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -10,9 +10,9 @@ use image_cloud_base::identity::{
     self, AuthorizationHeader, HpkeContext, SignedRequestFields, UserPrivateKeys, ViewKey,
 };
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing::{
+use image_cloud_base::protocol::sharing_api::{
     ClusterIdentityResponse, ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
     RegisterUserRequest, RightsInfo, UserChangeResponse, route,
 };

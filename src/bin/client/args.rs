@@ -10,16 +10,16 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use image_cloud_base::cli::{split_hints, with_generators};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 
-use crate::commands::cluster::{backup, dashboard, events, hash, log, members, shutdown, status, upgrade};
+use crate::commands::cluster::{backup, dashboard, events, members, raft_log, standby, state_hash, status, upgrade};
 use crate::commands::faults::{fail, heal, partition, slow};
-use crate::commands::images::{capacity, decrypt, encrypt, inspect, label, read_label, send};
+use crate::commands::images::{decrypt, encrypt, inspect, label, label_capacity, read_label, send};
 use crate::commands::sharing::{album, fetch, inbox, lease, rights, serve, share, share_links, view, view_history};
 use crate::commands::users::{join, keys, manage, register, whoami};
 use crate::commands::{kv, shell};
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::OutputFormat;
 use crate::support::report::Reporter;
-use crate::support::target::ClusterConnectionArguments;
 
 /// The part of `client -h` that follows the description. The whole text must fit a terminal of 24 rows and 80 columns.
 const SHORT_HELP: &str = "\
@@ -138,7 +138,7 @@ pub enum ClientSubcommand {
     /// Print an image's label as JSON
     ReadLabel(read_label::ReadLabelArguments),
     /// Show the maximum label size for an image
-    Capacity(capacity::LabelCapacityArguments),
+    Capacity(label_capacity::LabelCapacityArguments),
     /// Send test images for encryption (`client 1 5`)
     Send(send::SendTestImagesArguments),
     /// Encrypt images and offer them to recipients
@@ -197,9 +197,9 @@ pub enum ClientSubcommand {
     /// Serve a live web dashboard of the cluster
     Dashboard(dashboard::DashboardArguments),
     /// Show the current coordinator
-    Leader(hash::LeaderArguments),
+    Leader(state_hash::LeaderArguments),
     /// Show the Raft log of each node
-    Log(log::ClusterLogArguments),
+    Log(raft_log::ClusterLogArguments),
     /// Show recent node events
     Events(events::EventsArguments),
     /// Explain an election: initiator, loads and votes
@@ -207,13 +207,13 @@ pub enum ClientSubcommand {
     /// List, add, replace or remove cluster members
     Members(members::MembersArguments),
     /// Compare the state hashes of all replicas
-    Hash(hash::StateHashArguments),
+    Hash(state_hash::StateHashArguments),
     /// Drain a node and put it on standby
     #[command(aliases = ["SHUTDOWN"])]
-    Shutdown(shutdown::ShutdownArguments),
+    Shutdown(standby::ShutdownArguments),
     /// Reactivate a standby node
     #[command(aliases = ["RESTART"])]
-    Restart(shutdown::RestartArguments),
+    Restart(standby::RestartArguments),
     /// Back up the running cluster to a file
     Backup(backup::BackupArguments),
     /// Show the progress of an upgrade, or finish it
@@ -260,24 +260,24 @@ impl ClientSubcommand {
             ClientSubcommand::Decrypt(arguments) => decrypt::run(&arguments, target, reporter).await,
             ClientSubcommand::Inspect(arguments) => inspect::run(&arguments, target).await,
             ClientSubcommand::ReadLabel(arguments) => read_label::run(&arguments, target).await,
-            ClientSubcommand::Capacity(arguments) => capacity::run(&arguments, target).await,
+            ClientSubcommand::Capacity(arguments) => label_capacity::run(&arguments, target).await,
             ClientSubcommand::Status(arguments) => status::run(&arguments, target).await,
             ClientSubcommand::Dashboard(arguments) => dashboard::run(&arguments, target, reporter).await,
             ClientSubcommand::Fail(arguments) => fail::run(&arguments, target).await,
-            ClientSubcommand::Shutdown(arguments) => shutdown::shutdown(&arguments, target).await,
-            ClientSubcommand::Restart(arguments) => shutdown::restart(&arguments, target).await,
+            ClientSubcommand::Shutdown(arguments) => standby::shutdown(&arguments, target).await,
+            ClientSubcommand::Restart(arguments) => standby::restart(&arguments, target).await,
             ClientSubcommand::Set(arguments) => kv::set(arguments, target).await,
             ClientSubcommand::Get(arguments) => kv::get(arguments, target).await,
             ClientSubcommand::Delete(arguments) => kv::delete(arguments, target).await,
             ClientSubcommand::List(arguments) => kv::list(arguments, target).await,
             ClientSubcommand::Cas(arguments) => kv::cas(arguments, target).await,
             ClientSubcommand::Incr(arguments) => kv::incr(arguments, target).await,
-            ClientSubcommand::Leader(arguments) => hash::leader(&arguments, target).await,
+            ClientSubcommand::Leader(arguments) => state_hash::leader(&arguments, target).await,
             ClientSubcommand::Watch(arguments) => kv::watch(&arguments, target).await,
-            ClientSubcommand::Log(arguments) => log::run(&arguments, target).await,
+            ClientSubcommand::Log(arguments) => raft_log::run(&arguments, target).await,
             ClientSubcommand::Events(arguments) => events::show_events(&arguments, target).await,
             ClientSubcommand::ExplainElection(arguments) => events::explain_election(&arguments, target).await,
-            ClientSubcommand::Hash(arguments) => hash::hash(&arguments, target).await,
+            ClientSubcommand::Hash(arguments) => state_hash::hash(&arguments, target).await,
             ClientSubcommand::Backup(arguments) => backup::run(&arguments, target).await,
             ClientSubcommand::Upgrade(arguments) => upgrade::run(&arguments, target).await,
             // `main` starts the shell itself, so this is a nested one.

@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use tokio::signal::unix::SignalKind;
 
 use args::{ClientCli, ClientSubcommand};
-use support::exit::{CliExitCode, CommandError};
+use support::exit_codes::{CliExitCode, CommandError};
 use support::report::Reporter;
 use support::signals::{force_exit_after_signal, listen_for_signal};
 

@@ -13,11 +13,11 @@ use crate::commands::shell::ShellArguments;
 pub use terminal::run_interactive;
 
 use crate::args;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::OutputFormat;
 use crate::support::report::Reporter;
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 /// Returns whether stdin and stdout are both terminals.
 pub fn is_interactive() -> bool {

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
 use image_cloud_base::cli::format_warning;
-use image_cloud_client::runner::{SelectedCluster, is_listening};
+use image_cloud_client::node_runner::{SelectedCluster, is_listening};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ServeLanArgument {

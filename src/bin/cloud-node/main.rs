@@ -2,11 +2,11 @@
 
 mod env_args;
 mod lan;
-mod log;
-mod node;
+mod log_dump;
 mod node_args;
 mod restore;
-mod settings;
+mod run_node;
+mod show_config;
 mod up;
 
 use std::io::Write;
@@ -18,7 +18,7 @@ use image_cloud_base::cli::{format_error, run_generator, with_generators};
 use image_cloud_base::config::secrets::bundles::BundleAction;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command};
 use image_cloud_base::id::KeyId;
-use image_cloud_client::runner::SelectedCluster;
+use image_cloud_client::node_runner::SelectedCluster;
 use image_cloud_node::admin::key_command::{self, ClusterKeyLocation};
 use image_cloud_node::admin::reset::{reset, reset_all};
 use image_cloud_node::admin::{NodeError, init};
@@ -140,9 +140,9 @@ Examples:
         paths: ClusterKeyArguments,
     },
     /// Show the last entries, term and vote of a node's log, read from its files
-    Log(log::LogDumpArguments),
+    Log(log_dump::LogDumpArguments),
     /// Show every setting with its value and source
-    Config(settings::ShowConfigArguments),
+    Config(show_config::ShowConfigArguments),
     /// Print the OpenAPI 3.1 description of the HTTP API, also served by every node at /api/v1/openapi.json
     Openapi,
 }
@@ -228,16 +228,16 @@ fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
             });
             Ok(())
         }
-        (Some(NodeSubcommand::Log(arguments)), _) => log::render_log(arguments).map(|text| print_output(&text)),
+        (Some(NodeSubcommand::Log(arguments)), _) => log_dump::render_log(arguments).map(|text| print_output(&text)),
         (Some(NodeSubcommand::Openapi), _) => {
             print_output(&(image_cloud_node::http::openapi_json() + "\n"));
             Ok(())
         }
         (Some(NodeSubcommand::Config(arguments)), _) => {
-            print_output(&settings::render_config(arguments, matches)?);
+            print_output(&show_config::render_config(arguments, matches)?);
             Ok(())
         }
-        (None, _) => node::run(&arguments.node, matches),
+        (None, _) => run_node::run(&arguments.node, matches),
         (
             Some(
                 NodeSubcommand::Up(_) | NodeSubcommand::Down(_) | NodeSubcommand::Restart(_) | NodeSubcommand::Ready(_),

@@ -10,7 +10,7 @@ use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, is_bundle};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_client::api::RunningNode;
-use image_cloud_client::runner::SelectedCluster;
+use image_cloud_client::node_runner::SelectedCluster;
 use image_cloud_client::{ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::restore::{DisasterRecoveryPlan, verify_backup};

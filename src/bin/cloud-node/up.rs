@@ -20,11 +20,11 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::time::now;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::observe::ClusterOverview;
-use image_cloud_client::runner::control_socket::{self, ControlServer, RunnerControlRequest};
-use image_cloud_client::runner::{
+use image_cloud_client::node_runner::control_socket::{self, ControlServer, RunnerControlRequest};
+use image_cloud_client::node_runner::{
     CombinedNodeLog, NodeRunner, NodeRunnerConfig, NodeRunnerError, RotatingLogFile, SelectedCluster,
 };
+use image_cloud_client::observe::ClusterOverview;
 use image_cloud_client::{ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress, NodeRequestError};
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::lan_addresses;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::secrets;
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
 use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, ImageSizeLimits, SealKeys};
 use serde_json::json;

@@ -14,7 +14,7 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
 use image_cloud_base::protocol::kv::{KvItem, KvListResponse, StateHashResponse, route as kv_route};
 use image_cloud_base::protocol::ledger::{LedgerTime, VersionedKeyValue};
-use image_cloud_base::protocol::problem::ProblemDetails;
+use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::{
     ElectedCoordinator, NodeResources, NodeState, NodeStatus, PeerStatus, RaftRole,

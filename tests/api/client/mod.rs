@@ -15,7 +15,7 @@ use futures::future::join_all;
 use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, KvWatchEvent};
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::now;
 use image_cloud_client::{

@@ -14,16 +14,16 @@ use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionCause, ElectionMessage, ElectionResult, Heartbeat};
-use image_cloud_base::protocol::frame::RaftConnectionKind;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::unix_millis;
 use image_cloud_core::election::RaftView;
 use image_cloud_core::membership::Membership;
-use image_cloud_node::admin::data_dir::DataDir;
-use image_cloud_node::daemon::log_position::WeakRaftHandle;
-use image_cloud_node::raft::state::MAX_ELECTION_HISTORY;
+use image_cloud_node::daemon::raft_log_source::WeakRaftHandle;
+use image_cloud_node::data_dir::DataDir;
+use image_cloud_node::raft::replicated_state::MAX_ELECTION_HISTORY;
 use image_cloud_node::raft::{
     ElectionCampaignError, LeadershipTransferError, RaftCommand, RaftConfig, RaftNode, RaftTransport, TransportError,
 };

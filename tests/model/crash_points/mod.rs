@@ -1,6 +1,6 @@
 //! Crash-consistency tests: a power loss never loses an acknowledged write or a vote.
 //!
-//! The interposer (`crates/testkit/src/interposer/`) records a process at the system call boundary: every write, fsync
+//! The interposer (`crates/testkit/src/ld_preload/`) records a process at the system call boundary: every write, fsync
 //! and namespace operation in order, along with the acknowledgments that the process received. Every position in the
 //! recording is a crash point. Data synced by that point survives; the rest is lost, truncated, zero-filled or
 //! persisted. The resulting directory is reopened and must contain everything that was acknowledged and nothing that
@@ -11,11 +11,11 @@
 #![expect(clippy::disallowed_methods, reason = "test deadlines use real time")]
 
 mod disk;
-mod model;
-mod node;
+mod expected_state;
+mod log_workload;
+mod node_workload;
 mod recording;
-mod script;
-mod secrets;
+mod secrets_workload;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use disk::{FileContentsByPath, SimFileSystem, UnsyncedDataFate, is_all_zeros};
-use model::{AllowedRecoveryStates, WorkloadProgressMarker};
+use expected_state::{AllowedRecoveryStates, WorkloadProgressMarker};
 use recording::FileSystemEvent;
 
 const ROOT_VAR: &str = "CRASH_POINTS_ROOT";
@@ -54,19 +54,19 @@ fn env_u64(name: &str, default: u64) -> u64 {
 #[test]
 fn recorded_log_process() {
     let Ok(root) = std::env::var(ROOT_VAR) else { return };
-    runtime().block_on(script::run(Path::new(&root), env_u64(SEED_VAR, 0), OPERATIONS_PER_RUN));
+    runtime().block_on(log_workload::run(Path::new(&root), env_u64(SEED_VAR, 0), OPERATIONS_PER_RUN));
 }
 
 #[test]
 fn recorded_node_process() {
     let Ok(root) = std::env::var(ROOT_VAR) else { return };
-    runtime().block_on(node::run(Path::new(&root), env_u64(SEED_VAR, 0), OPERATIONS_PER_RUN));
+    runtime().block_on(node_workload::run(Path::new(&root), env_u64(SEED_VAR, 0), OPERATIONS_PER_RUN));
 }
 
 #[test]
 fn recorded_secrets_process() {
     let Ok(root) = std::env::var(ROOT_VAR) else { return };
-    secrets::run(Path::new(&root));
+    secrets_workload::run(Path::new(&root));
 }
 
 /// The expected contents of a recorded process's directory.
@@ -88,9 +88,9 @@ impl ExpectedDiskState {
 
     fn directories(&self) -> &'static [&'static str] {
         match self {
-            ExpectedDiskState::Log(_) => &script::DIRECTORIES,
-            ExpectedDiskState::Node(_) => &node::DIRECTORIES,
-            ExpectedDiskState::Secrets(_) => &secrets::DIRECTORIES,
+            ExpectedDiskState::Log(_) => &log_workload::DIRECTORIES,
+            ExpectedDiskState::Node(_) => &node_workload::DIRECTORIES,
+            ExpectedDiskState::Secrets(_) => &secrets_workload::DIRECTORIES,
         }
     }
 
@@ -115,11 +115,11 @@ impl ExpectedDiskState {
     async fn check(&self, root: &Path) -> Result<(), String> {
         match self {
             ExpectedDiskState::Log(possible) => {
-                let (_store, _snapshots, log, snapshot) = script::open(root).await?;
+                let (_store, _snapshots, log, snapshot) = log_workload::open(root).await?;
                 possible.check(&log, snapshot)
             }
-            ExpectedDiskState::Node(marks) => node::check(root, marks).await,
-            ExpectedDiskState::Secrets(marks) => secrets::check(root, marks),
+            ExpectedDiskState::Node(marks) => node_workload::check(root, marks).await,
+            ExpectedDiskState::Secrets(marks) => secrets_workload::check(root, marks),
         }
     }
 
@@ -127,17 +127,17 @@ impl ExpectedDiskState {
     async fn verify_usable(&self, root: &Path) {
         match self {
             ExpectedDiskState::Log(_) => {
-                let (mut store, _, log, _) = script::open(root).await.unwrap();
+                let (mut store, _, log, _) = log_workload::open(root).await.unwrap();
                 let next = log.last().map_or(0, |id| id.1 + 1);
                 let term = log.vote.max(log.last().map(|id| id.0)).unwrap_or(0) + 1;
-                store.save_vote(&image_cloud_node::raft::types::Vote::new(term, script::member())).await.unwrap();
-                store.blocking_append([script::entry((term, next))]).await.unwrap();
+                store.save_vote(&image_cloud_node::raft::types::Vote::new(term, log_workload::member())).await.unwrap();
+                store.blocking_append([log_workload::entry((term, next))]).await.unwrap();
                 drop(store);
-                let (_, _, log, _) = script::open(root).await.unwrap();
+                let (_, _, log, _) = log_workload::open(root).await.unwrap();
                 assert_eq!((log.vote, log.last()), (Some(term), Some((term, next))));
             }
-            ExpectedDiskState::Node(_) => node::start_leader(root).await.shutdown().await,
-            ExpectedDiskState::Secrets(_) => secrets::init_secrets(root).unwrap(),
+            ExpectedDiskState::Node(_) => node_workload::start_leader(root).await.shutdown().await,
+            ExpectedDiskState::Secrets(_) => secrets_workload::init_secrets(root).unwrap(),
         }
     }
 }
@@ -428,7 +428,7 @@ fn mid_log_corruption_is_rejected_without_modifying_file() {
             content[offset] ^= rng.random_range(1..=255u8);
             let content = content.clone();
             let (_temp_dir, root) = write_temp_dir(&files, &expected);
-            let error = runtime.block_on(script::open(&root)).err();
+            let error = runtime.block_on(log_workload::open(&root)).err();
             let error = error.unwrap_or_else(|| panic!("{name} opened despite corruption at byte {offset}"));
             assert!(std::fs::read(root.join(name)).unwrap() == content, "{name}, byte {offset}: {error}");
             corruptions += 1;

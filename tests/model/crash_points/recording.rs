@@ -1,9 +1,9 @@
-//! Records a process's file system operations, using the interposer library in `crates/testkit/src/interposer/`.
+//! Records a process's file system operations, using the interposer library in `crates/testkit/src/ld_preload/`.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use testkit::interposer;
+use testkit::ld_preload;
 use testkit::wait::full_test_name;
 
 /// The file to which the recorded process writes its progress marks.
@@ -35,7 +35,7 @@ pub fn record(test_name: &str, root: &Path, environment: &[(&str, String)]) -> V
     let recording_path = root.with_extension("recording");
     let output = Command::new(std::env::current_exe().unwrap())
         .args([&*full_test_name("model::crash_points", test_name), "--exact", "--nocapture", "--test-threads=1"])
-        .env("LD_PRELOAD", interposer::file_io_library())
+        .env("LD_PRELOAD", ld_preload::file_io_library())
         .env("WATCHED_ROOT", root)
         .env("RECORD_TO", &recording_path)
         .envs(environment.iter().map(|(name, value)| (name, value)))

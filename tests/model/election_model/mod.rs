@@ -4,9 +4,9 @@
 //! `cargo test` runs reduced versions of the smaller scenarios, and `MODEL=medium` adds the slower ones. `MODEL=full
 //! cargo test --release --test model election_model` runs all of them at full size.
 
-mod hashed;
-mod history;
-mod raft;
+mod abstract_raft;
+mod invariants;
+mod prehashed;
 mod world;
 
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use image_cloud_core::election::ElectionRule;
 use stateright::{Checker, HasDiscoveries, Model};
 
-use history::{ElectionInvariant, ModelCoverageGoal};
+use invariants::{ElectionInvariant, ModelCoverageGoal};
 use world::{CoordinatorLiveness, ModelCheckScenario, RaftUpdateDelivery};
 
 /// Time limit per search. `is_done` is also true after a timeout, so the test checks the elapsed time instead.

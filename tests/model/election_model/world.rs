@@ -11,9 +11,9 @@ use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{Election, ElectionEffect, ElectionInput, ElectionRule, ElectionSettings, RaftView};
 use stateright::{Model, Property};
 
-use super::hashed::PrehashedArc;
-use super::history::{ElectionHistory, ElectionInvariant, ModelCoverageGoal};
-use super::raft::{AbstractRaft, CampaignOutcome};
+use super::abstract_raft::{AbstractRaft, CampaignOutcome};
+use super::invariants::{ElectionHistory, ElectionInvariant, ModelCoverageGoal};
+use super::prehashed::PrehashedArc;
 
 pub const NODES: usize = 3;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::kv::route;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::TestCluster;
 
 /// With ten times more writes than the queue holds, the excess is rejected immediately with a dedicated error code, and

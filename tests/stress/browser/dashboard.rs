@@ -6,7 +6,7 @@ use std::time::Duration;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
 use testkit::demo::DemoSandbox;
-use testkit::web::PageServerProcess;
+use testkit::local_pages::PageServerProcess;
 use testkit::{RELAXED_TIMINGS, TestCluster};
 use thirtyfour::prelude::*;
 use tokio::io::{AsyncBufReadExt, BufReader};

@@ -5,7 +5,7 @@ use std::fs;
 
 use futures::join;
 use serde_json::Value;
-use testkit::web::PageServerProcess;
+use testkit::local_pages::PageServerProcess;
 use testkit::{SharingFixture, test_png, wait_for};
 use thirtyfour::prelude::*;
 

@@ -1,8 +1,8 @@
 //! Browser test harness: drives the web pages through a headless browser with a phone-sized viewport.
 
 mod dashboard;
+mod election_viewer;
 mod gallery;
-mod inside;
 mod share_page;
 
 use std::fs;

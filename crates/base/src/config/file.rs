@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::http::HttpConfig;
-use super::origins::{DEFAULT_ORIGIN, SettingOrigins};
 use super::secrets::{self, NodeSecrets, SecretsError};
 use super::sections::{
     ElectionConfig, FailureConfig, JobsConfig, LimitsConfig, LogConfig, RecoveryConfig, ShareLinkConfig,
 };
+use super::setting_origins::{DEFAULT_ORIGIN, SettingOrigins};
 use super::tilde::expand_tilde;
 use super::{legacy_defaults, text_encoding, toml_errors};
 use crate::id::NodeId;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Command, Parser};
 
-use super::version::with_build_id;
+use super::build_id::with_build_id;
 
 /// Replaces a leading `~` with the home directory.
 pub fn expand_tilde(path: PathBuf) -> PathBuf {

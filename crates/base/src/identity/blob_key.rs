@@ -7,7 +7,7 @@
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use zeroize::ZeroizeOnDrop;
 
-use super::keys::UserPrivateKeys;
+use super::user_keys::UserPrivateKeys;
 use crate::protocol::blobs::FileHash;
 
 /// The encryption key of one blob.

@@ -11,7 +11,7 @@ use rustls::crypto::hpke::{EncapsulatedSecret, Hpke, HpkePrivateKey, HpkePublicK
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
-use super::keys::UserPrivateKeys;
+use super::user_keys::UserPrivateKeys;
 use crate::id::{ClusterId, ImageId, RequestId, UserId};
 use crate::protocol::user::PublicKey;
 

@@ -5,13 +5,13 @@
 
 mod blob_key;
 mod hpke;
-mod keys;
 mod request_signing;
 mod share_link_secret;
-mod tls;
+mod tls_signing_key;
+mod user_keys;
 
 pub use blob_key::BlobKey;
 pub use hpke::{ClusterKeyPair, HpkeContext, ViewKey, open, seal};
-pub use keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys};
 pub use request_signing::{AUTH_SCHEME, AuthorizationHeader, AuthorizationHeaderError, SignedRequestFields};
 pub use share_link_secret::ShareLinkSecret;
+pub use user_keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys};

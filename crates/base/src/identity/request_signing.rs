@@ -24,7 +24,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use thiserror::Error;
 
-use super::keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys};
+use super::user_keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys};
 use crate::id::{ClusterId, RequestId, UserId, UserKeyId};
 use crate::protocol::user::{BodyHash, PublicKey, UnixMillis};
 

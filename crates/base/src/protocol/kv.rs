@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 use crate::id::RequestId;
 use crate::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition, VersionedKeyValue};
-use crate::protocol::problem::ProblemDetails;
+use crate::protocol::problem_details::ProblemDetails;
 
 /// Default key length limit: 4 KiB.
 pub const DEFAULT_MAX_KEY_BYTES: usize = 4 << 10;

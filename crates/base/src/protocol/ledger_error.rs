@@ -5,7 +5,7 @@ use thiserror::Error;
 use utoipa::ToSchema;
 
 use crate::id::RequestId;
-use crate::protocol::problem::{ProblemCode, ProblemDetails};
+use crate::protocol::problem_details::{ProblemCode, ProblemDetails};
 use crate::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use crate::time::format_utc;
 use crate::units::format::{format_size, pluralize};

@@ -7,7 +7,7 @@ use image_cloud_base::protocol::backup::{BackupMetadata, BackupVerifier, route};
 use reqwest::{Method, Response};
 use tokio::time::timeout;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 
 /// The download fails if the node sends no data for this long.

@@ -5,15 +5,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use image_cloud_base::protocol::blobs::{BlobRef, route};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::BodyHash;
 use reqwest::{RequestBuilder, Response};
 use tokio::time::timeout;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::signer::{UserRequestSigner, new_request_id};
+use super::request_signer::{UserRequestSigner, new_request_id};
 
 /// Response timeout, excluding the transfer time of the blob.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

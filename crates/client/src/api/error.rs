@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::units::format::format_size;
 use thiserror::Error;

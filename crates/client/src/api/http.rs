@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use image_cloud_base::protocol::problem::ProblemDetails;
+use image_cloud_base::protocol::problem_details::ProblemDetails;
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::CertificateDer;

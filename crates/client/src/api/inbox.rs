@@ -6,15 +6,15 @@ use image_cloud_base::protocol::inbox::{
 };
 use reqwest::Method;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::ClientError;
-use super::signer::{UserRequestSigner, new_request_id};
+use super::request_signer::{UserRequestSigner, new_request_id};
 
 impl Cluster {
     /// Creates an inbox item or responds to one.
     ///
     /// # Errors
-    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem::ProblemCode::Conflict) if the item
+    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem_details::ProblemCode::Conflict) if the item
     /// already has a different response.
     pub async fn send_inbox_request(
         &self,

@@ -12,19 +12,19 @@ use image_cloud_base::protocol::kv::{
 };
 use image_cloud_base::protocol::ledger::LedgerTime;
 use image_cloud_base::protocol::log_tail::LogTail;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::HeaderMap;
 use reqwest::{Method, Response};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::leader::{ATTEMPT_TIMEOUT, DEFAULT_TIMEOUTS, RetriesExhausted};
 use super::leader_search::AttemptTimeouts;
-use super::nodes::NodeStatusResult;
+use super::node_calls::NodeStatusResult;
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

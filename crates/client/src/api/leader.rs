@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::job::route as job_route;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::time::now;
 use reqwest::{RequestBuilder, Response};
 use tokio::time::timeout;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::leader_search::{AttemptTimeouts, LeaderSearch, LeaderSearchFailure};

@@ -88,7 +88,7 @@ impl LeaderSearch {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+    use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 
     use super::*;
 

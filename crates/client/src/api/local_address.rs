@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use reqwest::Url;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 
 impl Cluster {
     /// Returns the source addresses that this machine uses to reach the nodes. Loopback addresses are omitted if there

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::membership::{MemberList, MembershipChangeRequest, MembershipChangeResponse, route};
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use reqwest::Method;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::leader_search::AttemptTimeouts;

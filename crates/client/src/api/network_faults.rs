@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 
-use super::nodes::NodeStatusResult;
+use super::node_calls::NodeStatusResult;
 
 /// Link faults keyed by `(node, peer)`.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -12,10 +12,10 @@ use reqwest::Upgraded;
 use reqwest::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
 use tokio::time::timeout;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::signer::{UserRequestSigner, new_request_id};
+use super::request_signer::{UserRequestSigner, new_request_id};
 
 /// Timeout for opening a relay. The node waits a few seconds for the other party.
 const RELAY_OPEN_TIMEOUT: Duration = Duration::from_secs(8);

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use image_cloud_base::id::{ClusterId, MemberId, NodeId};
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::sharing::{self, ClusterIdentityResponse};
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::sharing_api::{self, ClusterIdentityResponse};
 use image_cloud_base::protocol::status::NodeStatus;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::NodeRequestError;
 
 /// A responding node that holds the cluster's data.
@@ -36,7 +36,7 @@ impl Cluster {
                 Err(NodeRequestError::Connection(_) | NodeRequestError::Timeout(_)) => None,
                 // The cluster ID is available even without the admin token, or when this client cannot parse the node's
                 // status format.
-                Err(_) => match self.get::<ClusterIdentityResponse>(address, sharing::route::IDENTITY).await {
+                Err(_) => match self.get::<ClusterIdentityResponse>(address, sharing_api::route::IDENTITY).await {
                     Ok(identity) => (identity.cluster_id == cluster).then_some(None),
                     // A node that also rejects this request, e.g. because it is busy, may belong to the cluster.
                     Err(error) => {

@@ -5,9 +5,9 @@ use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::share_links::{CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkList, route};
 use reqwest::Method;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::ClientError;
-use super::signer::{UserRequestSigner, new_request_id};
+use super::request_signer::{UserRequestSigner, new_request_id};
 
 impl Cluster {
     /// Creates a share link for images owned by the signer.
@@ -28,7 +28,7 @@ impl Cluster {
     /// Revokes a share link.
     ///
     /// # Errors
-    /// Fails with [`ProblemCode::NotFound`](image_cloud_base::protocol::problem::ProblemCode::NotFound) if there is no
+    /// Fails with [`ProblemCode::NotFound`](image_cloud_base::protocol::problem_details::ProblemCode::NotFound) if there is no
     /// link with this number.
     pub async fn revoke_share_link(
         &self,

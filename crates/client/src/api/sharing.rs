@@ -2,8 +2,8 @@
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
-use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::sharing::{
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::sharing_api::{
     ClusterIdentityResponse, ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
     InvitationRequest, InvitationResponse, OwnedImage, OwnedImageList, RegisterUserRequest, RightsInfo,
     RotateUserKeysRequest, SealedImageHeaderRequest, SealedImageHeaderResponse, UserChangeResponse, UserList, route,
@@ -15,10 +15,10 @@ use reqwest::{Method, RequestBuilder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::ClientError;
 use super::http::{self, to_json};
-use super::signer::UserRequestSigner;
+use super::request_signer::UserRequestSigner;
 
 impl Cluster {
     /// Returns the cluster's identity, which a client needs before it can sign requests.

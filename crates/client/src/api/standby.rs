@@ -12,7 +12,7 @@ use image_cloud_base::time::now;
 use reqwest::Method;
 use tokio::time::sleep;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::ClientError;
 use super::http;
 

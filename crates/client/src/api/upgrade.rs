@@ -6,7 +6,7 @@ use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::status::ClusterUpgradeResponse;
 use reqwest::Method;
 
-use super::cluster::Cluster;
+use super::cluster_client::Cluster;
 use super::error::ClientError;
 use super::http;
 use super::leader_search::AttemptTimeouts;
@@ -18,7 +18,7 @@ impl Cluster {
     /// Raises the cluster version to that of the newest release in the cluster.
     ///
     /// # Errors
-    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem::ProblemCode::Conflict) while any
+    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem_details::ProblemCode::Conflict) while any
     /// member runs an older binary.
     pub async fn finish_upgrade(&self) -> Result<ClusterUpgradeResponse, ClientError> {
         let build = |base: &str| self.unsigned_request(Method::POST, &format!("{base}{}", route::UPGRADE));

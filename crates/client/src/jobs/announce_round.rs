@@ -9,7 +9,7 @@ use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 
 use crate::api::NodeRequestError;
-use crate::api::announcer::{JobAnnouncerUpdate, NodeIndex};
+use crate::api::job_announcer::{JobAnnouncerUpdate, NodeIndex};
 
 /// The state of one node's response.
 #[derive(Clone, Debug)]

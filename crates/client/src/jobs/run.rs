@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::EncryptionRequest;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::time::{MonotonicTime, now};
 use rand::seq::IndexedRandom;
 use tokio::sync::mpsc;
@@ -16,8 +16,8 @@ use super::announce_round::{
 use super::backoff::backoff_delay;
 use super::upload::{self, JobUploadResponse};
 use super::{Job, JobAttempt, JobError, JobOutput, JobPlacementSource};
-use crate::api::announcer::{JobAnnouncerUpdate, NodeIndex, PendingJobAnnouncement};
-use crate::api::cluster::ClusterClientState;
+use crate::api::cluster_client::ClusterClientState;
+use crate::api::job_announcer::{JobAnnouncerUpdate, NodeIndex, PendingJobAnnouncement};
 use crate::api::node_state::{NodeResponsiveness, TrackedNodeState};
 use crate::api::{Cluster, NodeRequestError};
 

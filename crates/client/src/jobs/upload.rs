@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use reqwest::header::HeaderMap;
 use reqwest::{Client, Url};

@@ -6,19 +6,19 @@
 //! cluster, and renamed once the cluster has accepted them. A crash therefore never leaves a user without keys. If two
 //! sets of keys exist, the cluster determines which is current.
 
-mod catalog;
-mod clusters;
-mod journal;
+mod image_catalog;
+mod joined_clusters;
 mod leases;
+mod request_journal;
 
 use std::iter;
 use std::path::Path;
 use std::sync::OnceLock;
 
-pub use catalog::{CatalogEntry, OriginalImageHash};
-pub use clusters::require_single_cluster;
-pub use journal::RequestJournalEntry;
+pub use image_catalog::{CatalogEntry, OriginalImageHash};
+pub use joined_clusters::require_single_cluster;
 pub use leases::{OfflineViewLease, StoredViewLeases, ViewLeaseError, ViewLeaseStore};
+pub use request_journal::RequestJournalEntry;
 
 use image_cloud_base::config::secrets::{
     Passphrase, SECRET_BYTES, SecretDirectory, SecretsError, UserIdentityFile, random_bytes, read_secret,

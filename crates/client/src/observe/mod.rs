@@ -1,12 +1,12 @@
 //! Cluster monitoring: node status, the current coordinator, and events.
 
-pub mod describe;
+pub mod describe_events;
 mod log_comparison;
 mod observer;
 mod overview;
-mod upgrade;
+mod upgrade_status;
 
 pub use log_comparison::{LogComparisonRow, LogComparisonTable, LogEntryStatus};
 pub use observer::{ClusterObserver, ClusterPollResult};
 pub use overview::{ClusterOverview, NodeOverview};
-pub use upgrade::ClusterUpgradeStatus;
+pub use upgrade_status::ClusterUpgradeStatus;

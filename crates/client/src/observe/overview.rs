@@ -12,8 +12,8 @@ use image_cloud_base::protocol::status::{
 use image_cloud_base::time::format_local;
 use serde::Serialize;
 
-use super::describe::{self, describe_cause};
-use super::upgrade::ClusterUpgradeStatus;
+use super::describe_events::{self, describe_cause};
+use super::upgrade_status::ClusterUpgradeStatus;
 use crate::api::{NodeStatusResult, confirmed_coordinator};
 
 /// A node is considered live if a peer received a heartbeat from it within this window.
@@ -120,7 +120,7 @@ impl ClusterOverview {
     fn bootstrap_advice(&self) -> Option<String> {
         let missing = self.missing_nodes();
         let hint = missing.first().map_or_else(String::new, |node| {
-            format!("; hint: start {}, e.g. with `cloud-node {node}`", describe::format_nodes(&missing))
+            format!("; hint: start {}, e.g. with `cloud-node {node}`", describe_events::format_nodes(&missing))
         });
         self.is_bootstrapping()
             .then(|| format!("a new cluster starts once all configured nodes can reach each other{hint}"))
@@ -138,7 +138,7 @@ impl ClusterOverview {
         }
         nodes_by_warning.into_iter().map(|(text, (nodes, since))| {
             let verb = if nodes.len() == 1 { "has reported" } else { "have reported" };
-            format!("{} {verb} since {}: {text}", describe::format_nodes(&nodes), format_local(since))
+            format!("{} {verb} since {}: {text}", describe_events::format_nodes(&nodes), format_local(since))
         })
     }
 
@@ -273,7 +273,7 @@ impl ClusterOverview {
             return match &self.missing_nodes()[..] {
                 _ if !self.is_bootstrapping() => " known to the reachable nodes".to_owned(),
                 [] => " elected yet".to_owned(),
-                missing => format!(" elected yet. Waiting for {}", describe::format_nodes(missing)),
+                missing => format!(" elected yet. Waiting for {}", describe_events::format_nodes(missing)),
             };
         }
         match statuses.iter().filter_map(|status| status.without_quorum_ms).min() {

@@ -21,7 +21,7 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::inbox::{
     InboxItem, InboxItemKind, InboxItemState, InboxRequest, MAX_PRESENCE_ADDRESSES, PRESENCE_TTL_MS, UserPresence,
 };
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::time::unix_millis;
 use serde::Deserialize;
 use tokio::net::TcpStream;

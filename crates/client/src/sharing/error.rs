@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::share_links::MAX_IMAGES_PER_LINK;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::format_local;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing::ImageRightsActionResponse;
+use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 

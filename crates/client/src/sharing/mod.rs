@@ -20,16 +20,16 @@
 //!   │ 10 unseal locally, rename the output, clear the journal entry
 //! ```
 //!
-//! 1. Before spending anything, the client persists the request ID and opens the output file (`keystore/journal.rs`).
+//! 1. Before spending anything, the client persists the request ID and opens the output file (`keystore/request_journal.rs`).
 //! 2. The client sends the signed header, not the image (`identity/request_signing.rs`).
 //! 3. The receiving node verifies the signature against its ledger replica and unseals the wrap, its only trusted
 //!    source of information about the image. It rejects a header that is tampered with, forged, sealed under a retired
 //!    key or from another cluster, without proposing anything to Raft (`services/rights.rs`).
 //! 4. The command contains the image ID (BLAKE3-256 of the header), user, key ID and timestamp. If the ledger has no
 //!    record of the image, it also contains the wrap's terms (owner, rights, expiry). The leader accepts commands only
-//!    from members, over a dedicated connection (`raft/forward.rs`).
+//!    from members, over a dedicated connection (`raft/forward_to_leader.rs`).
 //! 5. The leader only orders commands: it appends this one to the log like any other write.
-//! 6. `apply` (`crates/core/src/ledger/images.rs`) first checks that the signature's timestamp is close to the entry's
+//! 6. `apply` (`crates/core/src/ledger/image_rights.rs`) first checks that the signature's timestamp is close to the entry's
 //!    and that the signing keys are still bob's. It then deduplicates by request ID, and finally checks the right,
 //!    expiry and quota. The first authorized command creates the image's record from the wrap's terms. Each applied
 //!    command is appended to the image's audit chain, along with its ID.
@@ -71,9 +71,9 @@ pub use view::{
 };
 
 use image_cloud_base::id::{ClusterId, RequestId, UserId};
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing::{ClusterIdentityResponse, ImageRightsActionResponse};
+use image_cloud_base::protocol::sharing_api::{ClusterIdentityResponse, ImageRightsActionResponse};
 use image_cloud_base::protocol::user::{User, UserPublicKeys, resolve_recipient};
 
 use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};

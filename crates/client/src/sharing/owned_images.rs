@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures::{StreamExt, stream};
 use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::sharing::{OwnedImage, OwnerDetails, RightsInfo};
+use image_cloud_base::protocol::sharing_api::{OwnedImage, OwnerDetails, RightsInfo};
 use image_cloud_image::ImageSizeLimits;
 
 use super::{SealedImageFile, SharingError, UserSession};

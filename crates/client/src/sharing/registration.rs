@@ -1,8 +1,8 @@
 //! User registration.
 
 use image_cloud_base::config::secrets::Passphrase;
-use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::sharing::{ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse};
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::sharing_api::{ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse};
 use image_cloud_base::protocol::user::UnixMillis;
 
 use super::SharingError;

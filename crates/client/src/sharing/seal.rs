@@ -12,8 +12,8 @@ use image_cloud_base::config::secrets::random_bytes;
 use image_cloud_base::id::{ClusterId, RequestId, UserId};
 use image_cloud_base::identity::{HpkeContext, seal};
 use image_cloud_base::protocol::job::SealedImageEncoding;
-use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::sharing::SealedImageHeaderRequest;
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::sharing_api::SealedImageHeaderRequest;
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use image_cloud_base::time::now;
 use image_cloud_image::{

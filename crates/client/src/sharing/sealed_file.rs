@@ -9,7 +9,7 @@ use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::identity::{HpkeContext, UserPrivateKeys, ViewKey, open};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction};
-use image_cloud_base::protocol::sharing::{
+use image_cloud_base::protocol::sharing_api::{
     ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
 };
 use image_cloud_image::{DataKey, ImageError, ImageSizeLimits, SealedImageHeader};

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId};
 use image_cloud_base::identity::{UserPrivateKeys, ViewKey};
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
-use image_cloud_base::protocol::sharing::ImageRightsActionResponse;
+use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::{ImageFileFormat, safe_file_name};

@@ -9,7 +9,7 @@ use image_cloud_base::protocol::election::{
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
-use super::ranking::{LeaderProbeTally, is_electable};
+use super::candidate_ranking::{LeaderProbeTally, is_electable};
 use super::{Election, ElectionEffect, ElectionPhase, ElectionRule};
 
 /// A nomination that this node has accepted.

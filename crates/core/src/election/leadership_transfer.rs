@@ -1,5 +1,5 @@
 //! Executes a leadership transfer. A transfer either completes an election whose least-loaded node had a lagging log
-//! (E1), or is requested by the policy in `rebalance.rs` (E4).
+//! (E1), or is requested by the policy in `leader_rebalance.rs` (E4).
 
 use std::time::Duration;
 

@@ -24,18 +24,18 @@
 //!    heartbeat or 1.2 s without a Raft append.
 //! 2. That node, the *initiator*, starts a round (`round.rs`). The round identifies its *vacancy*, the lost leadership,
 //!    by term *and* node, so late messages about an older leadership are ignored.
-//! 3. Every node probes the coordinator independently and freezes its own load for this vacancy (`respond.rs`).
-//! 4. The initiator ranks the responses (E1, `ranking.rs`).
+//! 3. Every node probes the coordinator independently and freezes its own load for this vacancy (`round_response.rs`).
+//! 4. The initiator ranks the responses (E1, `candidate_ranking.rs`).
 //! 5. The initiator nominates the top-ranked node.
 //! 6. The nominee validates the evidence against its own probe verdict and responds with `Ok` (`campaign.rs`).
 //! 7. The nominee campaigns (E3): immediately after an agreed death, otherwise once the old leader's lease expires.
 //!    Either way it needs a quorum of votes and a sufficiently up-to-date log.
-//! 8. The nominee announces itself only after it has become the Raft leader (E2, `confirm.rs`).
+//! 8. The nominee announces itself only after it has become the Raft leader (E2, `confirm_coordinator.rs`).
 //! 9. The new coordinator prints the result and records it in the log (E7). If a less loaded node had a lagging log,
 //!    the coordinator first tries to transfer leadership to that node (E1, `leadership_transfer.rs`).
 //!
 //! A live coordinator transfers leadership to a much better node, or immediately if it must step down (E4,
-//! `rebalance.rs`). It mutes itself when it loses contact with a quorum (E8, `check_quorum.rs`).
+//! `leader_rebalance.rs`). It mutes itself when it loses contact with a quorum (E8, `check_quorum.rs`).
 //!
 //! # Rules
 //!
@@ -63,7 +63,7 @@
 //!   grant votes immediately, as in a leadership transfer. Otherwise it uses pre-vote, which voters grant only after
 //!   the lease expires. Every Raft call times out after 100 ms. If the nominee is suspected or has not won within a
 //!   second, the next-ranked node is nominated. With pre-vote, that second starts after the lease. A nominee retries
-//!   its pre-vote after each backoff, except while its vote requests are outstanding (`raft/group.rs`), so by default a
+//!   its pre-vote after each backoff, except while its vote requests are outstanding (`raft/handle.rs`), so by default a
 //!   split vote is retried after 600 ms.
 //! - **E4, leadership transfer.** Leadership moves to a node that has been consistently better, and moves immediately
 //!   if the coordinator must step down. See the conditions below.
@@ -98,17 +98,17 @@
 //!   crash (E3).
 
 mod campaign;
+mod candidate_ranking;
 mod check_quorum;
-mod confirm;
+mod confirm_coordinator;
 mod dead_man_switch;
 mod eligibility;
-mod interface;
+mod inputs_and_effects;
 mod jitter;
+mod leader_rebalance;
 mod leadership_transfer;
-mod ranking;
-mod rebalance;
-mod respond;
 mod round;
+mod round_response;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -123,17 +123,17 @@ use image_cloud_base::protocol::election::{
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
-pub use interface::{ElectionEffect, ElectionInput, RaftElectionToggle, RaftView};
+pub use inputs_and_effects::{ElectionEffect, ElectionInput, RaftElectionToggle, RaftView};
 pub use settings::{BootstrapMode, ElectionRule, ElectionSettings, ElectionStrategy};
 
 use campaign::{CampaignHistory, Candidacy};
 use dead_man_switch::DeadManSwitch;
 use eligibility::ElectionEligibility;
 use jitter::JitterRng;
+use leader_rebalance::LeaderRebalanceState;
 use leadership_transfer::{LeaderTransferNotice, LeadershipTransfer};
-use rebalance::LeaderRebalanceState;
-use respond::ElectionRoundResponse;
 use round::{ElectionRound, ElectionRoundBackoff, ElectionRoundStage};
+use round_response::ElectionRoundResponse;
 
 /// One node's election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -12,7 +12,7 @@ use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
-use super::ranking::{self, LeaderProbeTally};
+use super::candidate_ranking::{self, LeaderProbeTally};
 use super::{BootstrapMode, Election, ElectionEffect, ElectionRule, ElectionSettings, ElectionStrategy};
 
 /// A round that this node initiated.
@@ -229,11 +229,14 @@ impl Election {
             return self.abandon_round(now);
         }
         self.release_dead_man_switch(effects);
-        let ranked = ranking::sort_by_rank(standings, &voters, &self.settings.prefer);
+        let ranked = candidate_ranking::sort_by_rank(standings, &voters, &self.settings.prefer);
         let candidates = if self.enforces(ElectionRule::CheckLogs) {
-            ranking::candidates(&ranked, &voters, vacancy)
+            candidate_ranking::candidates(&ranked, &voters, vacancy)
         } else {
-            ranking::sort_by_rank(ranked.clone(), &[], &[]).iter().map(|standing| standing.member.node).collect()
+            candidate_ranking::sort_by_rank(ranked.clone(), &[], &[])
+                .iter()
+                .map(|standing| standing.member.node)
+                .collect()
         };
         self.nominate_first(now, ranked, candidates, effects);
     }
@@ -268,7 +271,7 @@ impl Election {
             return self.abandon_round(now);
         }
         let members: Vec<MemberId> = standings.iter().map(|standing| standing.member).collect();
-        let ranked = ranking::sort_by_rank(standings, &members, &self.settings.prefer);
+        let ranked = candidate_ranking::sort_by_rank(standings, &members, &self.settings.prefer);
         let is_first = ranked.first().is_some_and(|first| first.member == self.settings.me);
         match self.settings.first_start {
             BootstrapMode::Everybody if !is_first => self.abandon_round(now),

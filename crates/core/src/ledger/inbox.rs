@@ -19,7 +19,7 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::blobs::OfferBlobTable;
-use super::images::{ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
+use super::image_rights::{ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
 use super::snapshot_serde;
 
 /// Approximate size of an inbox item, excluding the image name and the rights in its terms.

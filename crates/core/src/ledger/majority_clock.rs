@@ -10,7 +10,7 @@
 //! cluster time itself was wrong and is moved back. Otherwise no signature would be accepted until the clocks caught
 //! up.
 //!
-//! Each entry has two timestamps. Cluster time is used for signatures and image expiry. Ledger time (`clock.rs`)
+//! Each entry has two timestamps. Cluster time is used for signatures and image expiry. Ledger time (`leader_clock.rs`)
 //! measures durations, and can be a day behind after a day without a leader. Because cluster time can move back, expiry
 //! is checked against the highest timestamp of any entry; otherwise an expired image could be opened again.
 

@@ -8,13 +8,13 @@
 //! images.
 
 mod blobs;
-mod clock;
 mod dedup;
-mod images;
+mod image_rights;
 mod inbox;
 #[cfg(test)]
 mod inbox_tests;
 mod kv;
+mod leader_clock;
 mod majority_clock;
 #[cfg(test)]
 mod rights_tests;
@@ -23,7 +23,7 @@ mod snapshot_serde;
 #[cfg(test)]
 mod tests;
 mod users;
-mod withdrawals;
+mod withdrawn_blobs;
 
 use std::collections::BTreeSet;
 
@@ -31,16 +31,16 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::blobs::OfferBlobTable;
-pub use self::clock::{IDLE_TICK_INTERVAL_MS, LeaderClock};
 pub use self::dedup::DEDUP_TTL_MS;
 pub use self::inbox::{InboxRecord, InboxTable};
 pub use self::kv::{KvPage, MAX_PAGE_BYTES};
+pub use self::leader_clock::{IDLE_TICK_INTERVAL_MS, LeaderClock};
 pub use self::majority_clock::MajorityClock;
 pub use self::share_links::{ShareLinkRecord, ShareLinkTable};
-pub use self::withdrawals::WithdrawnBlobTable;
+pub use self::withdrawn_blobs::WithdrawnBlobTable;
 
 use self::dedup::{DedupLookup, DedupTable, UNRECORDED_DEDUP_TTL_MS};
-use self::images::{AppliedCommandOutput, ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
+use self::image_rights::{AppliedCommandOutput, ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
 use self::inbox::InboxCommandContext;
 use self::kv::KvTable;
 pub use self::users::UserKeyResetTable;

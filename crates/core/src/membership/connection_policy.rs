@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::{LogPosition, MemberId, NodeId, Term};
-use image_cloud_base::protocol::frame::{HandshakeRejection, PeerHandshakeRequest, PeerTrafficClass};
+use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerHandshakeRequest, PeerTrafficClass};
 use image_cloud_base::protocol::status::StaleData;
 use thiserror::Error;
 
@@ -189,7 +189,7 @@ pub fn admit(
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::Incarnation;
-    use image_cloud_base::protocol::frame::RaftConnectionKind;
+    use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 
     use super::*;
 

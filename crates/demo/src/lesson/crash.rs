@@ -8,8 +8,8 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::format_list;
 
-use super::cluster::{LessonCluster, format_node_list, nodes_except};
-use super::kv::{RevisionsByKey, find_missing, put, write};
+use super::kv_helpers::{RevisionsByKey, find_missing, put, write};
+use super::lesson_cluster::{LessonCluster, format_node_list, nodes_except};
 use super::transcript::{LessonStep, LessonTranscript};
 
 const PREFIX: &str = "crash/";

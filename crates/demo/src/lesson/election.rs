@@ -13,7 +13,7 @@ use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::format_list;
 use image_cloud_client::SimulatedFailureTarget;
 
-use super::cluster::{LessonCluster, all_nodes, nodes_except};
+use super::lesson_cluster::{LessonCluster, all_nodes, nodes_except};
 use super::transcript::{LessonStep, LessonTranscript};
 
 /// Use the maximum duration because learners may read slowly. The next step ends the failure early.

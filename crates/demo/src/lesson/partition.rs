@@ -6,15 +6,15 @@ use anyhow::{Context, Result, bail, ensure};
 use futures::future::try_join_all;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::status::NodeStatus;
 use image_cloud_base::units::format::format_list;
-use image_cloud_client::observe::describe::format_nodes;
+use image_cloud_client::observe::describe_events::format_nodes;
 use image_cloud_client::observe::{LogComparisonRow, LogEntryStatus};
 use tokio::time::timeout;
 
-use super::cluster::{LessonCluster, all_nodes, format_node_list, nodes_except};
-use super::kv::{get, list, put, write};
+use super::kv_helpers::{get, list, put, write};
+use super::lesson_cluster::{LessonCluster, all_nodes, format_node_list, nodes_except};
 use super::transcript::{LessonStep, LessonTranscript};
 use crate::terminal::error_reason;
 

@@ -2,7 +2,7 @@
 //! summary.
 
 use crate::report::LoadTestReport;
-use crate::report::format::{format_count, format_thousands};
+use crate::report::number_format::{format_count, format_thousands};
 pub use crate::report::svg::escape;
 use crate::report::svg::{self, render_chart};
 use crate::report::text::{self, format_threshold_value};

@@ -3,11 +3,11 @@
 //! `report.json` is this struct serialized. `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
 //! checks that the two agree. The field names and meanings in the `metrics` block are stable across versions.
 
-mod format;
-pub mod hdr;
+pub mod hdr_histogram;
 pub mod html;
 pub mod json;
 pub mod narrative;
+mod number_format;
 pub mod summary;
 pub mod svg;
 pub mod text;
@@ -20,7 +20,7 @@ use serde::Serialize;
 
 use crate::failure_impact::FailurePeriodMetrics;
 use crate::outages::{Election, NodeFailureReport};
-use crate::share::reconcile::ViewReconciliationTotals;
+use crate::share_workload::reconcile::ViewReconciliationTotals;
 use crate::statistics::{LatencySummary, LoadTestMetrics, PlacementCounts, RequestStatistics, TimelineBucket};
 use crate::threshold::MetricThreshold;
 
@@ -375,21 +375,22 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::outages::{self, UnresponsivePeriod};
-    use crate::record::LoadRequestRecord;
-    use crate::{failure_impact, fixture};
+    use crate::request_record::LoadRequestRecord;
+    use crate::{failure_impact, test_fixtures};
 
     /// Returns a fixed report with two elections, one failure, three nodes and two images.
     pub fn sample_report() -> LoadTestReport {
         let mut records: Vec<_> = (0..60)
             .map(|index| {
-                fixture::success_record(index, 1 + (index % 3) as u16, index * 100, index * 100 + 40 + index % 7)
+                test_fixtures::success_record(index, 1 + (index % 3) as u16, index * 100, index * 100 + 40 + index % 7)
             })
             .collect();
-        records[25]
-            .attempts
-            .insert(0, fixture::attempt(Some(1), image_cloud_client::JobPlacementSource::Coordinator, Some("timeout")));
-        records.push(fixture::failed_record(60, "timeout", 2000, 4500));
-        let mut report = build_report(&fixture::events(), &[], &records, None);
+        records[25].attempts.insert(
+            0,
+            test_fixtures::attempt(Some(1), image_cloud_client::JobPlacementSource::Coordinator, Some("timeout")),
+        );
+        records.push(test_fixtures::failed_record(60, "timeout", 2000, 4500));
+        let mut report = build_report(&test_fixtures::events(), &[], &records, None);
         report.tool = ToolVersion { name: "image-cloud demo", version: "0.1.0", profile: "debug build" };
         report
     }
@@ -425,12 +426,12 @@ pub(crate) mod tests {
             answers: 0,
             mean_answer_bytes: None,
         };
-        let failures = outages::extract_failures(events, unresponsive, records, fixture::START_UNIX_MS);
+        let failures = outages::extract_failures(events, unresponsive, records, test_fixtures::START_UNIX_MS);
         let inputs = ReportInputs {
             host: HostMachineSpecs { cores: 2, memory_bytes: 8 << 30, os: "linux" },
             run: LoadTestSettings {
                 id: "20261121-031446-7f3a".to_owned(),
-                started_unix_ms: fixture::START_UNIX_MS,
+                started_unix_ms: test_fixtures::START_UNIX_MS,
                 seed: 42,
                 model: "closed",
                 rate,
@@ -448,7 +449,7 @@ pub(crate) mod tests {
             pictures: vec![image_row("demo-1.jpg", "jpeg"), image_row("demo-2.png", "png")],
             verification: VerificationStats { checked: 60, wrong: 0, work_s: 0.31, clients_waited_s: 0.0, workers: 1 },
             thresholds: vec!["p95<250ms".parse().unwrap(), "success_rate>=1".parse().unwrap()],
-            elections: outages::extract_elections(events, fixture::START_UNIX_MS),
+            elections: outages::extract_elections(events, test_fixtures::START_UNIX_MS),
             periods: failure_impact::compute_periods(&failures, records, &[]),
             failures,
             nodes: (1..=3).map(node).collect(),

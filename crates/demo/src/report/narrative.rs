@@ -1,12 +1,12 @@
 //! Pure narrative summary of a run, and the table comparing each failure with normal operation.
 
 use image_cloud_base::id::NodeId;
-use image_cloud_client::observe::describe::{describe_election_reason, describe_win};
+use image_cloud_client::observe::describe_events::{describe_election_reason, describe_win};
 
 use crate::failure_impact::{FailurePeriodMetrics, ProbeWriteStats};
 use crate::outages::{Election, NodeFailureReport};
 use crate::report::LoadTestReport;
-use crate::report::format::{format_count, format_thousands};
+use crate::report::number_format::{format_count, format_thousands};
 
 /// Maximum number of failures, and of other elections, described individually. The rest are only counted.
 const MAX_SENTENCES: usize = 3;
@@ -228,10 +228,10 @@ mod tests {
     use image_cloud_base::protocol::event::NodeEvent;
 
     use super::*;
-    use crate::fixture::{self, START_UNIX_MS};
     use crate::outages::UnresponsivePeriod;
-    use crate::record::LoadRequestRecord;
     use crate::report::tests::{build_report, sample_report};
+    use crate::request_record::LoadRequestRecord;
+    use crate::test_fixtures::{self, START_UNIX_MS};
 
     #[test]
     fn summary_names_failed_node_and_successor() {
@@ -264,7 +264,7 @@ mod tests {
     /// Returns one successful response every 100 ms, except during `pause`.
     fn steady_responses(until: u64, pause: std::ops::Range<u64>) -> Vec<LoadRequestRecord> {
         let timestamps = (1..=until / 100).map(|index| index * 100).filter(|at| !pause.contains(at));
-        timestamps.map(|at| fixture::success_record(at / 100, 2, at - 40, at)).collect()
+        timestamps.map(|at| test_fixtures::success_record(at / 100, 2, at - 40, at)).collect()
     }
 
     fn unresponsive_period(node: u16, from_ms: u64, until_ms: Option<u64>) -> UnresponsivePeriod {
@@ -274,8 +274,8 @@ mod tests {
 
     #[test]
     fn summary_reports_externally_killed_coordinator() {
-        let first = fixture::election_event(1, 1, -90_000, 1, ElectionCause::FirstStart);
-        let events = [first.clone(), fixture::election_event(2, 1, 2300, 2, ElectionCause::ConnectionRefused)];
+        let first = test_fixtures::election_event(1, 1, -90_000, 1, ElectionCause::FirstStart);
+        let events = [first.clone(), test_fixtures::election_event(2, 1, 2300, 2, ElectionCause::ConnectionRefused)];
         let story =
             summary_text(&events, &[unresponsive_period(1, 2000, None)], &steady_responses(6000, 2001..2700), None);
         for expected in [
@@ -303,10 +303,14 @@ mod tests {
     #[test]
     fn gap_extends_to_end_when_all_nodes_stay_down() {
         let mut records = steady_responses(2000, 0..0);
-        records.push(fixture::failed_record(90, "no_node", 2010, 32_000));
+        records.push(test_fixtures::failed_record(90, "no_node", 2010, 32_000));
         let gaps = [1, 2, 3].map(|node| unresponsive_period(node, 2000, None));
-        let story =
-            summary_text(&[fixture::election_event(1, 1, -400, 1, ElectionCause::FirstStart)], &gaps, &records, None);
+        let story = summary_text(
+            &[test_fixtures::election_event(1, 1, -400, 1, ElectionCause::FirstStart)],
+            &gaps,
+            &records,
+            None,
+        );
         assert!(story.contains("longest gap between responses 30.0 s."), "{story}");
         assert!(!story.contains("remained the coordinator"), "{story}");
     }
@@ -316,7 +320,7 @@ mod tests {
         // The target rate is 100 req/s, but only 10 req/s complete.
         let late = |record: LoadRequestRecord| LoadRequestRecord { intended: record.finished / 10, ..record };
         let records: Vec<LoadRequestRecord> = steady_responses(20_000, 0..0).into_iter().map(late).collect();
-        let events = [fixture::election_event(1, 1, -400, 1, ElectionCause::FirstStart)];
+        let events = [test_fixtures::election_event(1, 1, -400, 1, ElectionCause::FirstStart)];
         let story = summary_text(&events, &[], &records, Some(100.0));
         let expected = "Throughput: 10 req/s (open loop, target of 100 req/s not sustained).";
         assert!(story.contains(expected), "{story}");

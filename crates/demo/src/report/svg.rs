@@ -9,7 +9,7 @@ use std::fmt::Write;
 use image_cloud_base::id::NodeId;
 
 use crate::report::LoadTestReport;
-use crate::report::format::format_count;
+use crate::report::number_format::format_count;
 
 const WIDTH: f64 = 960.0;
 const LEFT: f64 = 70.0;

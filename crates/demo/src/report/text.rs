@@ -3,11 +3,11 @@
 use std::fmt::Write;
 
 use crate::outages::{Election, NodeFailureReport};
-pub use crate::report::format::{format_count, format_thousands};
+pub use crate::report::number_format::{format_count, format_thousands};
 use image_cloud_base::units::format::{format_size, pluralize};
 
 use crate::report::{HostMachineSpecs, LoadTestReport, LoadTestSettings, ThresholdResult, ToolVersion, narrative};
-use crate::share::reconcile::ViewReconciliationTotals;
+use crate::share_workload::reconcile::ViewReconciliationTotals;
 use crate::statistics::{LatencyPercentilesMs, LatencySummary};
 
 #[derive(Default)]

@@ -15,7 +15,7 @@ use image_cloud_base::time::unix_millis;
 use image_cloud_client::Cluster;
 use image_cloud_client::keystore::KeyStore;
 
-use crate::cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
+use crate::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
 use crate::observer::{DemoClusterObserver, PolledClusterState};
 use crate::{interrupt, run_directory, terminal};
 use steps::DemoTourContext;

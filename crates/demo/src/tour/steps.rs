@@ -8,9 +8,9 @@ use bytes::Bytes;
 use image_cloud_base::id::{NodeId, UserId};
 use image_cloud_base::identity::ViewKey;
 use image_cloud_base::protocol::kv::StateHashResponse;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
-use image_cloud_base::protocol::sharing::ClusterIdentityResponse;
+use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{format_local, now, unix_millis};
 use image_cloud_base::units::format::{format_size, pluralize};
@@ -26,12 +26,12 @@ use image_cloud_image::{ImageError, ImageSizeLimits};
 
 use super::transcript::TourNarrator;
 use super::{NODES, wait_until_stable};
-use crate::cluster::LocalCluster;
-use crate::images::{self, InputImage};
+use crate::local_cluster::LocalCluster;
 use crate::observer::DemoClusterObserver;
 use crate::replica_check::wait_for_convergence;
 use crate::report::text::format_count;
 use crate::terminal::{error_reason, print};
+use crate::test_images::{self, InputImage};
 
 const BOBS_VIEWS: u64 = 3;
 const CAROLS_VIEWS: u64 = 1;
@@ -176,8 +176,9 @@ impl<'a> DemoTourContext<'a> {
 
     async fn seal_photo(&mut self, users: &TourUsers, seed: u64) -> Result<TourPhoto> {
         self.narrator.start_step("Alice encrypts a photo: three views for Bob, one for Carol");
-        let generated =
-            tokio::task::spawn_blocking(move || images::generate(seed)).await.context("cannot generate the photo")?;
+        let generated = tokio::task::spawn_blocking(move || test_images::generate(seed))
+            .await
+            .context("cannot generate the photo")?;
         let mut original = generated?.swap_remove(0);
         "photo.jpg".clone_into(&mut original.name);
         let file_size = format_size(original.bytes.len() as u64);
@@ -502,7 +503,7 @@ fn open_original(photo: &TourPhoto, view_key: &ViewKey) -> Result<Vec<u8>> {
 }
 
 fn check_original(photo: &TourPhoto, plaintext: &[u8], view_key: &ViewKey) -> Result<()> {
-    crate::verifier::compare_bytes(plaintext, &photo.original.bytes).map_err(anyhow::Error::msg)?;
+    crate::verification_workers::compare_bytes(plaintext, &photo.original.bytes).map_err(anyhow::Error::msg)?;
     ensure!(view_key.name == photo.original.name, "the encrypted image has the unexpected name \"{}\"", view_key.name);
     Ok(())
 }

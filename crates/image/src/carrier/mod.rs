@@ -16,9 +16,9 @@ mod huffman;
 pub(crate) mod read;
 pub(crate) mod write;
 
+use crate::carrier_layout::WIDTHS;
 use crate::cover::{CompressedBanner, CoverImage};
 use crate::error::ImageError;
-use crate::layout::WIDTHS;
 use crate::limits::ImageSizeLimits;
 
 /// The PNG chunk that stores the banner height for the fast-path reader. It is ancillary, private and unsafe to copy.

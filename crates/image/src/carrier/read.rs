@@ -8,15 +8,15 @@ use crate::carrier::huffman::{
     BLOCK_HEADER, BLOCK_HEADER_BITS, END_OF_BLOCK_CODE, FILTER_BYTE_CODE, HuffmanTables, MAX_PAIR_BITS, tables,
 };
 use crate::carrier::{EMPTY_STORED_BLOCK, LAYOUT_CHUNK, SealedImageLayout};
+use crate::carrier_layout::{LOCATOR_MAGIC, WIDTHS};
 use crate::decode::decode;
 use crate::error::ImageError;
-use crate::format::ImageFileFormat;
-use crate::layout::{LOCATOR_MAGIC, WIDTHS};
+use crate::file_format::ImageFileFormat;
 use crate::limits::ImageSizeLimits;
 use crate::lsb::read_nibbles;
 use crate::png::writer::HuffmanCode;
 use crate::png::{PngChunkIter, SIGNATURE};
-use crate::probe::probe;
+use crate::probe_header::probe;
 
 /// A sealed image opened for reading.
 #[derive(Debug)]

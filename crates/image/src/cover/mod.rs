@@ -1,7 +1,7 @@
 //! The visible part of a sealed image: a banner above the data area.
 
-pub(crate) mod detect;
-mod draw;
+pub(crate) mod detect_banner;
+mod draw_banner;
 
 use std::io::Write;
 use std::sync::{Arc, OnceLock};
@@ -13,14 +13,14 @@ use image::{DynamicImage, ImageBuffer, RgbImage};
 use simd_adler32::Adler32;
 
 use crate::buffer_pool::BufferPool;
-use crate::cover::draw::{BACKGROUND, BannerRenderer};
+use crate::carrier_layout::{WIDTHS, encode_locator};
+use crate::cover::draw_banner::{BACKGROUND, BannerRenderer};
 use crate::decode::decode;
 use crate::error::ImageError;
-use crate::layout::{WIDTHS, encode_locator};
 use crate::limits::ImageSizeLimits;
 use crate::lsb::write_nibbles;
 use crate::png::writer::PngWriter;
-use crate::probe::probe;
+use crate::probe_header::probe;
 
 /// A cover: either the Access Denied banner or a custom image. The compressed banner is cached per size, and clones
 /// share the cache.

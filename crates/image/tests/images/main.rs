@@ -6,12 +6,12 @@ use std::io::{Cursor, Write};
 
 use image::{DynamicImage, ExtendedColorType, ImageEncoder, ImageFormat};
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_image::*;
 use proptest::prelude::*;
 
 mod bad_input;
-mod labels;
+mod lsb_labels;
 mod seals;
 
 const FORMS: [SealedImageEncoding; 2] = [SealedImageEncoding::Compact, SealedImageEncoding::Stored];

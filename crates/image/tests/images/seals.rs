@@ -148,7 +148,7 @@ fn encode_indexed_png(image: &DynamicImage) -> Vec<u8> {
 #[test]
 fn modified_copy_is_recognized_by_banner() {
     use image::imageops::FilterType::{Lanczos3, Nearest, Triangle};
-    // Sealed images 512 and 720 pixels wide, with a small and a large payload. `cover::detect` tests wider ones.
+    // Sealed images 512 and 720 pixels wide, with a small and a large payload. `cover::detect_banner` tests wider ones.
     for bytes in [100, 700_000] {
         let original = [rgb_png(3, 3, 1), noise(bytes, 4)].concat();
         let image = decode(&seal_image(&original, SealedImageEncoding::Stored));

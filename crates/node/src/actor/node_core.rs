@@ -17,9 +17,9 @@ use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{self, Election, RaftView};
 use image_cloud_core::failure_detector::{self, FailureDetector};
 use image_cloud_core::failure_injection::{self, FailureInjector};
+use image_cloud_core::job_placement::{self, NodeLoadTable};
 use image_cloud_core::membership::Membership;
-use image_cloud_core::placement::{self, NodeLoadTable};
-use image_cloud_core::recovery::{self, NodeRecovery};
+use image_cloud_core::node_recovery::{self, NodeRecovery};
 
 pub use peers::KnownPeers;
 
@@ -40,7 +40,7 @@ pub struct NodeCore {
 pub struct NodeCoreSettings {
     pub election: election::ElectionSettings,
     pub liveness: failure_detector::FailureDetectorSettings,
-    pub recovery: recovery::NodeRecoverySettings,
+    pub recovery: node_recovery::NodeRecoverySettings,
     pub failures: failure_injection::FailureInjectorSettings,
     /// The configured nodes and their HTTP addresses.
     pub configured: BTreeMap<NodeId, HostAndPort>,
@@ -51,7 +51,7 @@ pub struct NodeCoreSettings {
 pub enum NodeCoreInput {
     Election(election::ElectionInput),
     Liveness(failure_detector::FailureDetectorInput),
-    Recovery(recovery::NodeRecoveryInput),
+    Recovery(node_recovery::NodeRecoveryInput),
     Failure(failure_injection::FailureInjectorInput),
 }
 
@@ -60,7 +60,7 @@ pub enum NodeCoreInput {
 pub enum NodeCoreEffect {
     Election(election::ElectionEffect),
     Liveness(failure_detector::FailureDetectorEffect),
-    Recovery(recovery::NodeRecoveryEffect),
+    Recovery(node_recovery::NodeRecoveryEffect),
     Failure(failure_injection::FailureInjectorEffect),
 }
 
@@ -89,7 +89,7 @@ impl NodeCore {
             peers: KnownPeers::new(settings.election.me.node, settings.configured),
             election: Election::new(settings.election, seed),
             liveness: FailureDetector::new(settings.liveness),
-            placement: NodeLoadTable::new(placement::JobPlacementSettings::default()),
+            placement: NodeLoadTable::new(job_placement::JobPlacementSettings::default()),
             recovery: NodeRecovery::new(settings.recovery, now),
             failures: FailureInjector::new(settings.failures, seed.wrapping_add(1), now),
             raft: RaftView::default(),
@@ -128,8 +128,10 @@ impl NodeCore {
         } = sample;
         let mut effects = self.step(now, failure_injection::FailureInjectorInput::Tick);
         let (node, state) = (self.peers.me(), self.recovery.state());
-        self.placement
-            .step(now, placement::JobPlacementInput::Report { node, state, load: pressure, workers, jobs_accepted });
+        self.placement.step(
+            now,
+            job_placement::JobPlacementInput::Report { node, state, load: pressure, workers, jobs_accepted },
+        );
         if !self.has_failed() {
             if std::mem::replace(&mut self.last_append, last_append) != last_append {
                 self.dispatch(now, failure_detector::FailureDetectorInput::Appended, &mut effects);
@@ -146,9 +148,9 @@ impl NodeCore {
         ] {
             self.dispatch(now, input, &mut effects);
         }
-        self.dispatch(now, recovery::NodeRecoveryInput::ActivePeers(self.peers.active(now)), &mut effects);
-        self.dispatch(now, recovery::NodeRecoveryInput::Outsider(self.election.is_excluded()), &mut effects);
-        self.dispatch(now, recovery::NodeRecoveryInput::Tick, &mut effects);
+        self.dispatch(now, node_recovery::NodeRecoveryInput::ActivePeers(self.peers.active(now)), &mut effects);
+        self.dispatch(now, node_recovery::NodeRecoveryInput::Outsider(self.election.is_excluded()), &mut effects);
+        self.dispatch(now, node_recovery::NodeRecoveryInput::Tick, &mut effects);
         effects
     }
 
@@ -157,7 +159,7 @@ impl NodeCore {
         self.raft = view.clone();
         let leader = view.leader.filter(|leader| *leader != self.peers.me());
         let applied =
-            recovery::NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
+            node_recovery::NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
         let mut effects = self.step(now, failure_detector::FailureDetectorInput::Follows { leader });
         self.dispatch(now, election::ElectionInput::Raft(view), &mut effects);
         self.dispatch(now, applied, &mut effects);
@@ -172,7 +174,7 @@ impl NodeCore {
         if !self.peers.is_current_incarnation(heartbeat.member) {
             return Vec::new();
         }
-        let report = placement::JobPlacementInput::Report {
+        let report = job_placement::JobPlacementInput::Report {
             node,
             state: heartbeat.state,
             load: heartbeat.pressure,
@@ -210,7 +212,7 @@ impl NodeCore {
         }
         let node_id = self.peers.me();
         let peer_ids = nodes.iter().copied().filter(|node| *node != node_id).collect();
-        self.placement.step(now, placement::JobPlacementInput::Nodes(nodes.into_iter().chain([node_id]).collect()));
+        self.placement.step(now, job_placement::JobPlacementInput::Nodes(nodes.into_iter().chain([node_id]).collect()));
         self.step(now, failure_detector::FailureDetectorInput::Peers(peer_ids))
     }
 
@@ -246,34 +248,34 @@ impl NodeCore {
                 enqueue(failure_detector::FailureDetectorInput::Asked { round: *round, node: *node }.into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorConfirmed(coordinator)) => {
-                enqueue(recovery::NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
+                enqueue(node_recovery::NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorLost) => {
-                enqueue(recovery::NodeRecoveryInput::Coordinator(None).into())
+                enqueue(node_recovery::NodeRecoveryInput::Coordinator(None).into())
             }
             NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Found { round, node, finding }) => {
                 enqueue(election::ElectionInput::Found { round: *round, node: *node, finding: *finding }.into());
             }
             NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Suspected { node, cause }) => {
-                self.placement.step(now, placement::JobPlacementInput::Lost(*node));
+                self.placement.step(now, job_placement::JobPlacementInput::Lost(*node));
                 enqueue(election::ElectionInput::Suspected { node: *node, cause: *cause }.into());
             }
             NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Trusted { node }) => {
                 enqueue(election::ElectionInput::Trusted { node: *node }.into());
             }
-            NodeCoreEffect::Recovery(recovery::NodeRecoveryEffect::Adopt(response)) => {
-                self.placement.step(now, placement::JobPlacementInput::Adopt(response.placements.clone()));
+            NodeCoreEffect::Recovery(node_recovery::NodeRecoveryEffect::Adopt(response)) => {
+                self.placement.step(now, job_placement::JobPlacementInput::Adopt(response.placements.clone()));
                 if let Some(coordinator) = response.coordinator {
                     enqueue(election::ElectionInput::Learned(coordinator).into());
                 }
             }
             NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Fail { duration }) => {
                 let reason = format!("simulated failure for {:.1} s", duration.as_secs_f64());
-                enqueue(recovery::NodeRecoveryInput::Failed { why: reason }.into());
+                enqueue(node_recovery::NodeRecoveryInput::Failed { why: reason }.into());
             }
             NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Recover) => {
                 enqueue(failure_detector::FailureDetectorInput::Resumed.into());
-                enqueue(recovery::NodeRecoveryInput::FailureOver.into());
+                enqueue(node_recovery::NodeRecoveryInput::FailureOver.into());
             }
             NodeCoreEffect::Election(_) | NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) => {}
         }
@@ -292,8 +294,8 @@ impl From<failure_detector::FailureDetectorInput> for NodeCoreInput {
     }
 }
 
-impl From<recovery::NodeRecoveryInput> for NodeCoreInput {
-    fn from(input: recovery::NodeRecoveryInput) -> NodeCoreInput {
+impl From<node_recovery::NodeRecoveryInput> for NodeCoreInput {
+    fn from(input: node_recovery::NodeRecoveryInput) -> NodeCoreInput {
         NodeCoreInput::Recovery(input)
     }
 }

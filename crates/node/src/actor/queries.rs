@@ -11,7 +11,7 @@ use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::{NodeState, NodeStatus};
 use image_cloud_base::time::{self, MonotonicTime};
-use image_cloud_core::placement;
+use image_cloud_core::job_placement;
 
 use super::NodeActor;
 use crate::actor::process_stats;
@@ -98,15 +98,15 @@ impl NodeActor {
 
     /// Chooses the node for one job. Called only on the coordinator.
     fn place_job(&mut self, now: MonotonicTime) -> Option<NodeId> {
-        self.components.cores.placement.step(now, placement::JobPlacementInput::Place).into_iter().find_map(|effect| {
-            match effect {
-                placement::JobPlacementEffect::Placed(node) => {
+        self.components.cores.placement.step(now, job_placement::JobPlacementInput::Place).into_iter().find_map(
+            |effect| match effect {
+                job_placement::JobPlacementEffect::Placed(node) => {
                     self.placements += 1;
                     Some(node)
                 }
-                placement::JobPlacementEffect::NoActiveNode => None,
-            }
-        })
+                job_placement::JobPlacementEffect::NoActiveNode => None,
+            },
+        )
     }
 }
 

@@ -20,7 +20,7 @@ pub enum NodeError {
     #[error(transparent)]
     Secrets(#[from] SecretsError),
     #[error(transparent)]
-    DataDirectory(#[from] super::data_dir::DataDirError),
+    DataDirectory(#[from] crate::data_dir::DataDirError),
     #[error(transparent)]
     Raft(#[from] crate::raft::RaftError),
     #[error(

@@ -1,6 +1,5 @@
 //! Node administration: the data directory, secrets, and disaster recovery from a single disk or a backup.
 
-pub mod data_dir;
 mod error;
 pub mod init;
 pub mod key_command;

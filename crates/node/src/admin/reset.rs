@@ -6,8 +6,8 @@ use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::units::format::{self, format_size};
 
-use super::data_dir::{DataDir, DataDirError};
 use super::error::NodeError;
+use crate::data_dir::{DataDir, DataDirError};
 
 /// Deletes the local log, snapshots and incarnation of node `id`, but not its secrets. Returns a message for the
 /// operator.

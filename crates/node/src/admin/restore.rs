@@ -19,9 +19,9 @@ use image_cloud_base::protocol::membership::{MemberAddresses, majority};
 use image_cloud_base::time::{format_local, unix_millis};
 use image_cloud_base::units::format;
 
-use super::data_dir::{DataDir, DataDirError};
 use super::error::NodeError;
 use super::restore_error::DisasterRecoveryError;
+use crate::data_dir::{DataDir, DataDirError};
 use crate::raft::{ExportedState, RaftError};
 
 /// A validated plan for restarting a cluster as a single node.

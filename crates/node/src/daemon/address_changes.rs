@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::frame::HandshakeRejection;
 use image_cloud_base::protocol::membership::{MemberAddresses, MembershipChangeKind, MembershipChangeRequest};
+use image_cloud_base::protocol::peer_frame::HandshakeRejection;
 
 use crate::services::MembershipService;
 use crate::transport::DialError;

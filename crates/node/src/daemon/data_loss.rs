@@ -5,13 +5,13 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::frame::HandshakeRejection;
 use image_cloud_base::protocol::membership::format_quorum_loss;
+use image_cloud_base::protocol::peer_frame::HandshakeRejection;
 use image_cloud_base::protocol::status::StaleData;
 use image_cloud_core::election;
 
 use crate::actor::node_core::NodeCoreInput;
-use crate::admin::data_dir::DataDir;
+use crate::data_dir::DataDir;
 use crate::services::Node;
 use crate::state::quorum::lost_majority;
 

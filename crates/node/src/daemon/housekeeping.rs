@@ -21,7 +21,7 @@ use tokio::task::spawn_blocking;
 
 use super::options::NodeOptions;
 use super::set_log_level;
-use crate::admin::data_dir::DataDir;
+use crate::data_dir::DataDir;
 use crate::http::ServerCertificate;
 use crate::services::{Node, health_warnings};
 use crate::transport::NodeTlsConfig;

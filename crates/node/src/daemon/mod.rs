@@ -3,24 +3,24 @@
 
 mod address_changes;
 mod bind_policy;
-mod cluster_version;
-mod composition;
 mod data_loss;
 mod fd_limit;
 mod heartbeats;
 mod housekeeping;
-mod inbound;
 mod lan;
-pub mod log_position;
+mod member_events;
 mod network;
 mod options;
-mod presence;
+mod peer_messages;
+mod persist_cluster_version;
+pub mod raft_log_source;
 mod raft_status_log;
 mod settings;
 mod share_link_listener;
 mod shutdown;
 mod standby;
 mod startup;
+mod wiring;
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};

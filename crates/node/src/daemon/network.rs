@@ -9,16 +9,16 @@ use futures::future::BoxFuture;
 use image_cloud_base::config::ConfiguredNode;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::frame::RaftConnectionKind;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_core::membership::Membership;
 
-use super::log_position::WeakRaftHandle;
 use super::options::NodeOptions;
+use super::raft_log_source::WeakRaftHandle;
 use super::settings::raft_settings;
 use crate::admin::NodeError;
-use crate::admin::data_dir::DataDir;
+use crate::data_dir::DataDir;
 use crate::raft::{RaftNode, RaftTransport, TransportError};
 use crate::transport::{
     CONNECT_TIMEOUT, FailureGate, NetworkFaults, NodeTlsConfig, PeerPool, RpcError, TransportConfig,

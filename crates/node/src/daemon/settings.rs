@@ -5,11 +5,11 @@ use std::time::Duration;
 use image_cloud_base::config::{ClusterConfig, ElectionConfig, ElectionStrategyName, LimitsConfig};
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_core::election::{self, ElectionStrategy};
-use image_cloud_core::{failure_detector, failure_injection, recovery};
+use image_cloud_core::{failure_detector, failure_injection, node_recovery};
 use image_cloud_image::ImageSizeLimits;
 
 use super::options::NodeOptions;
-use crate::admin::data_dir::DataDir;
+use crate::data_dir::DataDir;
 use crate::raft::RaftConfig;
 
 pub const MIB: u64 = 1 << 20;
@@ -88,11 +88,11 @@ pub fn failure_settings(config: &ClusterConfig) -> failure_injection::FailureInj
     }
 }
 
-pub fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> recovery::NodeRecoverySettings {
-    recovery::NodeRecoverySettings {
+pub fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> node_recovery::NodeRecoverySettings {
+    node_recovery::NodeRecoverySettings {
         answer_limit: Duration::from_millis(config.recovery.answer_limit_ms),
         jobs_only_after: Duration::from_millis(config.recovery.jobs_only_after_ms),
-        ..recovery::NodeRecoverySettings::new(node_id)
+        ..node_recovery::NodeRecoverySettings::new(node_id)
     }
 }
 

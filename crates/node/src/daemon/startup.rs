@@ -11,14 +11,14 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::protocol::invitation::CertificateFingerprint;
 use image_cloud_image::CoverImage;
 
-use super::composition::{NodeListeners, NodeRunOutcome, ProcessContext, run_member};
 use super::housekeeping::{CertificateReloader, load_secrets};
 use super::options::{NodeOptions, bind};
 use super::settings::image_limits;
 use super::shutdown::ParentProcess;
+use super::wiring::{NodeListeners, NodeRunOutcome, ProcessContext, run_member};
 use super::{bind_policy, fd_limit, lan, set_log_level, standby};
 use crate::admin::NodeError;
-use crate::admin::data_dir::DataDir;
+use crate::data_dir::DataDir;
 use crate::http;
 use crate::jobs::WorkerContext;
 use crate::state::ClusterKeyCache;

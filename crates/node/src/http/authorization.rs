@@ -16,12 +16,12 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::invitation::CertificateFingerprint;
-use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::{backup, job, membership, sharing};
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::{backup, job, membership, sharing_api};
 
 use super::admin_token::AdminTokenFile;
-use super::auth;
 use super::error::ApiError;
+use super::signature_auth;
 use crate::services::Node;
 
 /// The credentials that a route requires.
@@ -185,12 +185,12 @@ fn describe_action(request: &ServiceRequest) -> String {
     let path = request.match_info().as_str();
     let action = match path {
         backup::route::BACKUP => "backup created",
-        sharing::route::INVITATIONS => "invitation created",
+        sharing_api::route::INVITATIONS => "invitation created",
         membership::route::MEMBERS => "membership change requested",
         job::route::FAIL => "failure injected",
         job::route::SHUTDOWN => "node shut down",
         job::route::RESTART => "node restarted",
-        _ => match path.strip_prefix(sharing::route::USERS) {
+        _ => match path.strip_prefix(sharing_api::route::USERS) {
             Some(user) => {
                 let user: String = user.trim_start_matches('/').chars().take(12).collect();
                 return match *request.method() {
@@ -218,10 +218,10 @@ async fn authorize(
     let access = request.app_data::<web::Data<HttpAccessPolicy>>();
     let access =
         access.ok_or_else(|| ApiError::new(ProblemCode::Internal, "access policy is missing from the server state"))?;
-    match (auth::parse_claim(request.request())?, request.app_data::<web::Data<Node>>()) {
+    match (signature_auth::parse_claim(request.request())?, request.app_data::<web::Data<Node>>()) {
         (Some(claim), Some(node)) if required.accepts_signature() => {
             if verifier == SignatureCheckStage::Middleware {
-                auth::check_timestamp(node, &claim)?;
+                signature_auth::check_timestamp(node, &claim)?;
             }
             let signer = node.rights.authenticate(claim).await?;
             request.extensions_mut().insert(signer);

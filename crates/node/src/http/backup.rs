@@ -5,7 +5,7 @@ use std::sync::Arc;
 use actix_web::{HttpRequest, HttpResponse, web};
 use futures::{StreamExt, stream};
 use image_cloud_base::protocol::backup::route;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use tokio::sync::Semaphore;
 
 use super::chunked_body;

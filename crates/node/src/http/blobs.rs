@@ -12,14 +12,14 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash, route};
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use serde::Deserialize;
 use tokio::time::timeout;
 use utoipa::IntoParams;
 
-use super::auth;
 use super::error::ApiError;
 use super::openapi_errors::{BlobReadErrors, BlobWriteErrors};
+use super::signature_auth;
 use crate::services::{BlobTransferPermit, BlobWriter, Node, store_problem};
 
 /// Idle timeout for uploads. A photo can take a long time on a slow network, so the total time is limited only by the
@@ -39,11 +39,11 @@ const CHUNK_SIZE: usize = 256 << 10;
     request_body(content = [u8], content_type = "application/octet-stream"), security(("signature" = [])),
     responses((status = 200, description = "Stored on a majority of the nodes", body = BlobRef), BlobWriteErrors))]
 pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload) -> Result<HttpResponse, ApiError> {
-    let claim = auth::require_claim(&request)?;
-    auth::check_timestamp(&node, &claim)?;
+    let claim = signature_auth::require_claim(&request)?;
+    signature_auth::check_timestamp(&node, &claim)?;
     // The signature covers the body hash, which is also the blob's content address.
     let hash = FileHash(claim.authorization.body.0);
-    auth::authenticate(&node, &request, claim).await?;
+    signature_auth::authenticate(&node, &request, claim).await?;
     let bytes = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let bytes = bytes.ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "the Content-Length header is required"))?;
     let blob = BlobRef { hash, bytes };
@@ -103,7 +103,7 @@ pub async fn get(
     request: HttpRequest,
     query: web::Query<BlobParams>,
 ) -> Result<HttpResponse, ApiError> {
-    let signer = auth::authenticate_read(&node, &request).await?;
+    let signer = signature_auth::authenticate_read(&node, &request).await?;
     let BlobParams { offer: letter, offset: from } = query.into_inner();
     let (mut file, blob, permit) = node.kept.open(signer.user, letter).await?;
     let Some(remaining) = blob.bytes.checked_sub(from) else {

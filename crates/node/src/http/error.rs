@@ -9,7 +9,7 @@ use actix_web::http::header::{CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER, 
 use actix_web::{HttpRequest, HttpResponse, ResponseError};
 use image_cloud_base::identity::AUTH_SCHEME;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 
 /// Wraps a [`ProblemDetails`] as an actix-web error response.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::inbox::{
     InboxPage, InboxRequest, InboxResponse, MAX_INBOX_PAGE_SIZE, MAX_PRESENCE_ADDRESSES, route,
 };
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::MAX_VIEWS;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -13,7 +13,7 @@ use utoipa::IntoParams;
 use super::chunked_body::json;
 use super::error::ApiError;
 use super::openapi_errors::{SignedReadErrors, SignedWriteErrors};
-use super::{auth, body_limits};
+use super::{body_limits, signature_auth};
 use crate::services::Node;
 
 #[derive(Deserialize, IntoParams)]
@@ -38,7 +38,7 @@ pub async fn list(
     request: HttpRequest,
     query: web::Query<InboxPageParams>,
 ) -> Result<HttpResponse, ApiError> {
-    let signer = auth::authenticate_read(&node, &request).await?;
+    let signer = signature_auth::authenticate_read(&node, &request).await?;
     let (after, limit) = (query.after.unwrap_or_default(), query.limit.unwrap_or(MAX_INBOX_PAGE_SIZE));
     json(&node.rights.list_inbox(signer, after, limit).await?, &request)
 }
@@ -56,7 +56,7 @@ pub async fn write(
     request: HttpRequest,
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let (signer, inbox_request) = auth::parse_signed_command::<InboxRequest>(&node, &request, &body).await?;
+    let (signer, inbox_request) = signature_auth::parse_signed_command::<InboxRequest>(&node, &request, &body).await?;
     validate(&inbox_request)?;
     json(&node.rights.submit_inbox_request(signer, inbox_request).await?, &request)
 }

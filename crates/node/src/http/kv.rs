@@ -12,15 +12,15 @@ use image_cloud_base::protocol::kv::{
 use image_cloud_base::protocol::ledger::{
     CommandResult, KvOperation, KvPrecondition, LedgerWriteCommand, VersionedKeyValue,
 };
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::auth::request_id;
 use super::body_limits::{self, BodyMemoryBudget, LargeJsonBody};
 use super::chunked_body::{self, ChunkedBody};
 use super::error::ApiError;
 use super::openapi_errors::{HashErrors, ReadErrors, WriteErrors};
+use super::signature_auth::request_id;
 use crate::services::{KvQuery, KvQueryResult, Node, RequestLimits};
 
 /// Default number of keys per page.

@@ -3,7 +3,7 @@
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::log_tail::{LogTail, MAX_ENTRIES};
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use serde::Deserialize;
 use utoipa::IntoParams;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::{NodeResources, NodeState, NodeStatus, RaftRole, ResourceWarningKind};
 use prometheus::core::Collector;
 use prometheus::{Counter, Gauge, GaugeVec, Opts, Registry, TEXT_FORMAT, TextEncoder};

@@ -12,15 +12,15 @@ use actix_web::middleware::Next;
 use actix_web::{Error, HttpRequest, web};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::now;
 
 use super::authorization::HttpAccessPolicy;
+use super::connection_fairness::ConnectionYieldBudget;
 use super::error::{self, ApiError};
-use super::fairness::ConnectionYieldBudget;
 use super::request_metrics::{RequestMetricLabel, RequestMetrics};
-use super::{addresses, body_limits, server};
+use super::{body_limits, lan_addresses, server};
 use crate::services::Node;
 
 /// Runs all pre-routing steps in one middleware, because each actix-web middleware adds 1 to 2 µs per request.
@@ -35,7 +35,8 @@ pub async fn pre_routing(
     let measurement = RequestMetricLabel::classify(&request).map(|kind| (kind, now(), metrics));
     scheduler.maybe_yield(request.peer_addr()).await;
     let mut response = serve_unless_failed(&node, &access, request, next).await?;
-    let leader = node.ledger.remote_leader_url().map(|leader| addresses::url_for_client(response.request(), leader));
+    let leader =
+        node.ledger.remote_leader_url().map(|leader| lan_addresses::url_for_client(response.request(), leader));
     if let Some(leader) = leader.and_then(|leader| HeaderValue::from_str(&leader).ok()) {
         response.headers_mut().insert(HeaderName::from_static(route::LEADER), leader);
     }
@@ -84,7 +85,7 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
         return Ok(response.error_response(dropped_error()).map_into_right_body());
     }
     let error = response.response().error().and_then(|error| error.as_error::<ApiError>());
-    let rewrite_url = |leader| addresses::url_for_client(response.request(), leader);
+    let rewrite_url = |leader| lan_addresses::url_for_client(response.request(), leader);
     match error.and_then(|error| error::redirect_to_leader(error, response.request(), rewrite_url)) {
         Some(redirect) => Ok(response.into_response(redirect).map_into_right_body()),
         None => Ok(response),

@@ -2,25 +2,25 @@
 //!
 //! Each handler parses the request, calls the corresponding [`Node`] service and encodes the response.
 
-mod addresses;
 mod admin_token;
-mod auth;
 mod authorization;
 mod backup;
 mod blobs;
 mod body_limits;
-mod bulk;
 mod chunked_body;
+mod connection_fairness;
 mod error;
-mod fairness;
-mod images;
+mod image_jobs;
 mod inbox;
 mod kv;
+mod kv_bulk;
+mod kv_watch;
+mod lan_addresses;
 mod log_tail;
 mod members;
 mod metrics;
 mod middleware;
-mod node;
+mod node_control;
 mod openapi;
 mod openapi_errors;
 mod relay;
@@ -30,11 +30,11 @@ mod routes;
 mod server;
 mod share_links;
 mod share_page;
+mod signature_auth;
 mod standby;
 mod tls;
 mod upgrade;
 mod users;
-mod watch;
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub use share_page::serve_share_links;
 pub use standby::{StandbyState, serve_standby};
 pub use tls::{ServerCertificate, server_config};
 
-use image_cloud_base::scheduling;
+use image_cloud_base::thread_scheduling;
 
 use crate::services::Node;
 
@@ -77,7 +77,7 @@ pub struct HttpServerSettings {
 /// Starts one HTTP server per listener. Each runs until it is stopped. Must be called inside an actor system.
 pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> std::io::Result<Vec<RunningHttpServer>> {
     let node_data = web::Data::from(node);
-    let watch_slots = web::Data::new(watch::WatcherLimiter::default());
+    let watch_slots = web::Data::new(kv_watch::WatcherLimiter::default());
     let body_budget = web::Data::new(body_limits::BodyMemoryBudget::default());
     let backup_limiter = web::Data::new(backup::BackupLimiter::default());
     let relays = web::Data::new(relay::RelayState::default());
@@ -94,9 +94,9 @@ pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> s
         let request_metrics = request_metrics.clone();
         let app = move || {
             // Runs once per server thread.
-            scheduling::set_batch_scheduling();
+            thread_scheduling::set_batch_scheduling();
             App::new()
-                .app_data(web::Data::new(fairness::ConnectionYieldBudget::default()))
+                .app_data(web::Data::new(connection_fairness::ConnectionYieldBudget::default()))
                 .app_data(node_data.clone())
                 .app_data(access.clone())
                 .app_data(watch_slots.clone())

@@ -6,15 +6,15 @@ use actix_web::http::header::{CACHE_CONTROL, ETag, EntityTag, Header as _, IfNon
 use actix_web::{HttpRequest, HttpResponse};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::KvWatchEvent;
-use image_cloud_base::protocol::problem::ProblemDetails;
+use image_cloud_base::protocol::problem_details::ProblemDetails;
 use utoipa::openapi::OpenApi as Description;
 use utoipa::openapi::security::{ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::{Modify, OpenApi};
 
 use super::openapi_errors::CommonErrors;
 use super::{
-    backup, blobs, bulk, images, inbox, kv, log_tail, members, metrics, node, relay, rights, share_links, upgrade,
-    users, watch,
+    backup, blobs, image_jobs, inbox, kv, kv_bulk, kv_watch, log_tail, members, metrics, node_control, relay, rights,
+    share_links, upgrade, users,
 };
 
 #[derive(OpenApi)]
@@ -27,14 +27,14 @@ use super::{
              `code`, and include `Retry-After` if a retry may succeed."
     ),
     paths(
-        kv::list, kv::batch, kv::get, kv::put, kv::delete, kv::add, bulk::bulk, kv::hash, watch::watch,
-        images::seal, images::label, node::announcements,
+        kv::list, kv::batch, kv::get, kv::put, kv::delete, kv::add, kv_bulk::bulk, kv::hash, kv_watch::watch,
+        image_jobs::seal, image_jobs::label, node_control::announcements,
         users::identity, users::list, users::register, users::rotate, users::invite, users::expel, users::reset,
         rights::rights, rights::look, rights::images, rights::header,
         inbox::list, inbox::write, share_links::list, share_links::make, share_links::close, blobs::put, blobs::get, relay::joint,
         log_tail::log, members::members, members::change, backup::backup, upgrade::finish,
-        node::elections, node::status, node::events, node::faults, node::set_faults, node::fail,
-        node::shutdown, node::restart, document, metrics::metrics, node::livez, node::readyz,
+        node_control::elections, node_control::status, node_control::events, node_control::faults, node_control::set_faults, node_control::fail,
+        node_control::shutdown, node_control::restart, document, metrics::metrics, node_control::livez, node_control::readyz,
     ),
     components(schemas(ProblemDetails, KvWatchEvent)),
     security((), ("admin_token" = [])),

@@ -19,7 +19,7 @@ use futures::{Stream, StreamExt, stream};
 use image_cloud_base::id::{RequestId, UserId};
 use image_cloud_base::protocol::inbox::{InboxItemKind, InboxItemState, RELAY_WAIT_TIMEOUT_MS, route};
 use image_cloud_base::protocol::job;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
@@ -29,7 +29,7 @@ use utoipa::IntoParams;
 
 use super::error::ApiError;
 use super::openapi_errors::RelayErrors;
-use super::{auth, server};
+use super::{server, signature_auth};
 use crate::services::Node;
 
 /// The upgrade protocol. It is the only one for which actix-web passes raw bytes through, and proxies support it. No
@@ -192,7 +192,7 @@ async fn open_relay(
         let detail = format!("this route requires the headers `connection: upgrade` and `upgrade: {UPGRADE_PROTOCOL}`");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    let signer = auth::authenticate_read(node, request).await?;
+    let signer = signature_auth::authenticate_read(node, request).await?;
     let mut response = HttpResponse::SwitchingProtocols();
     response.upgrade(UPGRADE_PROTOCOL).insert_header((job::route::NODE, node.shared.node().to_string()));
     if let Some(key) = request.headers().get(SEC_WEBSOCKET_KEY) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use actix_web::dev::ServiceRequest;
 use actix_web::http::{Method, StatusCode};
-use image_cloud_base::protocol::{job, kv, sharing};
+use image_cloud_base::protocol::{job, kv, sharing_api};
 use prometheus::core::Collector;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts};
 
@@ -43,7 +43,7 @@ impl RequestMetricLabel {
             });
         }
         match path {
-            sharing::route::RIGHTS => Some(RequestMetricLabel::Rights),
+            sharing_api::route::RIGHTS => Some(RequestMetricLabel::Rights),
             job::route::SEAL | job::route::LABEL => Some(RequestMetricLabel::Image),
             _ => None,
         }

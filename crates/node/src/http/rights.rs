@@ -3,7 +3,7 @@
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::protocol::sharing::{
+use image_cloud_base::protocol::sharing_api::{
     ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest, OwnedImageList, RightsInfo,
     SealedImageHeaderRequest, SealedImageHeaderResponse, route,
 };
@@ -13,7 +13,7 @@ use utoipa::IntoParams;
 use super::chunked_body::json;
 use super::error::ApiError;
 use super::openapi_errors::{SignedReadErrors, SignedWriteErrors};
-use super::{auth, body_limits};
+use super::{body_limits, signature_auth};
 use crate::services::Node;
 
 #[derive(Deserialize, IntoParams)]
@@ -38,8 +38,8 @@ pub async fn rights(
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
     let (signer, ImageRightsActionRequest { header, action }) =
-        auth::parse_signed_command(&node, &request, &body).await?;
-    json(&node.rights.apply_action(auth::decode_signed_header(signer, &header)?, action).await?, &request)
+        signature_auth::parse_signed_command(&node, &request, &body).await?;
+    json(&node.rights.apply_action(signature_auth::decode_signed_header(signer, &header)?, action).await?, &request)
 }
 
 /// Get the permissions for an image
@@ -54,8 +54,9 @@ pub async fn look(
     request: HttpRequest,
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let (signer, ImageRightsLookupRequest { header, after }) = auth::parse_signed_query(&node, &request, &body).await?;
-    json(&node.rights.rights_info(auth::decode_signed_header(signer, &header)?, after).await?, &request)
+    let (signer, ImageRightsLookupRequest { header, after }) =
+        signature_auth::parse_signed_query(&node, &request, &body).await?;
+    json(&node.rights.rights_info(signature_auth::decode_signed_header(signer, &header)?, after).await?, &request)
 }
 
 /// List the caller's images
@@ -70,7 +71,7 @@ pub async fn images(
     request: HttpRequest,
     query: web::Query<ListImagesParams>,
 ) -> Result<HttpResponse, ApiError> {
-    let signer = auth::authenticate_read(&node, &request).await?;
+    let signer = signature_auth::authenticate_read(&node, &request).await?;
     json(&node.rights.images(signer, query.after).await?, &request)
 }
 
@@ -87,6 +88,7 @@ pub async fn header(
     request: HttpRequest,
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let (signer, header_request) = auth::parse_signed_query::<SealedImageHeaderRequest>(&node, &request, &body).await?;
+    let (signer, header_request) =
+        signature_auth::parse_signed_query::<SealedImageHeaderRequest>(&node, &request, &body).await?;
     json(&node.rights.create_header(signer, header_request)?, &request)
 }

@@ -13,8 +13,8 @@ use utoipa::openapi::HttpMethod;
 
 use super::authorization::{HttpAccessPolicy, RequiredAuth, SignatureCheckStage};
 use super::{
-    backup, blobs, bulk, error, images, inbox, kv, log_tail, members, metrics, middleware, node, openapi, relay,
-    rights, share_links, upgrade, users, watch,
+    backup, blobs, error, image_jobs, inbox, kv, kv_bulk, kv_watch, log_tail, members, metrics, middleware,
+    node_control, openapi, relay, rights, share_links, upgrade, users,
 };
 
 /// A handler for one path and method.
@@ -36,9 +36,9 @@ pub fn all() -> Vec<ApiRoute> {
         endpoint::<kv::__path_add, _, _>(kv::add),
         endpoint::<kv::__path_list, _, _>(kv::list),
         endpoint::<kv::__path_batch, _, _>(kv::batch),
-        endpoint::<bulk::__path_bulk, _, _>(bulk::bulk),
-        endpoint::<watch::__path_watch, _, _>(watch::watch),
-        user_or_admin(endpoint::<node::__path_announcements, _, _>(node::announcements)),
+        endpoint::<kv_bulk::__path_bulk, _, _>(kv_bulk::bulk),
+        endpoint::<kv_watch::__path_watch, _, _>(kv_watch::watch),
+        user_or_admin(endpoint::<node_control::__path_announcements, _, _>(node_control::announcements)),
         public(endpoint::<users::__path_identity, _, _>(users::identity)),
         user_or_admin(endpoint::<users::__path_list, _, _>(users::list)),
         signed(endpoint::<users::__path_register, _, _>(users::register)).verified_by(SignatureCheckStage::Handler),
@@ -58,26 +58,26 @@ pub fn all() -> Vec<ApiRoute> {
         signed(endpoint::<blobs::__path_put, _, _>(blobs::put)),
         signed(endpoint::<blobs::__path_get, _, _>(blobs::get)),
         signed(endpoint::<relay::__path_joint, _, _>(relay::joint)),
-        user_or_admin(endpoint::<images::__path_seal, _, _>(images::seal)),
-        user_or_admin(endpoint::<images::__path_label, _, _>(images::label)),
+        user_or_admin(endpoint::<image_jobs::__path_seal, _, _>(image_jobs::seal)),
+        user_or_admin(endpoint::<image_jobs::__path_label, _, _>(image_jobs::label)),
         endpoint::<kv::__path_hash, _, _>(kv::hash),
-        read_only(endpoint::<node::__path_elections, _, _>(node::elections)),
+        read_only(endpoint::<node_control::__path_elections, _, _>(node_control::elections)),
         endpoint::<log_tail::__path_log, _, _>(log_tail::log),
         read_only(endpoint::<members::__path_members, _, _>(members::members)),
         admin_only(endpoint::<members::__path_change, _, _>(members::change)),
         admin_only(endpoint::<backup::__path_backup, _, _>(backup::backup)),
         admin_only(endpoint::<upgrade::__path_finish, _, _>(upgrade::finish)),
-        read_only(endpoint::<node::__path_status, _, _>(node::status)),
-        read_only(endpoint::<node::__path_events, _, _>(node::events)),
-        read_only(endpoint::<node::__path_faults, _, _>(node::faults)),
-        admin_only(endpoint::<node::__path_set_faults, _, _>(node::set_faults)),
-        admin_only(endpoint::<node::__path_fail, _, _>(node::fail)),
-        admin_only(endpoint::<node::__path_shutdown, _, _>(node::shutdown)),
-        admin_only(endpoint::<node::__path_restart, _, _>(node::restart)),
+        read_only(endpoint::<node_control::__path_status, _, _>(node_control::status)),
+        read_only(endpoint::<node_control::__path_events, _, _>(node_control::events)),
+        read_only(endpoint::<node_control::__path_faults, _, _>(node_control::faults)),
+        admin_only(endpoint::<node_control::__path_set_faults, _, _>(node_control::set_faults)),
+        admin_only(endpoint::<node_control::__path_fail, _, _>(node_control::fail)),
+        admin_only(endpoint::<node_control::__path_shutdown, _, _>(node_control::shutdown)),
+        admin_only(endpoint::<node_control::__path_restart, _, _>(node_control::restart)),
         public(endpoint::<openapi::__path_document, _, _>(openapi::document)),
         read_only(endpoint::<metrics::__path_metrics, _, _>(metrics::metrics)),
-        public(endpoint::<node::__path_livez, _, _>(node::livez)),
-        public(endpoint::<node::__path_readyz, _, _>(node::readyz)),
+        public(endpoint::<node_control::__path_livez, _, _>(node_control::livez)),
+        public(endpoint::<node_control::__path_readyz, _, _>(node_control::readyz)),
     ]
 }
 

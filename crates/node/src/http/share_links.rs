@@ -10,7 +10,7 @@ use utoipa::IntoParams;
 use super::chunked_body::json;
 use super::error::ApiError;
 use super::openapi_errors::{SignedReadErrors, SignedWriteErrors};
-use super::{auth, body_limits};
+use super::{body_limits, signature_auth};
 use crate::services::Node;
 
 /// List the caller's share links
@@ -21,7 +21,7 @@ use crate::services::Node;
     security(("signature" = [])),
     responses((status = 200, description = "The share links, oldest first", body = ShareLinkList), SignedReadErrors))]
 pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
-    let signer = auth::authenticate_read(&node, &request).await?;
+    let signer = signature_auth::authenticate_read(&node, &request).await?;
     let links = node.rights.links(signer).await?;
     json(&ShareLinkList { address: node.link_place.address.clone(), links }, &request)
 }
@@ -39,7 +39,8 @@ pub async fn make(
     request: HttpRequest,
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let (signer, link_request) = auth::parse_signed_command::<CreateShareLinkRequest>(&node, &request, &body).await?;
+    let (signer, link_request) =
+        signature_auth::parse_signed_command::<CreateShareLinkRequest>(&node, &request, &body).await?;
     let created = node.rights.create_link(signer, link_request).await?;
     json(&node.link_place.to_create_response(created.number.unwrap_or_default()), &request)
 }
@@ -64,6 +65,6 @@ pub async fn close(
     request: HttpRequest,
     query: web::Query<ShareLinkParams>,
 ) -> Result<HttpResponse, ApiError> {
-    let signer = auth::authenticate_read(&node, &request).await?;
+    let signer = signature_auth::authenticate_read(&node, &request).await?;
     json(&node.rights.close_link(signer, query.number).await?, &request)
 }

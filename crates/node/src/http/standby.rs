@@ -11,14 +11,14 @@ use actix_web::guard::{Any, Get, Head};
 use actix_web::middleware::{Next, from_fn};
 use actix_web::{App, Error, HttpRequest, HttpResponse, Route, web};
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::status::{NodeControlResponse, NodeStatus};
 use tokio::sync::Notify;
 
 use super::authorization::{HttpAccessPolicy, RequiredAuth, SignatureCheckStage};
 use super::error::{self, ApiError};
 use super::server::{HttpServerLimits, RunningHttpServer};
-use super::{HttpServerSettings, middleware, node};
+use super::{HttpServerSettings, middleware, node_control};
 use crate::state::SharedNodeState;
 
 /// The state of a node in standby.
@@ -52,7 +52,7 @@ pub fn serve_standby(
             .app_data(standby.clone())
             .app_data(web::QueryConfig::default().error_handler(error::query_error))
             .wrap(from_fn(require_known_host))
-            .route(route::LIVEZ, get_or_head().to(node::livez))
+            .route(route::LIVEZ, get_or_head().to(node_control::livez))
             .route(route::STATUS, protect(get_or_head().to(status), RequiredAuth::ReadTokenIfRemote))
             .route(route::EVENTS, protect(get_or_head().to(events), RequiredAuth::ReadTokenIfRemote))
             .route(route::SHUTDOWN, protect(web::post().to(shutdown), RequiredAuth::Token))
@@ -80,9 +80,9 @@ async fn status(standby: web::Data<StandbyState>) -> HttpResponse {
 async fn events(
     standby: web::Data<StandbyState>,
     request: HttpRequest,
-    query: web::Query<node::NodeEventsParams>,
+    query: web::Query<node_control::NodeEventsParams>,
 ) -> HttpResponse {
-    node::events_response(&standby.shared, &request, &query)
+    node_control::events_response(&standby.shared, &request, &query)
 }
 
 async fn shutdown(standby: web::Data<StandbyState>) -> HttpResponse {

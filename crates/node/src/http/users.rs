@@ -5,8 +5,8 @@ use std::time::Duration;
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::{RequestId, UserId};
 use image_cloud_base::protocol::invitation::{InvitationCode, encode_secret};
-use image_cloud_base::protocol::problem::ProblemCode;
-use image_cloud_base::protocol::sharing::{
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::sharing_api::{
     ClusterIdentityResponse, InvitationRequest, InvitationResponse, RegisterUserRequest, RotateUserKeysRequest,
     UserChangeResponse, UserList, route,
 };
@@ -15,12 +15,12 @@ use image_cloud_base::units::format::format_duration;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::auth::{self, request_id};
 use super::authorization::HttpAccessPolicy;
 use super::chunked_body::json;
 use super::error::ApiError;
 use super::openapi_errors::{InvitationErrors, ReadErrors, SignedWriteErrors};
-use super::{addresses, body_limits};
+use super::signature_auth::{self, request_id};
+use super::{body_limits, lan_addresses};
 use crate::services::{Node, UserFilter};
 
 /// Maximum validity of an invitation: one year, in milliseconds.
@@ -48,7 +48,7 @@ pub async fn identity(
     request: HttpRequest,
 ) -> Result<HttpResponse, ApiError> {
     let urls = node.ledger.addresses().into_iter().map(|address| node.ledger.rules.url(&address));
-    let nodes = urls.map(|url| addresses::url_for_client(&request, url)).collect();
+    let nodes = urls.map(|url| lan_addresses::url_for_client(&request, url)).collect();
     Ok(HttpResponse::Ok().json(node.rights.identity(access.every_call, nodes)?))
 }
 
@@ -82,9 +82,9 @@ pub async fn register(
     request: HttpRequest,
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let claim = auth::require_claim(&request)?;
-    auth::check_body(&claim, &body.0)?;
-    let registration: RegisterUserRequest = auth::parse_json(&body.0)?;
+    let claim = signature_auth::require_claim(&request)?;
+    signature_auth::check_body(&claim, &body.0)?;
+    let registration: RegisterUserRequest = signature_auth::parse_json(&body.0)?;
     check_name(&registration.name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
     // If the listener is reachable from other machines, directly or through a proxy, registration requires an
     // invitation.
@@ -103,7 +103,7 @@ pub async fn rotate(
     request: HttpRequest,
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let (signer, RotateUserKeysRequest { to }) = auth::parse_signed_command(&node, &request, &body).await?;
+    let (signer, RotateUserKeysRequest { to }) = signature_auth::parse_signed_command(&node, &request, &body).await?;
     json(&node.rights.rotate(signer, to).await?, &request)
 }
 
@@ -128,7 +128,7 @@ pub async fn invite(
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let id = request_id(&node, &request)?;
-    let nodes = addresses::external_addresses(&node, &access);
+    let nodes = lan_addresses::external_addresses(&node, &access);
     if let Some(name) = &name {
         check_name(name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
         if nodes.is_empty() {

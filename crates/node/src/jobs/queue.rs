@@ -1,4 +1,4 @@
-//! The image job queue: admits jobs (`crates/core/src/admission.rs`), dispatches them to the workers and caches
+//! The image job queue: admits jobs (`crates/core/src/job_admission.rs`), dispatches them to the workers and caches
 //! responses for retried requests.
 //!
 //! The admission state is behind a mutex, because an actor would cost each upload two thread switches for a few map
@@ -10,9 +10,9 @@ use actix::{Message, Recipient};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{NodeLoad, RequestId};
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::{self, MonotonicTime};
-use image_cloud_core::admission::{
+use image_cloud_core::job_admission::{
     AdmissionController, CompletedJob, JobAdmissionDecision, JobAdmissionSettings, JobCounters, JobPhase,
     OverloadRejection,
 };

@@ -7,9 +7,9 @@ use std::time::Duration;
 use actix::{Actor, Addr, Handler, SyncArbiter, SyncContext};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use bytes::Bytes;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
-use image_cloud_base::{scheduling, time};
-use image_cloud_core::admission::CompletedJob;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::{thread_scheduling, time};
+use image_cloud_core::job_admission::CompletedJob;
 use image_cloud_image::{
     BufferPool, ClusterId, CoverImage, DataKey, ImageError, ImageNonce, ImageSizeLimits, ImageTask, SealKeys,
     SealOptions,
@@ -50,7 +50,7 @@ impl Actor for ImageWorker {
     type Context = SyncContext<Self>;
 
     fn started(&mut self, _context: &mut Self::Context) {
-        scheduling::set_background_scheduling();
+        thread_scheduling::set_background_scheduling();
     }
 }
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-pub(crate) use image_cloud_core::compaction::SnapshotThresholds;
+pub(crate) use image_cloud_core::log_compaction::SnapshotThresholds;
 
 use image_cloud_base::time;
-use image_cloud_core::compaction::{RaftLogSizes, SnapshotScheduler};
+use image_cloud_core::log_compaction::{RaftLogSizes, SnapshotScheduler};
 
 use crate::raft::RaftConfig;
-use crate::raft::group::RaftGroup;
+use crate::raft::handle::RaftGroup;
 use crate::raft::log_store::{LogDiskUsage, WeakLogStore};
 use crate::raft::types::{Tokio, log_position};
 

@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::{RaftDataMetrics, RaftServerMetrics};
 use openraft::{AsyncRuntime, ServerState};
 
-use crate::raft::group::RaftGroup;
+use crate::raft::handle::RaftGroup;
 use crate::raft::types::{TypeConfig, log_position};
 
 impl<R: AsyncRuntime> RaftGroup<R> {

@@ -2,8 +2,8 @@
 //! its versions, and nodes on different releases must interoperate.
 
 use image_cloud_base::id::{LogPosition, MemberId, Term};
-use image_cloud_base::protocol::frame::OpaqueBytes;
 use image_cloud_base::protocol::ledger::LedgerWriteCommand;
+use image_cloud_base::protocol::peer_frame::OpaqueBytes;
 use openraft::AsyncRuntime;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,

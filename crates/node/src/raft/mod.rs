@@ -7,11 +7,11 @@
 //!          └─ proposal queue (batches pending writes into one entry)
 //! ```
 //!
-//! `election_view` converts openraft's metrics for the election. `vote_tracker` records the votes granted to this node. `members`
+//! `election_view` converts openraft's metrics for the election. `vote_tracker` records the votes granted to this node. `membership_changes`
 //! changes the membership. `state_export` exports the state for backups and restores a cluster from one. `compaction` bounds
 //! the log size. `stall_timer` detects a stalled disk or quorum. `cluster_clock` provides the cluster time.
 //!
-//! `group`, `network` and `state_machine` are runtime-agnostic. The simulator runs them with in-memory stores.
+//! `handle`, `network` and `state_machine` are runtime-agnostic. The simulator runs them with in-memory stores.
 //!
 //! # Write path
 //!
@@ -27,7 +27,7 @@
 //! ```
 //!
 //! 1. Any node accepts the request. The client chooses the request ID, so it can safely retry if it gets no response.
-//! 2. A follower forwards the write to the leader (`raft/forward.rs`, `services/ledger.rs`) and includes a leader hint
+//! 2. A follower forwards the write to the leader (`raft/forward_to_leader.rs`, `services/ledger.rs`) and includes a leader hint
 //!    in its response. If there is no confirmed leader, it waits up to 200 ms and then returns a retryable "no leader"
 //!    error. After one second without a leader or a quorum, it returns "no quorum" immediately.
 //! 3. The client sends later requests to the leader first (`api/leader.rs`).
@@ -49,19 +49,19 @@
 //!
 //! **Time.** The ledger never reads a clock. It uses only the two timestamps that the leader writes into each entry.
 //! Cluster wall-clock time is used for signatures and permissions (`crates/core/src/ledger/majority_clock.rs`). Ledger
-//! time is used for durations such as key TTLs (`crates/core/src/ledger/clock.rs`). It follows the leader's monotonic
+//! time is used for durations such as key TTLs (`crates/core/src/ledger/leader_clock.rs`). It follows the leader's monotonic
 //! clock, and a new leader resumes from the last value. The wall clock adjusts it by at most 1%, so no clock error can
 //! expire a key more than 1% early or evict a cached result within its minute. Ledger time stops while there is no
 //! leader, which extends TTLs accordingly.
 
 mod disk_space;
 pub mod error;
-pub mod group;
+pub mod handle;
 pub mod log_store;
 pub mod log_tail;
+pub mod replicated_state;
 pub mod snapshot;
 pub mod stall_timer;
-pub mod state;
 pub mod state_machine;
 pub mod types;
 
@@ -69,8 +69,8 @@ mod change_feed;
 mod cluster_clock;
 mod compaction;
 mod entry_display;
-pub mod forward;
-mod members;
+pub mod forward_to_leader;
+mod membership_changes;
 pub mod messages;
 mod network;
 mod proposals;
@@ -100,7 +100,7 @@ use self::disk_space::DiskSpace;
 pub use self::disk_space::reserved_bytes;
 pub use self::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError, StateHashError};
 pub use self::forward_response::AppliedWrite;
-pub use self::members::MembershipError;
+pub use self::membership_changes::MembershipError;
 pub use self::network::{RaftTransport, TransportError};
 pub use self::state_export::ExportedState;
 pub use self::types::{RaftCommand, RaftCommandOutcome};
@@ -121,7 +121,7 @@ use image_cloud_core::membership::Membership;
 use image_cloud_core::membership::connection_policy::AckedLogPositions;
 
 use self::cluster_clock::ClusterClock;
-use self::group::RaftGroup;
+use self::handle::RaftGroup;
 use self::log_store::{LogStore, SEGMENT_BYTES, WeakLogStore};
 use self::proposals::ProposalQueue;
 use self::snapshot::FileSnapshotStore;
@@ -372,7 +372,7 @@ impl RaftNode {
     /// # Errors
     /// Returns `NotLeader` only if no leader is known or the known leader has lost leadership.
     pub async fn write_or_forward(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
-        forward::write(self, write).await
+        forward_to_leader::write(self, write).await
     }
 
     /// Returns the wall-clock time according to a quorum of voters. Falls back to the local clock if no quorum has been
@@ -424,7 +424,7 @@ impl RaftNode {
 
     /// Waits until this node has applied every entry committed before the call. Works on both leaders and followers.
     pub async fn read_barrier(&self) -> Result<(), ProposeError> {
-        forward::read_barrier(self).await
+        forward_to_leader::read_barrier(self).await
     }
 
     /// Describes up to `limit` of the most recent log entries. Entries that only advance the ledger time are omitted
@@ -482,7 +482,7 @@ impl RaftNode {
 
     /// Handles a request that `caller` sent through its [`RaftTransport`].
     pub async fn receive(&self, caller: MemberId, request: Vec<u8>) -> Vec<u8> {
-        self.group.receive(caller, request, |write| forward::handle_forwarded_write(self, write)).await
+        self.group.receive(caller, request, |write| forward_to_leader::handle_forwarded_write(self, write)).await
     }
 
     /// Returns the cluster version as applied on this node.

@@ -17,9 +17,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use image_cloud_base::id::Term;
-use image_cloud_base::protocol::frame::max_transfer_time;
 use image_cloud_base::protocol::kv::MAX_OPERATIONS;
 use image_cloud_base::protocol::ledger::{CommandResult, LedgerRequest, LedgerTime, LedgerWriteCommand};
+use image_cloud_base::protocol::peer_frame::max_transfer_time;
 use image_cloud_base::protocol::user::{MAX_NAME_BYTES, UnixMillis};
 use image_cloud_base::time;
 use image_cloud_core::group_commit::GroupCommitPolicy;
@@ -31,7 +31,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::raft::cluster_clock::ClusterClock;
 use crate::raft::error::ProposeError;
-use crate::raft::group::RaftGroup;
+use crate::raft::handle::RaftGroup;
 use crate::raft::stall_timer::StallTimer;
 use crate::raft::types::{RaftCommand, RaftCommandOutcome, TypeConfig};
 

@@ -5,7 +5,7 @@ use image_cloud_base::protocol::status::RaftRole;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::raft::group::RaftGroup;
+use crate::raft::handle::RaftGroup;
 use crate::raft::types::{Tokio, Vote};
 
 /// Logs role changes until Raft stops.

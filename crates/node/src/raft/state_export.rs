@@ -13,7 +13,7 @@ use openraft::Membership;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 
 use super::log_store::SEGMENT_BYTES;
-use super::state::ReplicatedState;
+use super::replicated_state::ReplicatedState;
 use super::state_machine::AppliedState;
 use super::types::{LogId, SnapshotMeta, StoredMembership, Tokio, TypeConfig, Vote, log_position};
 use super::{RaftError, RaftNode, open_stores, storage_error};

@@ -8,15 +8,15 @@ use futures::{Stream, TryStreamExt};
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::codec::{self, CodecError};
-use image_cloud_base::protocol::frame::VersionMismatchError;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::peer_frame::VersionMismatchError;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::raft::change_feed::ChangeFeed;
+use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::snapshot::SnapshotStore;
-use crate::raft::state::ReplicatedState;
 use crate::raft::types::{
     LogId, RaftCommand, RaftCommandOutcome, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };

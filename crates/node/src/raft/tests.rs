@@ -10,9 +10,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::frame::RaftConnectionKind;
 use image_cloud_base::protocol::ledger::{KvOperation, LedgerWriteCommand};
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::time;
 use image_cloud_core::membership::Membership;
 use openraft::StorageError;
@@ -20,8 +20,8 @@ use openraft::testing::log::{StoreBuilder, Suite};
 
 use crate::raft::log_store::{LogStore, SEGMENT_BYTES};
 use crate::raft::messages::{AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse};
+use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::snapshot::FileSnapshotStore;
-use crate::raft::state::ReplicatedState;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{RaftCommand, Tokio, TypeConfig, Vote};
 use crate::raft::{

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use image_cloud_base::protocol::backup::{self, BackupMember, BackupMetadata};
-use image_cloud_base::protocol::problem::ProblemDetails;
+use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::ClusterKey;
 use tokio::sync::mpsc::{Sender, channel};
 
-use super::node::Node;
+use super::node_handle::Node;
 
 /// Maximum number of chunks buffered for a slow client.
 const MAX_QUEUED_CHUNKS: usize = 4;

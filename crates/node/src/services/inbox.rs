@@ -15,12 +15,12 @@ use image_cloud_base::protocol::inbox::{
 use image_cloud_base::protocol::ledger::{
     CommandCaller, CommandOutput, CommandResult, LedgerRequest, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_core::ledger::{InboxRecord, Ledger};
 
 use super::rights::{DecryptedImageHeader, RightsService};
-use super::signer::AuthenticatedUser;
+use super::signature::AuthenticatedUser;
 
 /// Size of a key sealed for a recipient: encapsulated key, ciphertext and tag.
 const SEALED_KEY_BYTES: usize = 32 + 32 + 16;

@@ -13,14 +13,14 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::ledger::{CommandResult, KvChange, LedgerWriteCommand, VersionedKeyValue};
 use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time;
+use image_cloud_core::leader_redirect::KnownLeader;
 use image_cloud_core::ledger::{IDLE_TICK_INTERVAL_MS, KvPage};
-use image_cloud_core::redirect::KnownLeader;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::raft::group::{REQUEST_TIMEOUT, request_timeout_error};
+use crate::raft::handle::{REQUEST_TIMEOUT, request_timeout_error};
 use crate::raft::{AppliedWrite, ProposeError, RaftNode};
 use crate::state::SharedNodeState;
 use crate::state::quorum::time_without_quorum;

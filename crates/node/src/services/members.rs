@@ -24,7 +24,7 @@
 //!    to know the membership yet.
 //! 4. 2.b becomes a learner. Its addresses are committed with the membership as Raft node data (`raft/types.rs`). Every
 //!    node uses these addresses, rather than its configuration, for connections, failure detection, placement and
-//!    redirects (`raft/members.rs` → `actor/mod.rs`).
+//!    redirects (`raft/membership_changes.rs` → `actor/mod.rs`).
 //! 5. The leader replicates the log to the learner, which neither votes nor accepts jobs. The next step waits until the
 //!    learner is at most 128 entries behind.
 //! 6. 2.b replaces 2.a in a single joint consensus change, so consecutive quorums always overlap. If the leader fails
@@ -55,12 +55,12 @@ use std::time::Duration;
 
 use actix::Addr;
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::frame;
 use image_cloud_base::protocol::membership::{
     HandshakeNodeStatus, MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeKind,
     MembershipChangeRequest, MembershipChangeResponse, cluster_size_warning,
 };
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::peer_frame;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::ClusterUpgradeResponse;
 use image_cloud_base::time;
 use image_cloud_core::election;
@@ -73,11 +73,11 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::ledger::LedgerService;
 use crate::actor::node_core::NodeCoreInput;
 use crate::actor::{GetLastContact, NodeActor};
+use crate::cluster_upgrade::{UpgradeError, raise_cluster_version};
 use crate::raft::{MembershipError, ProposeError};
 use crate::state::quorum::lost_majority;
 use crate::transport::framing::PeerProtocolError;
 use crate::transport::{CONNECT_TIMEOUT, DialError, PeerPool};
-use crate::upgrade::{UpgradeError, raise_cluster_version};
 
 /// Timeout for a departing leader's leadership transfer, which usually takes a few milliseconds.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -346,7 +346,7 @@ impl MembershipService {
         }
         self.links.identify(node, addresses.peer.clone(), self.ledger.raft.cluster_version(), CONNECT_TIMEOUT).await.map_err(|error| {
             let detail = match error {
-                DialError::Unwelcome { refusal: rejection @ frame::HandshakeRejection::OldCopy { .. }, .. } => rejection.to_string(),
+                DialError::Unwelcome { refusal: rejection @ peer_frame::HandshakeRejection::OldCopy { .. }, .. } => rejection.to_string(),
                 DialError::Wire { error: PeerProtocolError::OtherLevel(error), .. } => format!("node {node} is reachable at that address, but {error}"),
                 DialError::NoAddress(error) => format!("{error} on node {local_member}; hint: fix DNS or /etc/hosts on that node"),
                 error => {

@@ -6,10 +6,10 @@ mod health_warnings;
 mod inbox;
 mod ledger;
 mod members;
-mod node;
+mod node_handle;
 mod rights;
 mod share_links;
-mod signer;
+mod signature;
 mod users;
 
 pub(crate) use blobs::BlobStoreError;
@@ -17,7 +17,7 @@ pub use blobs::{BlobService, BlobStore, BlobTransferPermit, BlobWriter, store_pr
 pub use health_warnings::health_warnings;
 pub use ledger::{HELD_REQUEST_PERMITS, KvQuery, KvQueryResult, LedgerService};
 pub use members::MembershipService;
-pub use node::{Node, ReadinessKind, RequestLimits, ShareLinkBaseUrl};
+pub use node_handle::{Node, ReadinessKind, RequestLimits, ShareLinkBaseUrl};
 pub use rights::RightsService;
-pub use signer::{AuthenticatedUser, SignedImageHeader, UnverifiedSignature};
+pub use signature::{AuthenticatedUser, SignedImageHeader, UnverifiedSignature};
 pub use users::UserFilter;

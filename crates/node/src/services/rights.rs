@@ -29,11 +29,11 @@ use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::ledger::{
     CommandCaller, CommandOutput, CommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::{
     ImageRightsAction, ImageRightsCommand, ImageRightsRecord, UnwrappedAccessTerms, check_rights,
 };
-use image_cloud_base::protocol::sharing::{
+use image_cloud_base::protocol::sharing_api::{
     ImageRightsActionResponse, OwnedImage, OwnedImageList, OwnerDetails, RightsInfo, SealedImageHeaderRequest,
     SealedImageHeaderResponse,
 };
@@ -43,7 +43,7 @@ use image_cloud_image::{DataKey, ImageAccessTerms, ImageFileFormat, ImageKeyWrap
 
 use super::blobs::BlobService;
 use super::ledger::LedgerService;
-use super::signer::{AuthenticatedUser, SignedImageHeader};
+use super::signature::{AuthenticatedUser, SignedImageHeader};
 use crate::jobs::{WorkerContext, random_bytes};
 use crate::raft::AppliedWrite;
 

@@ -14,7 +14,7 @@ use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::ledger::{
     CommandCaller, CommandOutput, CommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::share_links::{
     CreateShareLinkRequest, MAX_IMAGES_PER_LINK, NewShareLink, ShareLinkAction, ShareLinkCommand, ShareLinkImage,
@@ -24,7 +24,7 @@ use image_cloud_core::ledger::{Ledger, ShareLinkRecord};
 
 use super::blobs::BlobTransferPermit;
 use super::rights::{DecryptedImageHeader, RightsService};
-use super::signer::AuthenticatedUser;
+use super::signature::AuthenticatedUser;
 
 /// Maximum size of a share link's note.
 const MAX_NOTE_BYTES: usize = 1024;

@@ -7,8 +7,10 @@ use image_cloud_base::identity::{self, ClusterKeyPair, SignedRequestFields};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::invitation::{SECRET_BYTES, encode_secret};
 use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerWriteCommand};
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::sharing::{ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse, UserList};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::sharing_api::{
+    ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse, UserList,
+};
 use image_cloud_base::protocol::user::{
     InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis, User,
     UserAccountCommand, UserPublicKeys, resolve_recipient,
@@ -16,7 +18,7 @@ use image_cloud_base::protocol::user::{
 use image_cloud_core::ledger::Ledger;
 
 use super::rights::RightsService;
-use super::signer::{AuthenticatedUser, UnverifiedSignature};
+use super::signature::{AuthenticatedUser, UnverifiedSignature};
 use crate::jobs::random_bytes;
 
 const MAX_USERS_PER_PAGE: usize = 1000;

@@ -7,15 +7,15 @@ use std::time::Duration;
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{Incarnation, MemberId, NodeId, Term};
 use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::frame::{HandshakeRejection, PeerTrafficClass, VersionMismatchError};
 use image_cloud_base::protocol::membership::HandshakeNodeStatus;
+use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerTrafficClass, VersionMismatchError};
 use image_cloud_base::time::{self, MonotonicTime};
 
 use crate::transport::dial::{DialError, DialTarget, OutboundPeerConnection, dial};
 use crate::transport::faults::{FaultInjector, NetworkFaults};
 use crate::transport::framing::PeerProtocolError;
+use crate::transport::handshake_state::PeerRegistry;
 use crate::transport::log_position::LogPositionSource;
-use crate::transport::peer_registry::PeerRegistry;
 use crate::transport::tls::NodeTlsConfig;
 
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(20);

@@ -11,11 +11,11 @@ use futures::stream::FuturesUnordered;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::frame::{
+use image_cloud_base::protocol::membership::HandshakeNodeStatus;
+use image_cloud_base::protocol::peer_frame::{
     self, HandshakeRejection, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass,
     VersionMismatchError,
 };
-use image_cloud_base::protocol::membership::HandshakeNodeStatus;
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use rustix::net::sockopt;
 use thiserror::Error;
@@ -131,7 +131,7 @@ async fn handshake(
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = FrameReader::new(reader);
 
-    let mut request = frame::preamble(version).to_vec();
+    let mut request = peer_frame::preamble(version).to_vec();
     let (term, last_log) = log_position.await;
     let hello = PeerHandshakeRequest { member: local_id, to: node, incarnation, purpose, term, last_log };
     request.extend(encode_frame(&hello).map_err(|error| wire_error(error.into()))?);

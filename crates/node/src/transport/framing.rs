@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::{self, CodecError, MAX_MESSAGE_BYTES};
-use image_cloud_base::protocol::frame::{self, PREAMBLE_BYTES, UnknownProtocolError, VersionMismatchError};
+use image_cloud_base::protocol::peer_frame::{self, PREAMBLE_BYTES, UnknownProtocolError, VersionMismatchError};
 use image_cloud_base::time::{self, MonotonicTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -103,7 +103,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let mut bytes = [0; PREAMBLE_BYTES];
         bytes.copy_from_slice(&self.buffer[..PREAMBLE_BYTES]);
         self.consume(PREAMBLE_BYTES);
-        Ok(Some(frame::parse_preamble(bytes)?))
+        Ok(Some(peer_frame::parse_preamble(bytes)?))
     }
 
     /// Reads the next message, which may be at most `limit` bytes long. Returns `None` on EOF at a frame boundary.
@@ -135,7 +135,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let n = match self.frame_started_at {
             None => stream.read_buf(&mut self.buffer).await?,
             Some(started_at) => {
-                let limit = self.frame_timeout + frame::max_transfer_time(needed);
+                let limit = self.frame_timeout + peer_frame::max_transfer_time(needed);
                 let remaining = limit.saturating_sub(time::now().since(started_at));
                 tokio::time::timeout(remaining, stream.read_buf(&mut self.buffer))
                     .await

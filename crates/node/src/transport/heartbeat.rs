@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::frame::PeerWireFrame;
+use image_cloud_base::protocol::peer_frame::PeerWireFrame;
 use tokio::sync::watch;
 
 use crate::transport::connector::PeerConnector;

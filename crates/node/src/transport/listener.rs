@@ -17,11 +17,11 @@ use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
-use image_cloud_base::protocol::frame::{
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_base::protocol::peer_frame::{
     self, HandshakeRejection, MAX_HANDSHAKE_BYTES, OpaqueBytes, PeerHandshakeRequest, PeerHandshakeResponse,
     PeerTrafficClass, PeerWireFrame, VersionMismatchError,
 };
-use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::membership::Membership;
@@ -295,7 +295,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                     .await?
                     .map(|hello| (version, hello)));
             }
-            write_with_timeout(writer, &frame::preamble(cluster_version), WRITE_TIMEOUT).await?;
+            write_with_timeout(writer, &peer_frame::preamble(cluster_version), WRITE_TIMEOUT).await?;
             if version < cluster_version {
                 Ok(None)
             } else {
@@ -323,7 +323,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             }),
             Some(rejection) => PeerHandshakeResponse::Refused(rejection.clone()),
         };
-        let mut response = frame::preamble(version).to_vec();
+        let mut response = peer_frame::preamble(version).to_vec();
         response.extend(encode_frame(&welcome).map_err(PeerProtocolError::from)?);
         write_with_timeout(writer, &response, WRITE_TIMEOUT).await.map_err(PeerProtocolError::from)?;
         match rejection {

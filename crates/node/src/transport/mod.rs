@@ -14,9 +14,9 @@ pub mod tls;
 mod tls_error;
 
 mod connector;
+mod handshake_state;
 mod heartbeat;
 pub mod listener;
-mod peer_registry;
 mod rpc;
 #[cfg(test)]
 mod tests;
@@ -32,7 +32,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 pub use self::dial::{DialError, probe};
 pub use self::failure_gate::FailureGate;
 pub use self::faults::NetworkFaults;
-pub use self::peer_registry::OwnMembershipStatus;
+pub use self::handshake_state::OwnMembershipStatus;
 pub use self::rpc::RpcError;
 pub use self::tls::NodeTlsConfig;
 
@@ -41,8 +41,8 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
-use image_cloud_base::protocol::frame::{OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind};
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_base::protocol::peer_frame::{OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::StaleData;
 use image_cloud_base::time::{self, MonotonicTime};
@@ -52,8 +52,8 @@ use image_cloud_core::network_faults::MessageFaultVerdict;
 
 use self::connector::{PeerAddresses, PeerConnector, PeerDialContext, PeerEndpoint};
 use self::dial::DialTarget;
+use self::handshake_state::PeerRegistry;
 use self::log_position::LogPositionSource;
-use self::peer_registry::PeerRegistry;
 use self::rpc::{OutgoingFrame, SEND_QUEUE_CAPACITY};
 
 /// Heartbeat interval while the node is muted (see [`PeerPool::set_muted`]). Heartbeats must not stop entirely, or two

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::protocol::codec::{CodecError, MAX_MESSAGE_BYTES};
-use image_cloud_base::protocol::frame::{PeerWireFrame, max_transfer_time};
+use image_cloud_base::protocol::peer_frame::{PeerWireFrame, max_transfer_time};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 

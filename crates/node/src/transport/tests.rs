@@ -8,10 +8,10 @@ use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::{ElectionMessage, ElectionRoundId};
-use image_cloud_base::protocol::frame::{
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_base::protocol::peer_frame::{
     self, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, RaftConnectionKind,
 };
-use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
@@ -110,7 +110,7 @@ async fn reconnects_are_throttled_when_peer_closes_immediately() {
     const EAGER_CONNECTIONS: usize = 5;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (ca, mut welcome) = (new_ca(), frame::preamble(ClusterVersion::OLDEST).to_vec());
+    let (ca, mut welcome) = (new_ca(), peer_frame::preamble(ClusterVersion::OLDEST).to_vec());
     let introduction = HandshakeNodeStatus {
         member: member(2),
         place: MemberAddresses::new(address, address),
@@ -182,8 +182,8 @@ async fn protocol_or_version_mismatch_is_reported() {
     tokio::spawn(async move {
         for response in [
             &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
-            &frame::preamble(ClusterVersion(99)),
-            &frame::preamble(ClusterVersion(6)),
+            &peer_frame::preamble(ClusterVersion(99)),
+            &peer_frame::preamble(ClusterVersion(6)),
         ] {
             let (stream, _) = listener.accept().await.unwrap();
             let Ok(Some(AuthenticatedStream { mut stream, .. })) = server_tls.accept(stream).await else {
@@ -192,7 +192,7 @@ async fn protocol_or_version_mismatch_is_reported() {
             stream.write_all(response).await.unwrap();
             stream.flush().await.unwrap();
             // Closing with unread data would reset the connection before the response is read.
-            let mut hello = [0; frame::PREAMBLE_BYTES];
+            let mut hello = [0; peer_frame::PREAMBLE_BYTES];
             tokio::io::AsyncReadExt::read_exact(&mut stream, &mut hello).await.unwrap();
             tokio::spawn(FrameReader::new(stream).discard());
         }

@@ -1,12 +1,12 @@
 //! Client-observed ledger histories and two linearizability checkers.
 //!
-//! [`by_index`] uses, and also validates, each response's commit index and revision. It is fast enough for long
-//! histories. [`by_search`] uses only times and values. It is slow and only suits short histories.
+//! [`check_by_commit_index`] uses, and also validates, each response's commit index and revision. It is fast enough for long
+//! histories. [`check_by_search`] uses only times and values. It is slow and only suits short histories.
 
-pub mod by_index;
-pub mod by_search;
-mod inference;
-pub mod model;
+pub mod check_by_commit_index;
+pub mod check_by_search;
+mod infer_writes;
+pub mod reference_store;
 
 use std::fmt;
 

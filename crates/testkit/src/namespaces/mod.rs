@@ -21,7 +21,7 @@ use image_cloud_client::{ClientCredentials, ClientSettings, Cluster};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::interposer::compiler;
+use crate::ld_preload::compiler;
 use crate::wait::full_test_name;
 use crate::{HOST_LOCK, wait_for};
 
@@ -250,7 +250,7 @@ impl NetworkNamespaceCluster {
     /// Runs the `client` binary on the control host against the given nodes.
     pub fn run_client(&self, nodes: &[u16], arguments: &[&str]) -> Output {
         let operator = self.path("secrets/operator");
-        let mut client = Command::new(crate::paths::binary("client"));
+        let mut client = Command::new(crate::binary_paths::binary("client"));
         client.args(arguments).args(["--nodes", &self.urls(nodes).join(",")]).arg("--ca").arg(operator.join("ca.pem"));
         client.arg("--admin-token-file").arg(operator.join("admin.token"));
         client.env_remove("RUST_LOG").stdin(Stdio::null()).output().unwrap()
@@ -267,7 +267,7 @@ impl NetworkNamespaceCluster {
     /// Runs the `client` binary in the user's home directory against one node.
     pub fn run_client_as(&self, name: &str, node: u16, arguments: &str) -> Output {
         let home = self.path(name);
-        let mut client = Command::new(crate::paths::binary("client"));
+        let mut client = Command::new(crate::binary_paths::binary("client"));
         client.args(arguments.split_whitespace()).args(["--ca", "ca.pem", "--nodes", &(self.host)(node)]);
         client.env_clear().env("HOME", &home).current_dir(home).stdin(Stdio::null()).output().unwrap()
     }
@@ -275,7 +275,7 @@ impl NetworkNamespaceCluster {
     /// Like [`run_client_as`](Self::run_client_as), but without node or CA arguments.
     pub fn run_client_with_defaults(&self, name: &str, arguments: &str) -> Output {
         let home = self.path(name);
-        let mut client = Command::new(crate::paths::binary("client"));
+        let mut client = Command::new(crate::binary_paths::binary("client"));
         client.args(arguments.split_whitespace()).env_clear().env("HOME", &home).current_dir(home);
         client.stdin(Stdio::null()).output().unwrap()
     }

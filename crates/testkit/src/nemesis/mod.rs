@@ -1,8 +1,8 @@
 //! Seeded random fault injection for a cluster of processes. Each fault is healed before the next one, so all nodes are
 //! running in between.
 
-mod clocks;
-mod packets;
+mod clock_skew;
+mod packet_loss;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{TestCluster, wait_for};
-use clocks::SkewedNodeClocks;
+use clock_skew::SkewedNodeClocks;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NemesisFault {
@@ -156,9 +156,9 @@ impl Nemesis {
                 self.apply_link_faults(cluster, faults, 1_000..3_000).await;
             }
             NemesisFault::DropLargePackets => {
-                packets::set_drop_large(cluster, victim, true);
+                packet_loss::set_drop_large(cluster, victim, true);
                 self.sleep(1_000..4_000).await;
-                packets::set_drop_large(cluster, victim, false);
+                packet_loss::set_drop_large(cluster, victim, false);
             }
             NemesisFault::ClockSkew => {
                 let is_ahead = self.rng.random_bool(0.5);

@@ -8,18 +8,18 @@ use image_cloud_base::protocol::kv::{
     KvAtomicBatch, KvBatchOperation, KvItem, KvWriteResponse, MAX_VALUE_BYTES, text_or_base64,
 };
 use image_cloud_base::protocol::ledger::KvOperationResult;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::{Cluster, ReadConsistency};
 use serde::Serialize;
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{
     OutputFormat, date, json_line, new_table, print_bytes, print_line, print_table, print_values,
 };
-use crate::support::target::ClusterConnectionArguments;
 
 /// Keys per request of `client list`.
 const PAGE_SIZE: usize = 1000;

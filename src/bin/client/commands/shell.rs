@@ -1,6 +1,6 @@
 //! The arguments of `client shell`. The shell runs the other commands, so it lives above them, in [`crate::shell`].
 
-use crate::support::identity::UserIdentityArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

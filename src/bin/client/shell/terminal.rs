@@ -16,10 +16,10 @@ use tokio::time::{sleep, timeout};
 
 use super::completion::ShellCompleter;
 use super::{InteractiveShell, ShellArguments, ShellLineOutcome};
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::keystore::KeyStorePathArguments;
 use crate::support::report::{Reporter, warn};
-use crate::support::target::ClusterConnectionArguments;
 
 const MAX_HISTORY_LINES: usize = 1000;
 

@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line, print_values};
 use crate::support::report::{Report, Reporter, notify};
 

@@ -17,8 +17,8 @@ use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
 use image_cloud_image::ImageSizeLimits;
 use serde_json::json;
 
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::files::extension_warning;
+use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::input_files::extension_warning;
 use crate::support::output::format_size;
 use crate::support::report::{Report, warn};
 

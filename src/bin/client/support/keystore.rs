@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use image_cloud_client::keystore::KeyStore;
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError};
 
 /// The location of the key store.
 #[derive(Clone, Debug, clap::Args)]

@@ -1,11 +1,11 @@
 //! Helpers that several commands share: output, exit codes, cluster selection and file handling.
 
 pub mod batch;
+pub mod cluster_selection;
 pub mod confirm;
-pub mod exit;
-pub mod files;
-pub mod identity;
+pub mod exit_codes;
 pub mod image_job;
+pub mod input_files;
 pub mod keystore;
 pub mod output;
 mod output_format;
@@ -13,4 +13,4 @@ pub mod report;
 pub mod seal;
 pub mod sealed_files;
 pub mod signals;
-pub mod target;
+pub mod user_identity;

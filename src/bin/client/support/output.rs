@@ -13,7 +13,7 @@ use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::time;
 use image_cloud_base::units::format;
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError};
 
 /// Writes a line to stdout. On a broken pipe, the command exits silently.
 pub fn print_line(text: &str) -> Result<(), CommandError> {

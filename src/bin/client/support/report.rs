@@ -9,7 +9,7 @@ use image_cloud_base::cli::split_hints;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{json_line, print_line};
 
 /// Prints a warning to stderr, with each hint on its own line.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::sharing::parse_rights;
+use image_cloud_base::protocol::sharing_api::parse_rights;
 use image_cloud_base::time::now;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::{CatalogEntry, OriginalImageHash};
@@ -19,7 +19,7 @@ use image_cloud_image::ImageSizeLimits;
 use serde_json::{Value, json};
 
 use crate::support::batch::run_each;
-use crate::support::exit::{CliExitCode, CommandError, insert_before_hints};
+use crate::support::exit_codes::{CliExitCode, CommandError, insert_before_hints};
 use crate::support::image_job::{
     ImageOutputArguments, WrittenOutputImage, file_name, reject_format_as_file_name, single_output_error,
     with_slow_notice, write_result,

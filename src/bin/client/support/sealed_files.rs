@@ -8,11 +8,11 @@ use image_cloud_client::SealedImageFile;
 use image_cloud_client::keystore::CatalogEntry;
 use image_cloud_image::ImageSizeLimits;
 
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::files;
-use crate::support::identity::KeyUnlockArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::input_files;
 use crate::support::keystore::KeyStorePathArguments;
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::KeyUnlockArguments;
 
 /// Minimum length of an ID prefix. A shorter argument is treated as a mistyped file name.
 const MIN_ID_DIGITS: usize = 4;
@@ -28,7 +28,7 @@ pub struct EncryptedImagesArgument {
 impl EncryptedImagesArgument {
     /// Returns the image paths. Never empty.
     pub fn paths(&self) -> Result<Vec<PathBuf>, CommandError> {
-        files::collect_sealed(&self.images)
+        input_files::collect_sealed(&self.images)
     }
 }
 
@@ -50,7 +50,7 @@ impl ImagesAndUserArgument {
     pub fn parts(&self) -> Result<(Vec<PathBuf>, String), CommandError> {
         let (user, others) = self.others_and_user.split_last().expect("clap requires the user argument");
         let images = [slice::from_ref(&self.image), others].concat();
-        Ok((files::collect_sealed(&images)?, user.to_string_lossy().into_owned()))
+        Ok((input_files::collect_sealed(&images)?, user.to_string_lossy().into_owned()))
     }
 }
 
@@ -90,7 +90,7 @@ pub fn read_bytes(
 ) -> Result<Bytes, CommandError> {
     match find_catalog_entry(path_or_id, store)? {
         Some(entry) => Ok(read_sealed_file(entry, &target.limits())?.bytes),
-        None => files::read(path_or_id, &target.limits()),
+        None => input_files::read(path_or_id, &target.limits()),
     }
 }
 
@@ -109,7 +109,7 @@ pub fn read_sealed_file(entry: CatalogEntry, limits: &ImageSizeLimits) -> Result
 }
 
 fn read(path: &Path, limits: ImageSizeLimits) -> Result<SealedImageFile, CommandError> {
-    Ok(SealedImageFile::parse(files::read(path, &limits)?, limits)?)
+    Ok(SealedImageFile::parse(input_files::read(path, &limits)?, limits)?)
 }
 
 /// Looks up a catalog entry by ID prefix. Returns `None` if `path_or_id` is a file name.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError};
 
 /// Grace period for cleanup after a signal.
 pub const EXIT_TIMEOUT: Duration = Duration::from_millis(300);

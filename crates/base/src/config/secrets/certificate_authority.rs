@@ -13,8 +13,8 @@ use rcgen::{
 };
 use time::OffsetDateTime;
 
-use super::credentials::{self, SECS_PER_DAY, cluster_name_from_ca, node_name};
 use super::files::{self, SecretDirectory};
+use super::node_certificate::{self, SECS_PER_DAY, cluster_name_from_ca, node_name};
 use super::{CA_CERT_FILE, CA_KEY_FILE, NodeCertificateError, SecretsError};
 use crate::id::NodeId;
 use crate::protocol::address::HostAndPort;
@@ -133,7 +133,7 @@ impl CertificateAuthority {
         let path = directory.existing_path(CA_CERT_FILE)?;
         let to_error = |to_error| SecretsError::Certificate { path: path.clone(), fault: to_error };
         let certificate_pem = files::read(&path)?;
-        let cluster = cluster_name_from_ca(&credentials::parse_ca_pem(&certificate_pem).map_err(to_error)?);
+        let cluster = cluster_name_from_ca(&node_certificate::parse_ca_pem(&certificate_pem).map_err(to_error)?);
         let cluster = cluster.ok_or_else(|| to_error(NodeCertificateError::NoAuthority))?;
 
         let path = directory.existing_path(CA_KEY_FILE)?;
@@ -152,8 +152,8 @@ impl CertificateAuthority {
 
 impl IssuedCertificate {
     pub(super) fn store(&self, directory: &SecretDirectory, node: NodeId) -> Result<(), SecretsError> {
-        directory.write(&credentials::key_file(node), &self.key_pem)?;
-        directory.write(&credentials::certificate_file(node), &self.certificate_pem)
+        directory.write(&node_certificate::key_file(node), &self.key_pem)?;
+        directory.write(&node_certificate::certificate_file(node), &self.certificate_pem)
     }
 }
 
@@ -162,7 +162,7 @@ impl IssuedCertificate {
 fn ca_params(cluster: &str, validity: CertificateValidity) -> Result<CertificateParams, SecretsError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name(&format!("Image Cloud {cluster}"));
-    params.subject_alt_names = vec![dns_san(&credentials::ca_name(cluster))?];
+    params.subject_alt_names = vec![dns_san(&node_certificate::ca_name(cluster))?];
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     (params.not_before, params.not_after) = (to_datetime(validity.from_s)?, to_datetime(validity.until_s)?);

@@ -18,10 +18,10 @@ mod admin_token;
 pub mod bundles;
 mod certificate_authority;
 mod cluster_key;
-mod credentials;
 mod files;
 mod identity_file;
 pub mod key_ring;
+mod node_certificate;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -31,12 +31,12 @@ use thiserror::Error;
 pub use admin_token::{ADMIN_TOKEN_FILE, AdminToken};
 pub use certificate_authority::{CertificateAuthority, CertificateValidity, NODE_VALIDITY_YEARS};
 pub use cluster_key::{CLUSTER_KEY_FILE, ClusterKeyBytes, read_cluster_key};
-pub use credentials::{
-    NodeCertificateError, NodeTlsCredentials, cluster_name_from_ca, node_name, parse_node_name, read_certificates,
-};
 pub use files::{SecretDirectory, random_bytes, read as read_secret};
 pub use identity_file::{ClusterConnectionDetails, Passphrase, SECRET_BYTES, UserIdentityFile};
 pub use key_ring::{ClusterKeyRing, OLD_KEYS_FILE, read_cluster_keys};
+pub use node_certificate::{
+    NodeCertificateError, NodeTlsCredentials, cluster_name_from_ca, node_name, parse_node_name, read_certificates,
+};
 
 use crate::config::text_encoding::TextEncodingError;
 use crate::id::{KeyId, NodeId};
@@ -266,13 +266,13 @@ fn load(directory: &SecretDirectory, node: NodeId) -> Result<NodeSecrets, Secret
 /// Returns whether the node's certificate is missing, expires soon or does not cover `addresses`. Always false without
 /// the CA key, which is required for issuing.
 fn needs_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpAddr]) -> bool {
-    const RENEWAL_WINDOW_S: u64 = 30 * credentials::SECS_PER_DAY;
+    const RENEWAL_WINDOW_S: u64 = 30 * node_certificate::SECS_PER_DAY;
     let is_outdated = || match NodeTlsCredentials::read(directory, node, now_s() + RENEWAL_WINDOW_S) {
         Ok(credentials) => !addresses.iter().all(|address| credentials.is_valid_for(*address)),
         Err(SecretsError::Certificate { fault, .. }) => matches!(fault, NodeCertificateError::Expired { .. }),
         Err(_) => false,
     };
-    directory.has(CA_KEY_FILE) && (!directory.has(&credentials::certificate_file(node)) || is_outdated())
+    directory.has(CA_KEY_FILE) && (!directory.has(&node_certificate::certificate_file(node)) || is_outdated())
 }
 
 /// Returns the wall-clock time in Unix seconds, for certificate validity checks.

@@ -127,8 +127,8 @@ fn expired_certificate_is_renewed_locally_but_rejected_in_bundle() {
     let before = load_or_create(&directory, NODE).unwrap();
     let secret_dir = SecretDirectory::open(&directory).unwrap();
     let expired = CertificateValidity {
-        from_s: now_s() - 20 * credentials::SECS_PER_DAY,
-        until_s: now_s() - 10 * credentials::SECS_PER_DAY,
+        from_s: now_s() - 20 * node_certificate::SECS_PER_DAY,
+        until_s: now_s() - 10 * node_certificate::SECS_PER_DAY,
     };
     CertificateAuthority::load(&secret_dir)
         .unwrap()

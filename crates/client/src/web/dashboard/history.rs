@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::Serialize;
 
-use super::frame::DashboardFrame;
+use super::view_model::DashboardFrame;
 
 const MAX_FRAMES_PER_RESPONSE: usize = 400;
 

@@ -7,21 +7,21 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`frame`] | Pure conversion of observations to display frames |
+//! | [`view_model`] | Pure conversion of observations to display frames |
 //! | [`poller`], [`stats`] | Polling of a running cluster; the demo's request statistics |
 //! | [`replay`] | Conversion of a run directory to frames |
 //! | [`history`] | The frame and event history sent to the page |
-//! | [`actions`] | Fault injection: kill, fail, partition, slow, heal |
+//! | [`fault_buttons`] | Fault injection: kill, fail, partition, slow, heal |
 //! | [`lesson_panel`] | The lesson panel |
 //! | `page.html`, `style.css`, `script.js` | Rendering only |
 
-pub mod actions;
-pub mod frame;
+pub mod fault_buttons;
 pub mod history;
 pub mod lesson_panel;
 pub mod poller;
 pub mod replay;
 pub mod request_stats;
+pub mod view_model;
 
 use std::io;
 use std::path::Path;
@@ -35,7 +35,7 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use self::actions::{ButtonAction, DashboardButtonSet, FaultButtonOutcome, FaultButtonPress};
+use self::fault_buttons::{ButtonAction, DashboardButtonSet, FaultButtonOutcome, FaultButtonPress};
 use self::history::DashboardUpdate;
 use self::lesson_panel::{LessonPanel, LessonPanelState};
 use self::poller::ClusterMonitor;

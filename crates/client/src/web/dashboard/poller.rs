@@ -13,11 +13,11 @@ use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::frame::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
 use super::history::{DashboardHistory, DashboardUpdate, TimelineEvent};
 use super::request_stats::SharedRequestStats;
+use super::view_model::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
 use crate::Cluster;
-use crate::observe::{ClusterObserver, ClusterOverview, ClusterPollResult, NodeOverview, describe};
+use crate::observe::{ClusterObserver, ClusterOverview, ClusterPollResult, NodeOverview, describe_events};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A page that has sent no request for this long is considered closed. Browsers throttle background pages to one
@@ -109,7 +109,9 @@ impl DashboardPoller {
         let (timestamp, poll_time) = (unix_millis(), now());
         let mut timeline: Vec<TimelineEvent> = events
             .iter()
-            .filter_map(|event| Some(TimelineEvent { at: event.at_unix_ms, text: describe::describe_event(event)? }))
+            .filter_map(|event| {
+                Some(TimelineEvent { at: event.at_unix_ms, text: describe_events::describe_event(event)? })
+            })
             .collect();
         timeline.extend(self.state.detect_unreachable(&overview).map(|text| TimelineEvent { at: timestamp, text }));
         self.state.coordinator = overview.coordinator.or(self.state.coordinator);

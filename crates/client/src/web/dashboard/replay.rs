@@ -13,10 +13,10 @@ use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use serde::Deserialize;
 
-use super::frame::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
 use super::history::{DashboardHistory, TimelineEvent};
+use super::view_model::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
 use super::with_report_path;
-use crate::observe::describe;
+use crate::observe::describe_events;
 
 const REPORT_FILE: &str = "report.json";
 const EVENTS_FILE: &str = "events.jsonl";
@@ -144,7 +144,7 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
     let end = events.last().map_or(load_end, |event| event.at_unix_ms.max(load_end));
     let step = MIN_FRAME_INTERVAL_MS.max((end - start) / MAX_FRAMES);
     let describe =
-        |event: &NodeEvent| Some(TimelineEvent { at: event.at_unix_ms, text: describe::describe_event(event)? });
+        |event: &NodeEvent| Some(TimelineEvent { at: event.at_unix_ms, text: describe_events::describe_event(event)? });
     let mut history = DashboardHistory::default();
     history.add_events(events.iter().filter_map(describe), MAX_FRAMES as usize);
     // Give each event its own frame, so that the user can step to it.

@@ -8,7 +8,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::frame::LiveMetrics;
+use super::view_model::LiveMetrics;
 
 /// The sliding window for live metrics.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@
 //! Opening an image spends a view. The journal retains the request ID until the page confirms that the image was
 //! displayed or saved. Until then, reopening is free, even after a reload, a closed dialog or a browser crash.
 
-mod files;
+mod file_scanner;
 mod owned_images;
 mod previews;
 mod seal;
@@ -26,16 +26,16 @@ use actix_web::web::{self, Data, Json, PayloadConfig, Query, ServiceConfig, get,
 use futures::{StreamExt, TryStreamExt, stream};
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::inbox::{InboxItemState, InboxRequest, InboxResponse};
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ViewBalance;
-use image_cloud_base::protocol::sharing::RightsInfo;
+use image_cloud_base::protocol::sharing_api::RightsInfo;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_image::{ImageFileFormat, ImageSizeLimits, safe_file_name};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 
-use self::files::SealedFileScanner;
+use self::file_scanner::SealedFileScanner;
 use super::WebPageServer;
 use crate::SealedImageFile;
 use crate::api::new_request_id;

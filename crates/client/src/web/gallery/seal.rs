@@ -9,7 +9,7 @@ use actix_web::web::{self, Data, Json, Query};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::sharing::parse_rights;
+use image_cloud_base::protocol::sharing_api::parse_rights;
 use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::{PreviewKind, detect_corruption, has_sealed_prefix};
 use serde::{Deserialize, Serialize};

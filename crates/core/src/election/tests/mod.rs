@@ -3,12 +3,12 @@
 mod bootstrap;
 mod campaign;
 mod check_quorum;
-mod confirm;
+mod confirm_coordinator;
+mod leader_rebalance;
 mod leadership_transfer;
 mod load_oscillation;
-mod rebalance;
+mod node_states;
 mod round;
-mod states;
 
 use std::time::Duration;
 

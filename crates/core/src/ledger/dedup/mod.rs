@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use self::bloom_filter::RequestIdHash;
 use self::table::DedupResultStore;
-use super::clock;
+use super::leader_clock;
 
 /// Minimum retention of a cached result, in milliseconds (60 s). A client that retries later must first check whether
 /// its request was applied.
@@ -219,7 +219,7 @@ impl DedupTable {
 
     /// Drops the generations whose newest result is older than `ttl_ms` milliseconds.
     pub fn expire(&mut self, now: LedgerTime, ttl_ms: u64) {
-        let retention = clock::with_drift_margin(ttl_ms);
+        let retention = leader_clock::with_drift_margin(ttl_ms);
         while self.generations.front().is_some_and(|oldest| oldest.last.0 + retention < now.0) {
             self.generations.pop_front();
         }

@@ -16,7 +16,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::share_links::{ShareLinkViewRequest, link_id};
 
 use super::blobs::stream_file;

@@ -25,16 +25,16 @@
 //! The `raft-log` crate is not used because it updates the file size on every sync, keeps its last file in memory,
 //! needs two more threads, and cannot distinguish corruption from a torn write.
 
+mod dump;
 mod frame;
 mod index;
-mod reader;
 mod segments;
 #[cfg(test)]
 mod tests;
 mod writer;
 
-pub(crate) use reader::read_stored_vote;
-pub use reader::{LogDump, read_files};
+pub(crate) use dump::read_stored_vote;
+pub use dump::{LogDump, read_files};
 
 use std::fmt::Debug;
 use std::fs::File;

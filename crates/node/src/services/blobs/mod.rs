@@ -41,9 +41,9 @@ use image_cloud_base::id::{MemberId, UserId};
 use image_cloud_base::protocol::blobs::{BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::frame::max_transfer_time;
 use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::problem::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::peer_frame::max_transfer_time;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::format_size;
 

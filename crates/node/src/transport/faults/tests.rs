@@ -10,10 +10,10 @@ use image_cloud_base::config::secrets::CertificateAuthority;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::frame::{
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_base::protocol::peer_frame::{
     self, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerWireFrame, RaftConnectionKind,
 };
-use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use tokio::net::TcpListener;
 
@@ -71,7 +71,7 @@ async fn spawn_echo_server() -> EchoServer {
                 assert_eq!(reader.preamble().await.unwrap(), Some(ClusterVersion::OLDEST));
                 let _: Option<PeerHandshakeRequest> = reader.message(MAX_HANDSHAKE_BYTES).await.unwrap();
                 counter.fetch_add(1, Ordering::Relaxed);
-                let mut response = frame::preamble(ClusterVersion::OLDEST).to_vec();
+                let mut response = peer_frame::preamble(ClusterVersion::OLDEST).to_vec();
                 response.extend(encode_frame(&PeerHandshakeResponse::Accepted(introduction())).unwrap());
                 write_with_timeout(&mut writer, &response, TEST_TIMEOUT).await.unwrap();
                 while let Ok(Some(frame)) = reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES).await {

@@ -8,8 +8,8 @@ use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidit
 use image_cloud_base::id::{Incarnation, LogPosition, NodeLoad, Term};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::frame::RaftConnectionKind;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::protocol::status::NodeState;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
@@ -140,7 +140,7 @@ impl TestPeerListener {
 
     async fn connect_with_handshake(&self, purpose: PeerTrafficClass) -> PeerTlsStream {
         let mut stream = self.connect_tls(&encode_hello(1, purpose)).await;
-        let mut expected = frame::preamble(ClusterVersion::OLDEST).to_vec();
+        let mut expected = peer_frame::preamble(ClusterVersion::OLDEST).to_vec();
         expected.extend(encode_frame(&PeerHandshakeResponse::Accepted(introduction())).unwrap());
         let mut actual = vec![0; expected.len()];
         stream.read_exact(&mut actual).await.unwrap();
@@ -205,7 +205,7 @@ async fn send(stream: &mut PeerTlsStream, message: &PeerWireFrame) {
 }
 
 fn encode_hello(to: u16, purpose: PeerTrafficClass) -> Vec<u8> {
-    let mut bytes = frame::preamble(ClusterVersion::OLDEST).to_vec();
+    let mut bytes = peer_frame::preamble(ClusterVersion::OLDEST).to_vec();
     let hello = PeerHandshakeRequest {
         member: member(2),
         to: NodeId(to),
@@ -245,7 +245,7 @@ async fn foreign_protocol_is_closed_without_response() {
 async fn version_mismatch_returns_local_version() {
     let server = start_server(8).await;
     let other = server.connect_tls(b"ICNP\x00\x63").await;
-    assert_eq!(read_until_closed(other).await, frame::preamble(ClusterVersion::OLDEST));
+    assert_eq!(read_until_closed(other).await, peer_frame::preamble(ClusterVersion::OLDEST));
 }
 
 #[tokio::test]
@@ -276,7 +276,7 @@ async fn idle_or_slow_handshake_times_out() {
 async fn oversized_length_prefix_is_rejected() {
     let server = start_server(8).await;
     // The limit is small during the handshake.
-    let mut handshake = frame::preamble(ClusterVersion::OLDEST).to_vec();
+    let mut handshake = peer_frame::preamble(ClusterVersion::OLDEST).to_vec();
     handshake.extend(1000u32.to_be_bytes());
     assert_eq!(read_until_closed(server.connect_tls(&handshake).await).await, b"");
     // After the handshake the limit is 1 MiB. The announced payload is never sent.

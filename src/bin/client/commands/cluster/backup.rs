@@ -8,10 +8,10 @@ use image_cloud_client::sharing::output_file::OutputDestination;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_job::ForceOverwriteArgument;
 use crate::support::output::{OutputFormat, json_line, print_line};
-use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

@@ -4,16 +4,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_client::runner::SelectedCluster;
-use image_cloud_client::runner::control_socket::{self, RunnerControlRequest};
-use image_cloud_client::web::dashboard::actions::{DashboardButtonSet, KillNodeFn};
+use image_cloud_client::node_runner::SelectedCluster;
+use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
+use image_cloud_client::web::dashboard::fault_buttons::{DashboardButtonSet, KillNodeFn};
 use image_cloud_client::web::dashboard::replay::{RecordedRun, RecordedRunError};
 use image_cloud_client::web::dashboard::{self, DashboardError};
 use serde_json::json;
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::report::{Report, Reporter};
-use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

@@ -7,9 +7,9 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::time::{format_local, format_local_millis};
 use image_cloud_client::observe::{ClusterObserver, ClusterPollResult};
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line};
-use crate::support::target::ClusterConnectionArguments;
 
 /// Polling interval of `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -11,10 +11,10 @@ use image_cloud_base::time;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::{Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
 
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, new_table, print_line, print_table};
 use crate::support::report::{notify, warn};
-use crate::support::target::ClusterConnectionArguments;
 
 /// How often the progress of a new member is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

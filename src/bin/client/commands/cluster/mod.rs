@@ -3,9 +3,9 @@
 pub mod backup;
 pub mod dashboard;
 pub mod events;
-pub mod hash;
-pub mod log;
 pub mod members;
-pub mod shutdown;
+pub mod raft_log;
+pub mod standby;
+pub mod state_hash;
 pub mod status;
 pub mod upgrade;

@@ -11,9 +11,9 @@ use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::observe::{ClusterOverview, NodeOverview};
 
-use crate::support::exit::CommandError;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
 use crate::support::output::{OutputFormat, TableLayout, fit_table, json_line, new_table, print_line};
-use crate::support::target::ClusterConnectionArguments;
 
 /// ANSI sequence that clears the screen and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";

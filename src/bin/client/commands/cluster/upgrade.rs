@@ -5,10 +5,10 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_client::observe::{ClusterOverview, ClusterUpgradeStatus};
 use serde_json::json;
 
+use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm;
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line};
-use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

@@ -8,9 +8,9 @@ use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::SimulatedFailureTarget;
 use serde_json::json;
 
-use crate::support::exit::CommandError;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
 use crate::support::output::{OutputFormat, json_line, print_line};
-use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

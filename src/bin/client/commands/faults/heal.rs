@@ -1,9 +1,9 @@
 //! `client heal`: clears all simulated link faults.
 
 use crate::commands::faults::network_faults::{Faults, LinkFaultEditor, format_node_ids};
-use crate::support::exit::CommandError;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
 use crate::support::output::OutputFormat;
-use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use futures::future::join_all;
 use serde_json::json;
 
-use crate::support::exit::{CliExitCode, CommandError, without_hints};
+use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
 use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::report::notify;
 use image_cloud_base::id::NodeId;

@@ -1,9 +1,9 @@
 //! `client partition`: simulates a network partition by cutting links between nodes.
 
 use crate::commands::faults::network_faults::{LinkFaultEditor, PartitionGroups, format_node_ids};
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::OutputFormat;
-use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

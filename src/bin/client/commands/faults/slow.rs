@@ -8,9 +8,9 @@ use image_cloud_base::units::format;
 use image_cloud_base::units::parse::parse_duration;
 
 use crate::commands::faults::network_faults::{LinkFaultEditor, PartitionGroups};
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::OutputFormat;
-use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

@@ -8,14 +8,14 @@ use image_cloud_image::{ClusterKey, KeyRing, UnsealedImage};
 use serde_json::json;
 
 use crate::support::batch::run_each;
-use crate::support::exit::CommandError;
-use crate::support::files::InputImagesArgument;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
 use crate::support::image_job::{ImageOutputArguments, image_id, single_output_error};
+use crate::support::input_files::InputImagesArgument;
 use crate::support::keystore::KeyStorePathArguments;
 use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
 use crate::support::sealed_files;
-use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

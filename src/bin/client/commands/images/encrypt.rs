@@ -11,16 +11,16 @@ use image_cloud_client::sharing::ShareOptions;
 use image_cloud_client::sharing::output_file::OutputDestination;
 
 use crate::commands::sharing::rights::timestamp_after;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::files::{self, InputImagesArgument};
-use crate::support::identity::KeyUnlockArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument, ImageOutputArguments, image_id, run_job};
+use crate::support::input_files::{self, InputImagesArgument};
 use crate::support::report::Reporter;
 use crate::support::seal::{
     EncryptionLocation, OwnerImageSealer, RecipientQuotas, for_each_image, merge_recipients, parse_recipients,
     resolve_outputs,
 };
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::KeyUnlockArguments;
 
 const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
 
@@ -88,7 +88,7 @@ pub async fn run(
     pictures.check()?;
     let (limits, deadline) = (target.limits(), Some(deadline.deadline));
     let read = |input: &Path| {
-        let original = files::read_original(input, &limits)?;
+        let original = input_files::read_original(input, &limits)?;
         if image_cloud_image::has_sealed_prefix(&original) {
             let message =
                 format!("{} is already encrypted; hint: use `client share` to offer it to others", input.display());

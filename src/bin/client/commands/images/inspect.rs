@@ -7,12 +7,12 @@ use image_cloud_image::SealedImageInfo;
 use serde::Serialize;
 
 use crate::support::batch::run_and_print_values;
-use crate::support::exit::CommandError;
-use crate::support::files::InputImagesArgument;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
+use crate::support::input_files::InputImagesArgument;
 use crate::support::keystore::KeyStorePathArguments;
 use crate::support::output::OutputFormat;
 use crate::support::sealed_files;
-use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

@@ -4,16 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use image_cloud_base::protocol::job::ImageLabel;
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::{Cluster, JobSpec};
 
-use crate::support::exit::CommandError;
-use crate::support::files::{self, InputImageArgument};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
 use crate::support::image_job::{DeadlineArguments, ImageOutputArguments, run_job, with_slow_notice};
+use crate::support::input_files::{self, InputImageArgument};
 use crate::support::report::Reporter;
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 const DEFAULT_OUTPUT: &str = "labelled_image.png";
 
@@ -49,7 +49,7 @@ pub async fn run(
     let usernames = names.map(|name| name.trim().to_owned()).collect();
     let label = ImageLabel { usernames, quota: arguments.quota };
     let (input, deadline) = (arguments.image.path(), Some(arguments.deadline.deadline));
-    let image = files::read_original(input, &target.limits())?;
+    let image = input_files::read_original(input, &target.limits())?;
     let submit = async |cluster: &Cluster, work| {
         let processed =
             with_slow_notice(cluster, run_job(input, image.clone(), work, &sink, cluster, "labeled")).await?;

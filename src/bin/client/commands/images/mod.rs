@@ -1,10 +1,10 @@
 //! Commands that encrypt, decrypt, label and inspect images.
 
-pub mod capacity;
 pub mod decrypt;
 pub mod encrypt;
 pub mod inspect;
 pub mod label;
+pub mod label_capacity;
 pub mod read_label;
 pub mod send;
 pub mod test_images;

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use crate::support::batch::run_per_image;
-use crate::support::exit::CommandError;
-use crate::support::files::{self, InputImagesArgument};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
+use crate::support::input_files::{self, InputImagesArgument};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -18,6 +18,6 @@ pub struct ReadLabelArguments {
 
 pub async fn run(arguments: &ReadLabelArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let limits = target.limits();
-    let read_one = async |path: &Path| Ok(image_cloud_image::read_label(&files::read(path, &limits)?, &limits)?);
+    let read_one = async |path: &Path| Ok(image_cloud_image::read_label(&input_files::read(path, &limits)?, &limits)?);
     run_per_image(arguments.images.paths(), read_one, |_| ()).await.print_json("read the labels of")
 }

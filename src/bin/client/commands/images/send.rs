@@ -13,11 +13,11 @@ use image_cloud_image::ImageSizeLimits;
 use serde_json::json;
 
 use crate::commands::images::test_images;
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument, image_id};
 use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
-use crate::support::target::ClusterConnectionArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

@@ -28,17 +28,17 @@ use crate::commands::sharing::share_links::{
     DEFAULT_LINK_TTL, LinkRecipientArgument, link_report, parse_display_name, unchanged_warning,
 };
 use crate::support::batch::run_batch;
-use crate::support::exit::{CliExitCode, CommandError, without_hints};
-use crate::support::files::{collect_images, is_pipe, read};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
 use crate::support::image_job::{ForceOverwriteArgument, ImageOutputArguments};
+use crate::support::input_files::{collect_images, is_pipe, read};
 use crate::support::output::{OutputFormat, json_line, new_table, print_line, print_table};
 use crate::support::report::{Report, Reporter, warn};
 use crate::support::seal::{
     EncryptionLocation, OwnerImageSealer, RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs,
 };
 use crate::support::sealed_files::read_sealed_file;
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

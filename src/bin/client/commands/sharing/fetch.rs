@@ -13,11 +13,11 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use crate::support::batch::run_each;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

@@ -10,14 +10,14 @@ use image_cloud_client::sharing::{DecryptedInboxItem, SharingError};
 
 use crate::commands::sharing::inbox_selection::{InboxItemsArgument, describe_item, image_name};
 use crate::support::batch::{run_and_print, run_batch};
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::files::InputImagesArgument;
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_job::file_name;
+use crate::support::input_files::InputImagesArgument;
 use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::report::notify;
 use crate::support::sealed_files;
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 /// Arguments shared by the inbox commands.
 #[derive(Clone, Debug, clap::Args)]

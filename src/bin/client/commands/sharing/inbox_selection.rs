@@ -10,7 +10,7 @@ use image_cloud_base::units::format::pluralize;
 use image_cloud_client::sharing::{DecryptedInboxItem, DecryptedShareLink, UserSession};
 
 use crate::support::confirm::confirm;
-use crate::support::exit::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{TableLayout, date};
 
 /// The inbox items that a command applies to.

@@ -13,11 +13,11 @@ use serde_json::json;
 
 use crate::commands::sharing::view::format_views_left;
 use crate::support::batch::run_and_print;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, date};
 use crate::support::sealed_files::{self, EncryptedImagesArgument};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]

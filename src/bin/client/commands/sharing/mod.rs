@@ -2,10 +2,10 @@
 
 pub mod album;
 pub mod fetch;
-pub mod grantee;
 pub mod inbox;
 pub mod inbox_selection;
 pub mod lease;
+pub mod resolve_grantee;
 pub mod rights;
 pub mod seal_and_offer;
 pub mod serve;

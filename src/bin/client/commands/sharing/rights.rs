@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::{RequestId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS, ViewBalance};
-use image_cloud_base::protocol::sharing::RightsInfo;
+use image_cloud_base::protocol::sharing_api::RightsInfo;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::pluralize;
@@ -14,16 +14,16 @@ use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
 
-use crate::commands::sharing::grantee::{expand_originals, resolve_grantee};
+use crate::commands::sharing::resolve_grantee::{expand_originals, resolve_grantee};
 use crate::commands::sharing::view::format_views_left;
 use crate::commands::sharing::view_history::ImageQueryArguments;
 use crate::support::batch::{run_and_print, run_per_image};
+use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm::confirm;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, date, new_table, print_table};
 use crate::support::sealed_files::{self, EncryptedImagesArgument, ImagesAndUserArgument};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 /// Flags shared by the commands that change permissions.
 #[derive(Clone, Debug, clap::Args)]

@@ -15,9 +15,9 @@ use image_cloud_client::sharing::{PreviewMetadata, UserSession};
 use image_cloud_image::{ImageFileFormat, ImageSizeLimits, PreviewKind};
 use serde_json::json;
 
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::files;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_job::file_name;
+use crate::support::input_files;
 use crate::support::report::{Report, Reporter};
 use crate::support::seal::{OwnerImageSealer, for_each_image};
 
@@ -96,8 +96,14 @@ impl ImageSharer {
             Ok(self.sealer.add_permissions(report).field("album", &self.extras.album))
         };
         // Inputs may already be sealed, so they may exceed the size limit for originals.
-        for_each_image(targets, |input| files::read(input, &self.limits), &self.sealer.session.cluster, reporter, share)
-            .await
+        for_each_image(
+            targets,
+            |input| input_files::read(input, &self.limits),
+            &self.sealer.session.cluster,
+            reporter,
+            share,
+        )
+        .await
     }
 
     /// Returns the IDs of the images shared so far.
@@ -138,7 +144,7 @@ impl ImageSharer {
         sink: &'a OutputDestination,
     ) -> Option<(SealedImageFile, &'a Path)> {
         let path = sink.file()?;
-        let file = SealedImageFile::parse(files::read(path, &self.limits).ok()?, self.limits.clone()).ok()?;
+        let file = SealedImageFile::parse(input_files::read(path, &self.limits).ok()?, self.limits.clone()).ok()?;
         let hash = Some(OriginalImageHash::from_bytes(original));
         self.catalog.iter().any(|entry| entry.image == file.image && entry.original == hash).then_some((file, path))
     }

@@ -10,11 +10,11 @@ use image_cloud_client::web::gallery::GalleryAppState;
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::report::{Report, Reporter};
 use crate::support::signals::{IS_SERVING, listen_for_signal};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

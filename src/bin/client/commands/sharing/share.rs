@@ -11,17 +11,17 @@ use image_cloud_image::PreviewKind;
 use crate::commands::sharing::rights::timestamp_after;
 use crate::commands::sharing::seal_and_offer::{ExtraShareOptions, ImageSharer};
 use crate::commands::sharing::share_links::{self, LinkRecipientArgument};
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::files::{InputImagesArgument, is_pipe};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_job::{
     DeadlineArguments, ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments,
 };
+use crate::support::input_files::{InputImagesArgument, is_pipe};
 use crate::support::report::Reporter;
 use crate::support::seal::{
     EncryptionLocation, OwnerImageSealer, RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs,
 };
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 /// How much of an unopened image recipients can see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -15,13 +15,13 @@ use serde_json::json;
 
 use crate::commands::sharing::rights::timestamp_after;
 use crate::support::batch::run_batch;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::files::read_original;
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_job::file_name;
+use crate::support::input_files::read_original;
 use crate::support::output::{OutputFormat, date, json_line, new_table, print_line, print_table};
 use crate::support::report::{Report, Reporter, warn};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 /// Default lifetime of a share link, the same as that of an offer.
 pub const DEFAULT_LINK_TTL: Duration = Duration::from_secs(30 * 24 * 3600);

@@ -14,14 +14,14 @@ use image_cloud_client::sharing::{self, PreparedImageView, UserSession, ViewOutp
 use serde_json::json;
 
 use crate::support::batch::run_each;
-use crate::support::exit::CommandError;
-use crate::support::files::{InputImagesArgument, extension_warning};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
 use crate::support::image_job::{ForceOverwriteArgument, reject_format_as_file_name, single_output_error};
+use crate::support::input_files::{InputImagesArgument, extension_warning};
 use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
 use crate::support::sealed_files;
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

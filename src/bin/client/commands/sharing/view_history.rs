@@ -5,20 +5,20 @@ use std::path::Path;
 
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, ViewBalance};
-use image_cloud_base::protocol::sharing::OwnedImage;
+use image_cloud_base::protocol::sharing_api::OwnedImage;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::keystore::CatalogEntry;
 use image_cloud_client::sharing::audit::{ImageAuditReport, verify};
 use image_cloud_client::sharing::{UserNames, UserSession};
 use serde_json::json;
 
-use crate::commands::sharing::grantee::expand_originals;
+use crate::commands::sharing::resolve_grantee::expand_originals;
 use crate::support::batch::run_per_image;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, TableLayout, date, json_line, new_table, print_line, print_table};
 use crate::support::sealed_files::{self, EncryptedImagesArgument};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

@@ -12,10 +12,10 @@ use rustix::termios::{QueueSelector, tcflush};
 use serde_json::json;
 
 use crate::commands::users::register::backup_hint;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::identity::{KeyUnlockArguments, fetch_cluster_identity};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::report::{Report, Reporter, warn_waiting};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::{KeyUnlockArguments, fetch_cluster_identity};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  client join                    Prompt for the invitation code\n  client join \

@@ -11,12 +11,12 @@ use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolic
 use image_cloud_client::sharing::{SharingError, UserSession};
 use serde_json::json;
 
+use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm::confirm;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::identity::{KeyUnlockArguments, UserIdentityArguments};
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_job::as_format_name;
 use crate::support::report::{Report, Reporter};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::{KeyUnlockArguments, UserIdentityArguments};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, stdin, stdout};
 use std::time::Duration;
 
-use image_cloud_base::protocol::problem::ProblemCode;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::{UnixMillis, User};
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::parse::parse_duration;
@@ -13,11 +13,11 @@ use image_cloud_client::sharing::SharingError;
 use tokio::time::sleep;
 
 use crate::commands::users::register::parse_name;
+use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm::confirm;
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::identity::UserIdentityArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, TableLayout, date, json_line, new_table, print_line, print_table};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 /// How often `client invite NAME` checks whether the user has joined.
 const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,11 +9,11 @@ use image_cloud_base::protocol::invitation::{InvitationCode, ParseInvitationErro
 use image_cloud_base::protocol::user::check_name;
 use image_cloud_client::sharing::{self, RegistrationOptions};
 
-use crate::support::exit::{CliExitCode, CommandError};
-use crate::support::identity::{KeyUnlockArguments, fetch_cluster_identity};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::report::notify;
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::{KeyUnlockArguments, fetch_cluster_identity};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(

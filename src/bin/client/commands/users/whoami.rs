@@ -5,10 +5,10 @@ use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
 use serde::Serialize;
 
-use crate::support::exit::CommandError;
-use crate::support::identity::UserIdentityArguments;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
 use crate::support::output::{OutputFormat, print_values};
-use crate::support::target::ClusterConnectionArguments;
+use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\

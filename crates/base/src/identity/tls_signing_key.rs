@@ -1,0 +1,50 @@
+//! Adapts a user's signing key for TLS authentication. The user presents a raw public key (RFC 7250) rather than a
+//! certificate, because the ledger already maps keys to users.
+
+use std::sync::Arc;
+
+use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer, alg_id};
+use rustls::sign::{CertifiedKey, Signer, SigningKey, public_key_to_spki};
+use rustls::{Error, SignatureAlgorithm, SignatureScheme};
+
+use super::user_keys::UserPrivateKeys;
+use crate::protocol::user::PublicKey;
+
+#[derive(Debug)]
+struct UserTlsSigningKey(UserPrivateKeys);
+
+impl SigningKey for UserTlsSigningKey {
+    fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        let new_signer = || Box::new(UserTlsSigningKey(self.0.clone())) as Box<dyn Signer>;
+        offered.contains(&SignatureScheme::ED25519).then(new_signer)
+    }
+
+    fn algorithm(&self) -> SignatureAlgorithm {
+        SignatureAlgorithm::ED25519
+    }
+}
+
+impl Signer for UserTlsSigningKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
+        Ok(self.0.sign(message).to_vec())
+    }
+
+    fn scheme(&self) -> SignatureScheme {
+        SignatureScheme::ED25519
+    }
+}
+
+impl UserPrivateKeys {
+    /// Returns the TLS identity for this user: the raw public key and its signer.
+    pub fn to_certified_key(&self) -> Arc<CertifiedKey> {
+        let raw_public_key = CertificateDer::from(self.public().signing.to_spki().to_vec());
+        Arc::new(CertifiedKey::new(vec![raw_public_key], Arc::new(UserTlsSigningKey(self.clone()))))
+    }
+}
+
+impl PublicKey {
+    /// Encodes this signing key as a DER `SubjectPublicKeyInfo`, as sent in TLS.
+    pub fn to_spki(&self) -> SubjectPublicKeyInfoDer<'static> {
+        public_key_to_spki(&alg_id::ED25519, self.0)
+    }
+}

@@ -1,0 +1,427 @@
+//! Calls that target individual nodes: status, events, and fault injection for nodes and network links.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::election::ElectionResult;
+use image_cloud_base::protocol::event::NodeEvent;
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
+use reqwest::{Method, RequestBuilder};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use super::cluster_client::Cluster;
+use super::error::{ClientError, NodeRequestError};
+use super::http;
+use super::node_state::TrackedNodeState;
+use super::settings::{ClientSettings, NodeAddress};
+
+/// The result of a status query to one address.
+#[derive(Clone, Debug)]
+pub struct NodeStatusResult {
+    /// The node's URL.
+    pub address: String,
+    /// The node's ID, if configured or discovered.
+    pub node: Option<NodeId>,
+    /// The node's status, or a one-line error message.
+    pub result: Result<NodeStatus, String>,
+}
+
+/// The target of a simulated failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SimulatedFailureTarget {
+    Node(NodeId),
+    /// The confirmed coordinator at the time the command is sent.
+    Coordinator,
+}
+
+impl FromStr for SimulatedFailureTarget {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "coordinator" | "leader" => Ok(SimulatedFailureTarget::Coordinator),
+            _ => text
+                .parse()
+                .map(SimulatedFailureTarget::Node)
+                .map_err(|error: String| format!("{error}, or \"coordinator\"")),
+        }
+    }
+}
+
+impl fmt::Display for SimulatedFailureTarget {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SimulatedFailureTarget::Node(node) => write!(formatter, "node {node}"),
+            SimulatedFailureTarget::Coordinator => formatter.write_str("the coordinator"),
+        }
+    }
+}
+
+/// Returns the coordinator with the highest term reported by any node. Returns `None` if that coordinator itself
+/// reports that it has lost its quorum, which its remaining followers cannot detect.
+pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<ElectedCoordinator> {
+    let coordinator = statuses.iter().filter_map(|status| status.coordinator).max()?;
+    let has_lost_quorum = |status: &&NodeStatus| status.node == coordinator.node && status.without_quorum_ms.is_some();
+    (!statuses.iter().any(has_lost_quorum)).then_some(coordinator)
+}
+
+impl Cluster {
+    /// Queries the status of the configured nodes concurrently, and then of any further peers they report. The reports
+    /// are returned in that order.
+    pub async fn status(&self) -> Vec<NodeStatusResult> {
+        let mut reports = self.query_configured_nodes().await;
+        let mut advertised = BTreeMap::new();
+        // A node that does not respond at its configured address may have moved, so retry at the address that its peers
+        // report.
+        let responsive: BTreeSet<NodeId> =
+            reports.iter().filter(|report| report.result.is_ok()).filter_map(|report| report.node).collect();
+        for report in &reports {
+            // All nodes of a cluster use the same scheme.
+            let scheme = report.address.split("://").next().unwrap_or("http");
+            let peers = report.result.as_ref().map_or(&[][..], |status| &status.peers);
+            for peer in peers.iter().filter(|peer| !responsive.contains(&peer.node)) {
+                if let Some(address) = &peer.address {
+                    advertised.entry(peer.node).or_insert_with(|| format!("{scheme}://{address}"));
+                }
+            }
+        }
+        // Peers may know the node ID of an unresponsive address.
+        for report in reports.iter_mut().filter(|report| report.node.is_none()) {
+            report.node = advertised.iter().find(|(_, address)| **address == report.address).map(|(node, _)| *node);
+            let known_node = self.shared.nodes.iter().find(|known_node| known_node.url == report.address);
+            if let (Some(known_node), Some(node)) = (known_node, report.node) {
+                known_node.set_id(node);
+            }
+        }
+        let query = async |(node, address): (NodeId, String)| {
+            let result = self.get::<NodeStatus>(&address, route::STATUS).await.map_err(|error| error.to_string());
+            NodeStatusResult { address, node: Some(node), result }
+        };
+        let tried: BTreeSet<String> = reports.iter().map(|report| report.address.clone()).collect();
+        let advertised = advertised.into_iter().filter(|(_, address)| !tried.contains(address));
+        let extra_reports = join_all(advertised.map(query)).await;
+        // If a node is unresponsive at its configured address, keep only the report for its peer-reported address, even
+        // if that query failed too.
+        let has_moved = |report: &NodeStatusResult| {
+            report.result.is_err()
+                && report.node.is_some()
+                && extra_reports.iter().any(|other| other.node == report.node)
+        };
+        reports.retain(|report| !has_moved(report));
+        for report in extra_reports {
+            if let (Some(node), Ok(_)) = (report.node, &report.result) {
+                self.shared.discovered_urls.lock().insert(node, report.address.clone());
+            }
+            reports.push(report);
+        }
+        reports
+    }
+
+    async fn query_configured_nodes(&self) -> Vec<NodeStatusResult> {
+        let query = async |node: &TrackedNodeState| {
+            let result = self.get::<NodeStatus>(&node.url, route::STATUS).await;
+            if let Ok(status) = &result {
+                node.set_id(status.node);
+            }
+            NodeStatusResult {
+                address: node.url.clone(),
+                node: node.id(),
+                result: result.map_err(|error| error.to_string()),
+            }
+        };
+        join_all(self.shared.nodes.iter().map(|node| query(node))).await
+    }
+
+    /// Returns as soon as any node responds, even with an error.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::NobodyAnswers`] if no node responds.
+    pub async fn ping_any(&self) -> Result<(), ClientError> {
+        let mut requests: FuturesUnordered<_> =
+            self.shared.nodes.iter().map(|node| self.get::<NodeStatus>(&node.url, route::STATUS)).collect();
+        while let Some(result) = requests.next().await {
+            if matches!(result, Ok(_) | Err(NodeRequestError::Refused(_))) {
+                return Ok(());
+            }
+        }
+        Err(self.unavailable_error())
+    }
+
+    /// Checks whether a node is ready to accept image jobs.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown, unresponsive or not ready.
+    pub async fn ready(&self, node: NodeId) -> Result<(), ClientError> {
+        self.check_health(node, route::READYZ).await
+    }
+
+    /// Checks whether a node is also ready to serve reads, writes and views. Early releases report readiness only for
+    /// image jobs.
+    ///
+    /// # Errors
+    /// See [`ready`](Cluster::ready).
+    pub async fn ready_for_store(&self, node: NodeId) -> Result<(), ClientError> {
+        self.check_health(node, route::READYZ_FOR_STORE).await
+    }
+
+    async fn check_health(&self, node: NodeId, path: &str) -> Result<(), ClientError> {
+        let address = self.node_url(node).await?;
+        let request = self.unsigned_request(Method::GET, &format!("{address}{path}"));
+        let result = self.with_query_timeout(http::send(request)).await;
+        result.map(|_| ()).map_err(|source| ClientError::Exchange { address, source })
+    }
+
+    /// Resolves a target to a node ID.
+    ///
+    /// # Errors
+    /// Fails if the target is the coordinator and there is none.
+    pub async fn resolve_target(&self, target: SimulatedFailureTarget) -> Result<NodeId, ClientError> {
+        match target {
+            SimulatedFailureTarget::Node(node) => Ok(node),
+            SimulatedFailureTarget::Coordinator => Ok(self.coordinator().await?.node),
+        }
+    }
+
+    /// Returns a client with the same settings that contacts only `node`.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown or no node responds.
+    pub async fn for_node(&self, node: NodeId) -> Result<Cluster, ClientError> {
+        let probe = |url: String| async move { self.get::<NodeStatus>(&url, route::STATUS).await.map(|_| url) };
+        let url = match self.call_node(node, probe).await {
+            Ok(url) => url,
+            Err(_) => self.node_url(node).await?,
+        };
+        let nodes = vec![NodeAddress { node: Some(node), url }];
+        Cluster::new(ClientSettings { nodes, ..self.shared.settings.as_ref().clone() })
+    }
+
+    /// Simulates a node failure for `duration` and returns the node's ID.
+    ///
+    /// # Errors
+    /// Fails if the target cannot be resolved, does not respond or rejects the command.
+    pub async fn fail(&self, target: SimulatedFailureTarget, duration: Duration) -> Result<NodeId, ClientError> {
+        let node = self.resolve_target(target).await?;
+        let command = SimulateFailureRequest { duration_ms: duration.as_millis() as u64 };
+        self.post_command(node, route::FAIL, &command).await?;
+        Ok(node)
+    }
+
+    /// Replaces a node's link faults. An empty list heals its links.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown, does not respond or rejects the command.
+    pub async fn set_faults(&self, node: NodeId, faults: &[NetworkLinkFault]) -> Result<(), ClientError> {
+        self.post_command(node, route::FAULTS, faults).await
+    }
+
+    /// Posts a command to one node.
+    async fn post_command<T: Serialize + ?Sized>(
+        &self,
+        node: NodeId,
+        route: &str,
+        post_command: &T,
+    ) -> Result<(), ClientError> {
+        let body = http::to_json(post_command)?;
+        let post = |url: String| {
+            let request = self.unsigned_request(Method::POST, &format!("{url}{route}"));
+            let request = request.header("content-type", "application/json").body(body.clone());
+            self.with_query_timeout(http::send(request))
+        };
+        self.call_node(node, post).await.map(drop)
+    }
+
+    /// Calls a node at its last known address. If the connection fails, looks up its current address from its peers and
+    /// retries there.
+    pub(super) async fn call_node<T, F>(&self, node: NodeId, call: impl Fn(String) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, NodeRequestError>>,
+    {
+        let mut address = self.node_url(node).await?;
+        let mut result = call(address.clone()).await;
+        if matches!(result, Err(NodeRequestError::Connection(_))) {
+            self.status().await;
+            let new_address = self.node_url(node).await?;
+            if new_address != address {
+                result = call(new_address.clone()).await;
+                address = new_address;
+            }
+        }
+        result.map_err(|source| ClientError::Exchange { address, source })
+    }
+
+    /// Returns up to 1,024 of a node's events starting at number `since`, oldest first. To get more, call again with
+    /// the last number plus one.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown, does not respond or rejects the request.
+    pub async fn events(&self, node: NodeId, since: u64) -> Result<Vec<NodeEvent>, ClientError> {
+        self.call_node(node, |url| async move { self.events_at(&url, since).await }).await
+    }
+
+    /// Returns the confirmed coordinator with the highest term known to any node.
+    ///
+    /// # Errors
+    /// Fails if no node responds or there is no coordinator.
+    pub async fn coordinator(&self) -> Result<ElectedCoordinator, ClientError> {
+        let reports = self.status().await;
+        if reports.iter().all(|report| report.result.is_err()) {
+            return Err(self.unavailable_error());
+        }
+        let statuses: Vec<&NodeStatus> = reports.iter().filter_map(|report| report.result.as_ref().ok()).collect();
+        confirmed_coordinator(&statuses).ok_or(ClientError::NoCoordinator)
+    }
+
+    /// Returns the coordinator with the highest term reported by the configured nodes. Does not query other nodes or
+    /// check that the coordinator still has a quorum.
+    pub async fn reported_coordinator(&self) -> Option<ElectedCoordinator> {
+        let reports = self.query_configured_nodes().await;
+        reports.iter().filter_map(|report| report.result.as_ref().ok()?.coordinator).max()
+    }
+
+    /// Returns the cluster's election history, oldest first.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    pub async fn elections(&self) -> Result<Vec<ElectionResult>, ClientError> {
+        let mut latest: Option<Vec<ElectionResult>> = None;
+        for node in &self.shared.nodes {
+            if let Ok(history) = self.get_list_lenient::<ElectionResult>(&node.url, route::ELECTIONS).await {
+                let last_term = |list: &[ElectionResult]| list.last().map(|result| result.coordinator.term);
+                if latest.as_ref().is_none_or(|latest| last_term(latest) < last_term(&history)) {
+                    latest = Some(history);
+                }
+            }
+        }
+        latest.ok_or_else(|| self.unavailable_error())
+    }
+
+    /// Like [`events`](Self::events), for the node at `address`.
+    ///
+    /// # Errors
+    /// Fails if the node does not respond or rejects the request.
+    pub async fn events_at(&self, address: &str, since: u64) -> Result<Vec<NodeEvent>, NodeRequestError> {
+        self.get_list_lenient(address, &format!("{}?since={since}", route::EVENTS)).await
+    }
+
+    /// Fetches a list, skipping items that this release cannot parse, since newer nodes may send new variants.
+    async fn get_list_lenient<T: DeserializeOwned>(
+        &self,
+        address: &str,
+        path: &str,
+    ) -> Result<Vec<T>, NodeRequestError> {
+        let items: Vec<serde_json::Value> = self.get(address, path).await?;
+        Ok(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect())
+    }
+
+    /// Returns the best error for a query that no node served: a [non-retryable error](Self::non_retryable_error) if there is one,
+    /// then the response of an inactive node, and otherwise an error that lists all addresses.
+    pub fn unavailable_error(&self) -> ClientError {
+        let is_not_active =
+            |(_, error): &(String, NodeRequestError)| error.problem_code() == Some(ProblemCode::NotActive);
+        let not_active = || {
+            Some(self.last_errors().find(is_not_active)?)
+                .map(|(address, source)| ClientError::Exchange { address, source })
+        };
+        let unreachable = || self.unreachable_error(self.last_errors().next().map(|(_, error)| error).as_ref());
+        self.non_retryable_error().or_else(not_active).unwrap_or_else(unreachable)
+    }
+
+    /// Returns the first non-retryable error among the nodes' last errors. Such a node is running but does not serve
+    /// this client.
+    pub fn non_retryable_error(&self) -> Option<ClientError> {
+        let is_final = |error: &NodeRequestError| match error {
+            NodeRequestError::Refused(problem) => !problem.code.is_retryable(),
+            error => error.is_diagnostic(),
+        };
+        let (address, source) = self.last_errors().find(|(_, error)| is_final(error))?;
+        Some(ClientError::Exchange { address, source })
+    }
+
+    /// Returns the URL and error of each node whose last query failed.
+    fn last_errors(&self) -> impl Iterator<Item = (String, NodeRequestError)> {
+        self.shared.nodes.iter().filter_map(|node| {
+            let error = node.last_error.lock().clone()?;
+            Some((node.url.clone(), error))
+        })
+    }
+
+    /// Builds the error that lists all node addresses and one underlying cause.
+    pub(super) fn unreachable_error(&self, cause: Option<&NodeRequestError>) -> ClientError {
+        let addresses: Vec<&str> = self.shared.nodes.iter().map(|node| node.url.as_str()).collect();
+        let advice = match self.shared.settings.nodes.iter().all(NodeAddress::is_local) {
+            true => {
+                "run `cloud-node up` to start the nodes in this directory, or specify other nodes with --nodes or \
+                 CLOUD_NODES"
+            }
+            false => {
+                "check that the nodes are running and reachable from this machine, and pass any changed address with \
+                 --nodes"
+            }
+        };
+        let why = cause.map_or_else(|| "no connection".to_owned(), ToString::to_string);
+        ClientError::NobodyAnswers { addresses: addresses.join(", "), why, advice }
+    }
+
+    /// Returns a node's URL, querying all nodes for their IDs if it is not known yet.
+    pub(super) async fn node_url(&self, node: NodeId) -> Result<String, ClientError> {
+        let find = || {
+            let moved = self.shared.discovered_urls.lock().get(&node).cloned();
+            moved.or_else(|| {
+                self.shared
+                    .nodes
+                    .iter()
+                    .find(|known_node| known_node.id() == Some(node))
+                    .map(|known_node| known_node.url.clone())
+            })
+        };
+        if let Some(url) = find() {
+            return Ok(url);
+        }
+        let reports = self.status().await;
+        if let Some(url) = find() {
+            return Ok(url);
+        }
+        if reports.iter().all(|report| report.result.is_err()) {
+            return Err(self.unavailable_error());
+        }
+        let mut known: Vec<NodeId> = self.shared.nodes.iter().filter_map(|known| known.id()).collect();
+        known.sort();
+        let known = known.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+        Err(ClientError::UnknownNode { node, known })
+    }
+
+    /// Builds a request that carries the client's credentials instead of a user's signature.
+    pub(super) fn unsigned_request(&self, method: Method, url: &str) -> RequestBuilder {
+        self.shared.settings.credentials.apply(url, self.shared.http.request(method, url))
+    }
+
+    pub(super) async fn get<T: DeserializeOwned>(&self, url: &str, route: &str) -> Result<T, NodeRequestError> {
+        let request = self.unsigned_request(Method::GET, &format!("{url}{route}"));
+        let result = self.with_query_timeout(http::send_for_json(request)).await;
+        if let Some(node) = self.shared.nodes.iter().find(|node| node.url == url) {
+            *node.last_error.lock() = result.as_ref().err().cloned();
+        }
+        result
+    }
+
+    pub(super) async fn with_query_timeout<T>(
+        &self,
+        request: impl Future<Output = Result<T, NodeRequestError>>,
+    ) -> Result<T, NodeRequestError> {
+        let query_timeout = self.shared.settings.query_timeout;
+        timeout(query_timeout, request).await.unwrap_or(Err(NodeRequestError::Timeout(query_timeout)))
+    }
+}

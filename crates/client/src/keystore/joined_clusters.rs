@@ -1,0 +1,98 @@
+//! Records of the clusters that this machine has joined: node addresses and CA certificates. Later commands need no
+//! addresses or certificate files, and can fail over when a node is unreachable.
+//!
+//! Only TLS clusters are recorded. A plaintext cluster is always local and is discovered automatically.
+
+use std::collections::BTreeSet;
+
+use image_cloud_base::config::secrets::{ClusterConnectionDetails, SecretsError, read_secret};
+use image_cloud_base::id::ClusterId;
+use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
+
+use super::KeyStore;
+use crate::api::Cluster;
+
+/// The suffix of cluster records, which are stored next to each cluster's key directory.
+const FILE_SUFFIX: &str = ".json";
+
+/// Checks that the records refer to at most one cluster. Records that share an address count as one cluster, because
+/// the server was reinstalled or two networks use the same private addresses. The cluster that responds at that address
+/// is then used, whichever of the CAs it has.
+///
+/// # Errors
+/// Returns all records if they refer to several clusters.
+pub fn require_single_cluster(
+    clusters: Vec<ClusterConnectionDetails>,
+) -> Result<Vec<ClusterConnectionDetails>, Vec<ClusterConnectionDetails>> {
+    let first_addresses: BTreeSet<&String> = clusters.iter().take(1).flat_map(|cluster| &cluster.nodes).collect();
+    let is_same_cluster =
+        clusters.iter().all(|cluster| cluster.nodes.iter().any(|node| first_addresses.contains(node)));
+    if is_same_cluster { Ok(clusters) } else { Err(clusters) }
+}
+
+impl KeyStore {
+    /// Returns the clusters that this machine has joined.
+    pub fn clusters(&self) -> Result<Vec<ClusterConnectionDetails>, SecretsError> {
+        let mut clusters = Vec::new();
+        for name in self.0.names()?.iter().filter(|name| name.ends_with(FILE_SUFFIX)) {
+            // Skip files written by other programs.
+            clusters.extend(serde_json::from_str::<ClusterConnectionDetails>(&read_secret(&self.0.path(name))?).ok());
+        }
+        clusters.retain(|cluster| !cluster.nodes.is_empty());
+        Ok(clusters)
+    }
+
+    /// Returns the connection details for `cluster`, if this machine has joined it.
+    pub fn find_cluster(&self, cluster: ClusterId) -> Result<Option<ClusterConnectionDetails>, SecretsError> {
+        Ok(self.clusters()?.into_iter().find(|joined| joined.cluster == cluster))
+    }
+
+    /// Durably records the connection details of a cluster that has just responded with `identity`.
+    pub fn remember_cluster(&self, cluster: &Cluster, identity: &ClusterIdentityResponse) -> Result<(), SecretsError> {
+        let settings = &cluster.shared.settings;
+        let has_tls = |url: &String| url.starts_with("https:");
+        let Some(responding_url) = cluster.leader_hint().filter(has_tls) else { return Ok(()) };
+        let mut nodes: Vec<String> = identity.nodes.iter().filter(|url| has_tls(url)).cloned().collect();
+        // A client that connects indirectly, e.g. through a proxy, cannot reach the members at their advertised
+        // addresses.
+        if !nodes.contains(&responding_url) {
+            nodes = settings.nodes.iter().map(|node| node.url.clone()).filter(has_tls).collect();
+        }
+        let saved = self.find_cluster(identity.cluster_id)?;
+        let mut ca_certs = settings.credentials.authorities.clone();
+        // The request may also have trusted the CAs of other clusters.
+        if let Some(saved_cas) = saved.as_ref().map(ClusterConnectionDetails::authorities)
+            && saved_cas.iter().any(|ca_cert| ca_certs.contains(ca_cert))
+        {
+            ca_certs = saved_cas;
+        }
+        let updated = ClusterConnectionDetails::new(identity.cluster_id, nodes, &ca_certs);
+        if saved.as_ref() == Some(&updated) { Ok(()) } else { self.save_cluster(&updated) }
+    }
+
+    /// Durably saves a cluster's connection details.
+    pub(super) fn save_cluster(&self, joined: &ClusterConnectionDetails) -> Result<(), SecretsError> {
+        let json = serde_json::to_string(joined).expect("cluster record should serialize to JSON");
+        let _lock = self.0.lock()?;
+        self.0.write(&format!("{}{FILE_SUFFIX}", KeyStore::cluster_dir_name(joined.cluster)), &json)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clusters_are_ambiguous_unless_they_share_an_address() {
+        let cluster = |id: u8, nodes: &[&str]| {
+            let nodes = nodes.iter().map(|node| format!("https://{node}")).collect();
+            ClusterConnectionDetails::new(ClusterId([id; 32]), nodes, &[])
+        };
+        let old = cluster(1, &["192.168.1.10:8001", "192.168.1.10:8002"]);
+        let new = cluster(2, &["192.168.1.10:8002"]);
+        let unrelated = cluster(3, &["10.0.0.1:8001"]);
+        assert_eq!(require_single_cluster(Vec::new()).unwrap(), []);
+        assert_eq!(require_single_cluster(vec![old.clone(), new.clone()]).unwrap().len(), 2);
+        assert!(require_single_cluster(vec![old, unrelated, new]).is_err());
+    }
+}

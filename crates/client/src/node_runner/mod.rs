@@ -1,0 +1,79 @@
+//! A process supervisor for local nodes: starts, monitors, restarts and stops them.
+//!
+//! | Item | Purpose |
+//! |---|---|
+//! | [`NodeProcesses`], [`CombinedNodeLog`], [`find_free_addresses`] | Child processes, their combined log, and free ports; also used by the demo, tests and benchmarks |
+//! | `restart_policy` | Pure restart policy |
+//! | [`SelectedCluster`] | Selects the cluster for a command |
+//! | [`NodeRunner`] | Supervises the nodes of `cloud-node up` |
+//! | [`control_socket`] | The control socket used by `cloud-node down` and other commands |
+//!
+//! Each node's stdin is a pipe from the runner. If the runner is killed, the pipe closes and the nodes shut down
+//! cleanly.
+
+mod combined_log;
+pub mod control_socket;
+mod free_ports;
+mod processes;
+mod restart_policy;
+mod select_cluster;
+mod supervisor;
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+pub use self::combined_log::{CombinedNodeLog, RotatingLogFile};
+pub use free_ports::find_free_addresses;
+pub use processes::{NodeProcesses, StdinHandles};
+pub use select_cluster::SelectedCluster;
+pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender, is_listening};
+
+use image_cloud_base::config::ConfigError;
+use image_cloud_base::config::secrets::SecretsError;
+
+use crate::ClientError;
+
+/// An error from setting up or operating the runner.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeRunnerError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Secrets(#[from] SecretsError),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("cannot access {}: {source}{}", .path.display(), ownership_hint(.path, .source))]
+    File { path: PathBuf, source: std::io::Error },
+    #[error(
+        "{} belongs to a cluster with {known} nodes; hint: add nodes to it (see docs/membership.md), or delete it with \
+         `cloud-node reset all`, which makes all of its encrypted images unreadable",
+        .data.display()
+    )]
+    FewerNodes { data: PathBuf, known: usize },
+    #[error("system error: {0}")]
+    System(#[from] std::io::Error),
+}
+
+/// Returns a hint that names the path's owner if access was denied. This typically happens after running the nodes with
+/// `sudo`.
+fn ownership_hint(path: &Path, source: &io::Error) -> String {
+    if source.kind() != io::ErrorKind::PermissionDenied {
+        return String::new();
+    }
+    let owner = path.ancestors().find_map(|path| Some((path, std::fs::metadata(path).ok()?.uid())));
+    owner.map_or_else(String::new, |(path, uid)| {
+        let path = path.display();
+        format!(
+            "; hint: {path} is owned by user {uid}, so run this command as that user or run `sudo chown -R $USER \
+             {path}`"
+        )
+    })
+}
+
+impl NodeRunnerError {
+    /// Whether the error was caused by the user's input rather than the environment.
+    pub const fn is_usage_error(&self) -> bool {
+        matches!(self, NodeRunnerError::Config(_) | NodeRunnerError::FewerNodes { .. })
+    }
+}

@@ -1,0 +1,217 @@
+//! Pure computation of rolling upgrade progress from the releases that the nodes report.
+
+use std::collections::BTreeMap;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::status::NodeStatus;
+use serde::Serialize;
+
+use super::describe_events::format_nodes;
+
+/// The cluster version and the release that each node runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ClusterUpgradeStatus {
+    /// The current cluster version.
+    pub level: ClusterVersion,
+    /// The cluster version after the upgrade is finished.
+    #[serde(rename = "newest_level")]
+    pub newest: ClusterVersion,
+    /// The releases of the reachable nodes.
+    #[serde(rename = "nodes")]
+    node_versions: Vec<NodeSoftwareVersion>,
+    /// Nodes that are unreachable or on standby.
+    #[serde(rename = "away")]
+    unreachable: Vec<NodeId>,
+}
+
+/// The release that one node runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+struct NodeSoftwareVersion {
+    node: NodeId,
+    release: String,
+    #[serde(rename = "newest_level")]
+    max_cluster_version: ClusterVersion,
+    /// The coordinator is upgraded last, so that leadership is transferred only once.
+    is_coordinator: bool,
+}
+
+impl ClusterUpgradeStatus {
+    /// Builds the upgrade status from the reachable nodes' statuses. Returns `None` if there are none.
+    pub fn from_statuses(
+        statuses: &[&NodeStatus],
+        coordinator: Option<NodeId>,
+        unavailable: Vec<NodeId>,
+    ) -> Option<ClusterUpgradeStatus> {
+        // The coordinator's cluster version is authoritative. After a restore from an old backup, a node that was not
+        // restored may still report a later version.
+        let coordinator_status = statuses.iter().find(|status| Some(status.node) == coordinator);
+        let version = coordinator_status.or(statuses.iter().max_by_key(|status| status.level))?.level;
+        let newest = statuses.iter().map(|status| status.newest_level).max()?;
+        let to_release = |status: &&NodeStatus| NodeSoftwareVersion {
+            node: status.node,
+            release: status.version.clone(),
+            max_cluster_version: status.newest_level,
+            is_coordinator: Some(status.node) == coordinator,
+        };
+        Some(ClusterUpgradeStatus {
+            level: version,
+            newest,
+            node_versions: statuses.iter().map(to_release).collect(),
+            unreachable: unavailable,
+        })
+    }
+
+    /// Whether the upgrade is complete.
+    pub fn is_finished(&self) -> bool {
+        self.level == self.newest && self.older_than(self.level).is_empty() && self.unreachable.is_empty()
+    }
+
+    /// Summarizes the releases, e.g. `nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0`.
+    pub fn releases(&self) -> String {
+        let mut releases = BTreeMap::<&str, Vec<NodeId>>::new();
+        for node_release in &self.node_versions {
+            releases.entry(&node_release.release).or_default().push(node_release.node);
+        }
+        if let (1, true, Some(release)) = (releases.len(), self.unreachable.is_empty(), releases.keys().next()) {
+            return format!("all nodes run release {release}");
+        }
+        let format_group = |(release, ids): (&&str, &Vec<NodeId>)| {
+            format!("{} {} release {release}", format_nodes(ids), if ids.len() == 1 { "runs" } else { "run" })
+        };
+        let unavailable = (!self.unreachable.is_empty()).then(|| {
+            format!(
+                "{} {} unavailable",
+                format_nodes(&self.unreachable),
+                if self.unreachable.len() == 1 { "is" } else { "are" }
+            )
+        });
+        releases.iter().rev().map(format_group).chain(unavailable).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns the nodes whose release does not support the given cluster version, with the coordinator last.
+    fn older_than(&self, version: ClusterVersion) -> Vec<NodeId> {
+        let mut outdated: Vec<_> =
+            self.node_versions.iter().filter(|node_release| node_release.max_cluster_version < version).collect();
+        outdated.sort_by_key(|node_release| node_release.is_coordinator);
+        outdated.into_iter().map(|node_release| node_release.node).collect()
+    }
+
+    /// Returns the reason the upgrade cannot be finished yet, if the statuses show one.
+    pub fn blocker(&self) -> Option<String> {
+        let outdated = self.older_than(self.newest);
+        if !outdated.is_empty() {
+            let verb = if outdated.len() == 1 { "runs" } else { "run" };
+            return Some(format!(
+                "cannot finish the upgrade: {} {verb} a release older than {}; hint: upgrade the binary, or remove \
+                 the node with `client members remove`",
+                format_nodes(&outdated),
+                self.newest
+            ));
+        }
+        let node = self.unreachable.first().filter(|_| self.level < self.newest)?;
+        Some(format!(
+            "cannot finish the upgrade: node {node} is unavailable; hint: start the node, or run `client members \
+             remove {node}` if it is permanently lost"
+        ))
+    }
+
+    /// Describes the upgrade's progress and next step. Returns `None` if there is nothing to report.
+    pub fn describe(&self) -> Option<String> {
+        let ClusterUpgradeStatus { level: version, newest, .. } = self;
+        let (incompatible, outdated, releases) = (self.older_than(*version), self.older_than(*newest), self.releases());
+        if let Some(node) = incompatible.first() {
+            return Some(format!(
+                "node {node} is incompatible: {releases}, and the cluster version is {version}. Install {version} on \
+                 node {node}"
+            ));
+        }
+        if version == newest {
+            let has_mixed_releases =
+                self.node_versions.iter().any(|node_release| node_release.release != self.node_versions[0].release);
+            return has_mixed_releases.then_some(releases);
+        }
+        let next_step = match (self.unreachable.first(), outdated.first()) {
+            (Some(node), _) => format!("start node {node}, and do not stop another node until it is ready"),
+            (None, Some(outdated)) => format!("restart node {outdated} with release {newest}"),
+            (None, None) => "verify the cluster, then run `client upgrade finish`".to_owned(),
+        };
+        Some(format!(
+            "{releases}; the cluster version is {version}, so every node can still be rolled back. Next: {next_step}"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds the upgrade status of a cluster whose coordinator is node 2.
+    fn upgrade(version: u16, specs: &[(u16, &str, u16)]) -> ClusterUpgradeStatus {
+        let to_release = |(node, release, newest): &(u16, &str, u16)| NodeSoftwareVersion {
+            node: NodeId(*node),
+            release: (*release).to_owned(),
+            max_cluster_version: ClusterVersion(*newest),
+            is_coordinator: *node == 2,
+        };
+        let releases: Vec<NodeSoftwareVersion> = specs.iter().map(to_release).collect();
+        let newest = releases.iter().map(|node_release| node_release.max_cluster_version).max().unwrap();
+        ClusterUpgradeStatus {
+            level: ClusterVersion(version),
+            newest,
+            node_versions: releases,
+            unreachable: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn each_upgrade_stage_reports_next_step() {
+        let (old, new) = (("0.1.0", 7), ("0.2.0", 8));
+        let nodes = |releases: [(&'static str, u16); 3]| {
+            [1, 2, 3].map(|node| (node, releases[usize::from(node) - 1].0, releases[usize::from(node) - 1].1))
+        };
+        for (version, releases, expected) in [
+            (7, [old, old, old], ""),
+            (
+                7,
+                [new, old, old],
+                "node 1 runs release 0.2.0, nodes 2 and 3 run release 0.1.0; the cluster version is 0.1.0, so \
+                 every node can still be rolled back. Next: restart node 3 with release 0.2.0",
+            ),
+            (
+                7,
+                [new, new, new],
+                "all nodes run release 0.2.0; the cluster version is 0.1.0, so every node can still be rolled back. \
+                 Next: verify the cluster, then run `client upgrade finish`",
+            ),
+            (8, [new, new, new], ""),
+            (
+                8,
+                [new, new, old],
+                "node 3 is incompatible: nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0, and the cluster \
+                 version is 0.2.0. Install 0.2.0 on node 3",
+            ),
+            (8, [new, new, ("0.2.1", 8)], "node 3 runs release 0.2.1, nodes 1 and 2 run release 0.2.0"),
+        ] {
+            assert_eq!(upgrade(version, &nodes(releases)).describe().unwrap_or_default(), expected);
+        }
+        let blocker = upgrade(7, &nodes([new, old, old])).blocker().unwrap();
+        assert!(
+            blocker.starts_with("cannot finish the upgrade: nodes 3 and 2 run a release older than 0.2.0;"),
+            "{blocker}"
+        );
+    }
+
+    /// With one node down, stopping a second would lose quorum.
+    #[test]
+    fn unavailable_node_must_be_started_first() {
+        let upgrade =
+            ClusterUpgradeStatus { unreachable: vec![NodeId(3)], ..upgrade(7, &[(1, "0.2.0", 8), (2, "0.1.0", 7)]) };
+        let description = upgrade.describe().unwrap();
+        assert!(
+            description.ends_with("Next: start node 3, and do not stop another node until it is ready"),
+            "{description}"
+        );
+        assert!(!upgrade.is_finished());
+    }
+}

@@ -1,0 +1,200 @@
+//! Fault injection actions for the live page's buttons.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use serde::{Deserialize, Serialize};
+
+use super::view_model::DashboardFrame;
+use crate::{Cluster, NetworkLinkFaults, SimulatedFailureTarget};
+
+/// The duration of a simulated node failure.
+const FAILURE_DURATION: Duration = Duration::from_secs(10);
+/// The latency and jitter added to a slow node's messages.
+const DELAY_MS: u64 = 100;
+const JITTER_MS: u64 = 20;
+
+/// A callback that kills a node's process and returns a status message.
+pub type KillNodeFn = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Result<String, String>> + Send + Sync>;
+
+/// The set of buttons on the page.
+#[derive(Clone, Default)]
+pub enum DashboardButtonSet {
+    /// No buttons: the page is read-only.
+    #[default]
+    None,
+    /// All API-based buttons, plus the kill button if a callback is provided.
+    All(Option<KillNodeFn>),
+}
+
+/// The fault that a button injects or clears.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ButtonAction {
+    /// Kills a node's process, simulating a power failure.
+    Kill,
+    /// Makes a node temporarily drop all messages.
+    Fail,
+    /// Partitions a node from the others.
+    CutOff,
+    /// Delays a node's messages.
+    Slow,
+    /// Clears all link faults.
+    Heal,
+}
+
+/// A button press sent by the page.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FaultButtonPress {
+    pub what: ButtonAction,
+    /// The target node. `None` for `heal`, which applies to all nodes.
+    #[serde(default)]
+    pub node: Option<NodeId>,
+    /// Whether the user has confirmed an action that loses quorum.
+    #[serde(default)]
+    pub anyway: bool,
+}
+
+/// The result of a button press.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FaultButtonOutcome {
+    /// The action succeeded, with a description.
+    Done(String),
+    /// The action needs confirmation, with the prompt to display.
+    Ask(String),
+    /// The action failed, with the reason.
+    Failed(String),
+}
+
+impl DashboardButtonSet {
+    /// The actions that the page offers.
+    pub fn actions(&self) -> Vec<ButtonAction> {
+        match self {
+            DashboardButtonSet::None => Vec::new(),
+            DashboardButtonSet::All(kill) => {
+                let others = [ButtonAction::Fail, ButtonAction::CutOff, ButtonAction::Slow, ButtonAction::Heal];
+                kill.iter().map(|_| ButtonAction::Kill).chain(others).collect()
+            }
+        }
+    }
+
+    /// Performs the action. Requests confirmation first if it would lose quorum and has not been confirmed.
+    pub async fn press(
+        &self,
+        press: FaultButtonPress,
+        cluster: &Cluster,
+        last_frame: Option<&DashboardFrame>,
+    ) -> FaultButtonOutcome {
+        let DashboardButtonSet::All(kill) = self else {
+            return FaultButtonOutcome::Failed(
+                "this page is read-only: run `client dashboard --control` to enable the buttons".to_owned(),
+            );
+        };
+        if press.what == ButtonAction::Heal {
+            return to_outcome(apply_link_faults(cluster, None, press.what).await, "cleared all link faults");
+        }
+        let Some(node) = press.node else { return FaultButtonOutcome::Failed("no node was specified".to_owned()) };
+        let loses_quorum =
+            press.what != ButtonAction::Slow && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
+        if loses_quorum && !press.anyway {
+            return FaultButtonOutcome::Ask(format!(
+                "Without node {node}, the cluster loses its majority and cannot accept writes until the node is back."
+            ));
+        }
+        match (press.what, kill) {
+            (ButtonAction::Kill, Some(kill)) => {
+                kill(node).await.map_or_else(FaultButtonOutcome::Failed, FaultButtonOutcome::Done)
+            }
+            (ButtonAction::Kill, None) => {
+                FaultButtonOutcome::Failed("these nodes are not managed by a local runner".to_owned())
+            }
+            (ButtonAction::Fail, _) => {
+                let result = cluster
+                    .fail(SimulatedFailureTarget::Node(node), FAILURE_DURATION)
+                    .await
+                    .map_err(|error| error.to_string());
+                to_outcome(
+                    result.map(|_| ()),
+                    &format!("node {node} is simulating a failure for {} s", FAILURE_DURATION.as_secs()),
+                )
+            }
+            (ButtonAction::CutOff, _) => to_outcome(
+                apply_link_faults(cluster, Some(node), press.what).await,
+                &format!("node {node} is partitioned until you heal the network"),
+            ),
+            (ButtonAction::Slow | ButtonAction::Heal, _) => {
+                let message =
+                    format!("messages to and from node {node} are delayed by {DELAY_MS} ms until you heal the network");
+                to_outcome(apply_link_faults(cluster, Some(node), press.what).await, &message)
+            }
+        }
+    }
+}
+
+fn to_outcome(result: Result<(), String>, message: &str) -> FaultButtonOutcome {
+    result.map_or_else(FaultButtonOutcome::Failed, |()| FaultButtonOutcome::Done(message.to_owned()))
+}
+
+/// Cuts or slows the network links of `node`, or heals all links if it is `None`. Sends the faults to every reachable
+/// node.
+async fn apply_link_faults(cluster: &Cluster, node: Option<NodeId>, action: ButtonAction) -> Result<(), String> {
+    let reports = cluster.status().await;
+    let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
+    // Standby nodes have no network links.
+    let nodes: Vec<NodeId> = statuses.filter(|status| !status.stands_by).map(|status| status.node).collect();
+    if nodes.is_empty() {
+        return Err(cluster.unavailable_error().to_string());
+    }
+    let mut faults =
+        if node.is_some() { NetworkLinkFaults::from_reports(&reports) } else { NetworkLinkFaults::default() };
+    if let Some(node) = node {
+        if !nodes.contains(&node) {
+            return Err(format!("node {node} is unreachable or on standby"));
+        }
+        for peer in nodes.iter().copied().filter(|peer| *peer != node) {
+            for (from, to) in [(node, peer), (peer, node)] {
+                let delay = NetworkLinkFault { delay_ms: DELAY_MS, jitter_ms: JITTER_MS, ..NetworkLinkFault::none(to) };
+                if action == ButtonAction::Slow { faults.slow(from, to, delay) } else { faults.cut(from, to) }
+            }
+        }
+    }
+    let send_faults = async |node: &NodeId| {
+        let result = cluster.set_faults(*node, &faults.for_node(*node)).await;
+        result.err().map(|error| format!("node {node}: {error}"))
+    };
+    let errors: Vec<String> = join_all(nodes.iter().map(send_faults)).await.into_iter().flatten().collect();
+    if errors.is_empty() { Ok(()) } else { Err(format!("failed to update some nodes: {}", errors.join("; "))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ClientSettings;
+
+    /// No requests are sent, so the address does not need a listener.
+    #[tokio::test]
+    async fn losing_quorum_requires_confirmation() {
+        let cluster = Cluster::new(ClientSettings::new(vec!["127.0.0.1:1".parse().unwrap()], 1)).unwrap();
+        let kill: KillNodeFn = Arc::new(|node| Box::pin(async move { Ok(format!("node {node} is killed")) }));
+        let writes = super::super::view_model::ServiceAvailability { works: true, ..Default::default() };
+        let frame =
+            DashboardFrame { writes, agreeing: [NodeId(1), NodeId(2)].into(), needed: 2, ..DashboardFrame::default() };
+        let press = |confirmed| FaultButtonPress { what: ButtonAction::Kill, node: Some(NodeId(1)), anyway: confirmed };
+        let buttons = DashboardButtonSet::All(Some(kill));
+        assert!(matches!(buttons.press(press(false), &cluster, Some(&frame)).await, FaultButtonOutcome::Ask(_)));
+        let expected = FaultButtonOutcome::Done("node 1 is killed".to_owned());
+        assert_eq!(buttons.press(press(true), &cluster, Some(&frame)).await, expected);
+        for buttons_without_kill in [DashboardButtonSet::None, DashboardButtonSet::All(None)] {
+            assert!(matches!(
+                buttons_without_kill.press(press(true), &cluster, None).await,
+                FaultButtonOutcome::Failed(_)
+            ));
+            assert!(!buttons_without_kill.actions().contains(&ButtonAction::Kill));
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Leadership transfer policy for a live coordinator (E4).
+//!
+//! A coordinator that must step down transfers immediately. Transfers to a better node are deliberately rare, because
+//! each one leaves the cluster leaderless for a few milliseconds. Following every load change would cause thousands of
+//! transfers per hour.
+//!
+//! The target's load must be lower by one job per worker for 30 s. Placement keeps loads closer than that, so a larger
+//! sustained gap indicates load that placement cannot see. The leadership overhead (0.25) is an allowance, not a
+//! measurement.
+//!
+//! A transfer is sufficient to handle a stalled disk: as long as the cluster can commit, some follower has all
+//! committed entries and the stalled node's vote is not needed. If all disks stall, e.g. on a single machine,
+//! leadership does not move.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use image_cloud_base::id::{NodeId, Term};
+use image_cloud_base::protocol::election::ElectionCause;
+use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::time::MonotonicTime;
+
+use super::candidate_ranking::preference_rank;
+use super::{Election, ElectionEffect, ElectionRule, ElectionStrategy, PeerElectionStatus};
+
+/// Maximum gap between two load comparisons. A longer gap, e.g. a process pause, resets the hold timer of every node.
+const MAX_COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The load gap must be at least the coordinator's load divided by this value. With dozens of queued jobs, random
+/// variation alone reaches the margin.
+const LOAD_GAP_DIVISOR: u32 = 4;
+
+/// Replication timeout as a multiple of `disk_stall`. It is longer because any member's disk or network link may be
+/// slow.
+const REPLICATION_STALL_FACTOR: u32 = 4;
+
+/// Coordinator-side state for deciding when to transfer leadership.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct LeaderRebalanceState {
+    /// For each better node, the time since which it has been continuously better.
+    better_since: BTreeMap<NodeId, MonotonicTime>,
+    /// When the loads were last compared.
+    last_compared: MonotonicTime,
+    /// End of the cooldown, which suppresses transfers to a better node.
+    cooldown_until: MonotonicTime,
+    /// Targets that were not ready to take over. A coordinator that must step down tries them last.
+    rejected_targets: BTreeSet<NodeId>,
+    /// Earliest time at which a coordinator that must step down may try the next target.
+    retry_at: MonotonicTime,
+}
+
+impl LeaderRebalanceState {
+    /// Extends the cooldown. Never shortens it.
+    pub fn extend_cooldown(&mut self, until: MonotonicTime) {
+        self.cooldown_until = self.cooldown_until.max(until);
+    }
+
+    /// Records that `node` was not ready to take over.
+    pub fn record_rejection(&mut self, retry_at: MonotonicTime, node: NodeId) {
+        self.rejected_targets.insert(node);
+        self.retry_at = retry_at;
+    }
+
+    /// Resets everything except the cooldown. Called when this node gains or loses leadership.
+    pub fn reset(&mut self) {
+        let cooldown_until = self.cooldown_until;
+        *self = LeaderRebalanceState { cooldown_until, ..LeaderRebalanceState::default() };
+    }
+}
+
+impl Election {
+    pub(super) fn maybe_transfer_leadership(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
+        let Some(term) = self.coordinator().filter(|latest| latest.node == self.local_id()).map(|latest| latest.term)
+        else {
+            return self.transfer_policy.reset();
+        };
+        if self.peer_reports.is_empty() {
+            return;
+        }
+        self.update_better_nodes(now);
+        if self.transfer.is_some() || self.round.is_some() || self.candidacy.is_some() || self.is_transfer_stuck() {
+            return;
+        }
+        match self.step_down_cause(now) {
+            Some(cause) => self.transfer_to_ready_node(now, term, cause, effects),
+            None => self.transfer_to_better_node(now, term, effects),
+        }
+    }
+
+    /// Starts or clears each peer's hold timer, depending on whether it would be a better coordinator.
+    fn update_better_nodes(&mut self, now: MonotonicTime) {
+        if now.since(self.transfer_policy.last_compared) > MAX_COMPARISON_INTERVAL {
+            self.transfer_policy.better_since.clear();
+        }
+        self.transfer_policy.last_compared = now;
+        for (node, report) in &self.peer_reports {
+            // Tolerate in-flight entries here. Full catch-up is checked just before the transfer.
+            let is_ready = self.is_healthy_voter(report) && self.has_nearly_caught_up(report.member);
+            if is_ready && self.preference_cause(report).is_some() {
+                self.transfer_policy.better_since.entry(*node).or_insert(now);
+            } else {
+                self.transfer_policy.better_since.remove(node);
+            }
+        }
+    }
+
+    /// Returns the reason why the peer would be a better coordinator, if any.
+    fn preference_cause(&self, report: &PeerElectionStatus) -> Option<ElectionCause> {
+        let prefer = &self.settings.prefer;
+        let (local_rank, peer_rank) =
+            (preference_rank(prefer, self.local_id()), preference_rank(prefer, report.member.node));
+        if self.settings.strategy == ElectionStrategy::Raft
+            || report.state != NodeState::Active
+            || peer_rank > local_rank
+        {
+            None
+        } else if peer_rank < local_rank {
+            Some(ElectionCause::Preferred)
+        } else {
+            self.is_much_less_loaded(report).then_some(ElectionCause::LessLoaded)
+        }
+    }
+
+    fn is_much_less_loaded(&self, report: &PeerElectionStatus) -> bool {
+        let local_load = self.load.hundredths();
+        // Exclude the leadership overhead, which would move to the new leader.
+        let gap = local_load
+            .saturating_sub(self.settings.hand_over_cost.hundredths())
+            .saturating_sub(report.load.hundredths());
+        if self.enforces(ElectionRule::Margin) {
+            gap >= self.settings.hand_over_margin.hundredths().max(local_load / LOAD_GAP_DIVISOR)
+        } else {
+            gap > 0
+        }
+    }
+
+    /// Whether the peer could take over immediately.
+    fn is_ready_to_lead(&self, report: &PeerElectionStatus) -> bool {
+        self.is_healthy_voter(report) && self.has_caught_up(report.member)
+    }
+
+    /// Whether the peer could take over, ignoring replication lag.
+    fn is_healthy_voter(&self, report: &PeerElectionStatus) -> bool {
+        self.raft.voters.contains(&report.member)
+            && !self.suspected.contains_key(&report.member.node)
+            && matches!(report.state, NodeState::Active | NodeState::Recovering)
+            // Colocated nodes may share a disk. If it stalls, the peer cannot even persist its own vote.
+            && report.pending_sync_time < self.settings.disk_stall / 2
+    }
+
+    /// Transfers leadership to the best node that has been better for the hold time, unless the cooldown is active.
+    fn transfer_to_better_node(&mut self, now: MonotonicTime, term: Term, effects: &mut Vec<ElectionEffect>) {
+        if now < self.transfer_policy.cooldown_until && self.enforces(ElectionRule::CoolDown) {
+            return;
+        }
+        let hold_time = if self.enforces(ElectionRule::Hold) { self.settings.hand_over_hold } else { Duration::ZERO };
+        let prefer = &self.settings.prefer;
+        let eligible = self.transfer_policy.better_since.iter().filter(|(_, since)| now.since(**since) >= hold_time);
+        let best = eligible
+            .filter_map(|(node, _)| self.peer_reports.get(node))
+            .min_by_key(|report| (preference_rank(prefer, report.member.node), report.load, report.member.node));
+        if let Some(best) = best
+            && self.has_caught_up(best.member)
+            && let Some(cause) = self.preference_cause(best)
+        {
+            self.start_transfer(now, best.member, term, cause, effects);
+        }
+    }
+
+    /// Returns the reason why this node must step down, if any.
+    pub(super) fn step_down_cause(&self, now: MonotonicTime) -> Option<ElectionCause> {
+        if self.state == NodeState::Stopping {
+            Some(ElectionCause::PlannedStop)
+        } else if now < self.step_down_until {
+            Some(ElectionCause::MembershipChange)
+        } else if self.pending_sync_time >= self.settings.disk_stall {
+            Some(ElectionCause::DiskStall)
+        } else if self.is_replication_stalled() {
+            Some(ElectionCause::HandOver)
+        } else {
+            None
+        }
+    }
+
+    /// Whether an entry has waited too long for a quorum acknowledgment. This can happen with all nodes reachable, if a
+    /// network link drops large packets but delivers heartbeats.
+    pub(super) fn is_replication_stalled(&self) -> bool {
+        self.unacked_time >= REPLICATION_STALL_FACTOR * self.settings.disk_stall
+    }
+
+    /// Steps down by transferring leadership to the best ready node, if there is one.
+    fn transfer_to_ready_node(
+        &mut self,
+        now: MonotonicTime,
+        term: Term,
+        cause: ElectionCause,
+        effects: &mut Vec<ElectionEffect>,
+    ) {
+        if now < self.transfer_policy.retry_at {
+            return;
+        }
+        let sort_key = |report: &&PeerElectionStatus| {
+            let node = report.member.node;
+            let was_rejected = self.transfer_policy.rejected_targets.contains(&node);
+            (
+                was_rejected,
+                report.state != NodeState::Active,
+                preference_rank(&self.settings.prefer, node),
+                report.load,
+                node,
+            )
+        };
+        if let Some(best) =
+            self.peer_reports.values().filter(|report| self.is_ready_to_lead(report)).min_by_key(sort_key)
+        {
+            self.start_transfer(now, best.member, term, cause, effects);
+        }
+    }
+}

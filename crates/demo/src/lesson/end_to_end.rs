@@ -1,0 +1,212 @@
+//! The `integration` lesson: keys and a sealed image stay available while two successive coordinators shut down.
+
+use std::io::Cursor;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use image::{ImageFormat, Rgb, RgbImage};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::sharing_api::RegisterUserRequest;
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::time::now;
+use image_cloud_base::units::format::format_list;
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::sharing::{self, ImageViewOutcome, ShareOptions};
+use image_cloud_client::{SealedImageFile, UserRequestSigner};
+use image_cloud_image::ImageSizeLimits;
+
+use super::kv_helpers::{RevisionsByKey, find_missing, get, put, write};
+use super::lesson_cluster::{LessonCluster, nodes_except};
+use super::transcript::{LessonStep, LessonTranscript};
+use crate::terminal::error_reason;
+
+const PREFIX: &str = "message/";
+const VIEWS: u64 = 2;
+
+/// The data written by the lesson so far.
+struct IntegrationLessonState {
+    revisions: RevisionsByKey,
+    sealed: SealedImageFile,
+    original: Bytes,
+    bob: Arc<UserRequestSigner>,
+}
+
+pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+    let first = lab.initial_leader;
+    let mut data = store_initial_data(lab, notes).await?;
+    let second = shut_down_coordinator(lab, notes, &[], first, &mut data).await?;
+    shut_down_coordinator(lab, notes, &[first.node], second, &mut data).await?;
+    verify_quota_exhausted(lab, notes, &data).await?;
+    restart_old_coordinators(lab, notes, &[first.node, second.node], &data).await
+}
+
+async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<IntegrationLessonState> {
+    notes
+        .start_step(LessonStep {
+            title: "Store a key and encrypt an image",
+            done: format!(
+                "A message is stored in the key-value store. Alice encrypts an image for Bob, who may view it {VIEWS} \
+             times. His view count is recorded in the log, like all other state."
+            ),
+            watch_for: "the key reads back as written, and the image is encrypted",
+            by_hand: vec![
+                "client set message/1 hello; client get message/1".to_owned(),
+                "client register alice; client register bob".to_owned(),
+                "# use any photo as photo.jpg:".to_owned(),
+                format!("client encrypt photo.jpg --owner alice --to bob={VIEWS} -o encrypted.png"),
+            ],
+            ..LessonStep::default()
+        })
+        .await;
+    let mut revisions = RevisionsByKey::new();
+    write_and_read_key(lab, notes, &mut revisions).await?;
+    let (alice, bob) = (register(lab, "alice").await?, register(lab, "bob").await?);
+    let original = generate_photo()?;
+    let options = ShareOptions { to: vec![("bob".to_owned(), VIEWS)], ..ShareOptions::default() };
+    let photo = ("photo.png", original.clone());
+    let response = sharing::seal_on_node(&lab.cluster, &alice, photo, &options, new_request_id()).await?;
+    let sealed = SealedImageFile::parse(response.image, ImageSizeLimits::default())?;
+    notes.pass(format!("Node {} encrypted the image, and the key is stored.", response.node));
+    Ok(IntegrationLessonState { revisions, sealed, original, bob })
+}
+
+/// Generates a small image that seals quickly.
+fn generate_photo() -> Result<Bytes> {
+    let mut file = Cursor::new(Vec::new());
+    RgbImage::from_fn(320, 240, |x, y| Rgb([x as u8, y as u8, 128])).write_to(&mut file, ImageFormat::Png)?;
+    Ok(file.into_inner().into())
+}
+
+/// Registers a user with new keys.
+async fn register(lab: &LessonCluster, name: &str) -> Result<Arc<UserRequestSigner>> {
+    let signer = UserRequestSigner::generate(lab.cluster.identity().await?.cluster_id)?;
+    let registration = RegisterUserRequest { name: name.to_owned(), keys: signer.keys(), invitation: None };
+    lab.cluster.register(&signer, new_request_id(), &registration).await?;
+    Ok(Arc::new(signer))
+}
+
+/// Writes the next key and reads it back.
+async fn write_and_read_key(
+    lab: &LessonCluster,
+    notes: &mut LessonTranscript,
+    revisions: &mut RevisionsByKey,
+) -> Result<()> {
+    let key = format!("{PREFIX}{}", revisions.len() + 1);
+    let start = now();
+    let written = write(&lab.cluster, vec![put(&key, "hello")]).await?;
+    let value = get(&lab.cluster, &key).await?;
+    ensure!(value == "hello", "{key} is \"{value}\", expected \"hello\"");
+    notes.observe(format!("{key} written and read back in {} ms: {value}", now().since(start).as_millis()));
+    revisions.insert(key, written.revision);
+    Ok(())
+}
+
+/// Requests a view as bob. Returns his remaining views, or the reason for the denial.
+async fn view_as_bob(lab: &LessonCluster, data: &IntegrationLessonState) -> Result<Result<u64, String>> {
+    let IntegrationLessonState { sealed, bob, .. } = data;
+    let secrets = std::iter::once(bob.secret());
+    match sharing::request_view(&lab.cluster, bob, secrets, sealed, new_request_id()).await.1? {
+        ImageViewOutcome::Denied(denial) => Ok(Err(error_reason(denial.reason()))),
+        ImageViewOutcome::Released(response, view_key) => {
+            ensure!(sealed.open(&view_key)? == data.original, "the image Bob decrypted differs from Alice's original");
+            Ok(Ok(response.right.context("the response does not include the remaining views")?.left))
+        }
+    }
+}
+
+async fn shut_down_coordinator(
+    lab: &mut LessonCluster,
+    notes: &mut LessonTranscript,
+    stopped: &[NodeId],
+    leader: ElectedCoordinator,
+    data: &mut IntegrationLessonState,
+) -> Result<ElectedCoordinator> {
+    let number = data.revisions.len() + 1;
+    let remaining = nodes_except(&[stopped, &[leader.node]].concat());
+    notes
+        .start_step(LessonStep {
+            title: if stopped.is_empty() { "Shut down the coordinator" } else { "Shut down the next coordinator" },
+            done: format!(
+                "Node {} is put on standby: its process keeps running but no longer participates in the cluster. It \
+             transfers leadership first, so the other nodes do not have to wait to detect a failure. Nodes {} remain.",
+                leader.node,
+                format_list(&remaining)
+            ),
+            watch_for: "another node becomes coordinator, a key is written and read, and Bob views the image",
+            by_hand: vec![
+                "client shutdown coordinator".to_owned(),
+                format!("client set message/{number} hello; client get message/{number}"),
+                format!("client view encrypted.png --user bob -o bob-{}.jpg", number - 1),
+            ],
+            ..LessonStep::default()
+        })
+        .await;
+    lab.cluster.shut_down(leader.node).await?;
+    write_and_read_key(lab, notes, &mut data.revisions).await?;
+    match view_as_bob(lab, data).await? {
+        Ok(views) => notes.observe(format!("Bob viewed the image and has {views} of {VIEWS} views left")),
+        Err(denial) => bail!("Bob was denied: {denial}"),
+    }
+    let next = lab.wait_for_coordinator(&remaining, Some(leader)).await?;
+    notes.pass(format!("Node {} took over from node {} in term {}.", next.node, leader.node, next.term));
+    Ok(next)
+}
+
+async fn verify_quota_exhausted(
+    lab: &LessonCluster,
+    notes: &mut LessonTranscript,
+    data: &IntegrationLessonState,
+) -> Result<()> {
+    notes.start_step(LessonStep {
+        title: "The view quota is enforced",
+        done: format!(
+            "Bob has viewed the image {VIEWS} times, under two different coordinators. Both views are in the log, so \
+             every later coordinator counts them."
+        ),
+        watch_for: "Bob is denied",
+        by_hand: vec!["client view encrypted.png --user bob -o bob-3.jpg".to_owned()],
+        ..LessonStep::default()
+    })
+    .await;
+    match view_as_bob(lab, data).await? {
+        Ok(_) => bail!("Bob was able to exceed his quota"),
+        Err(denial) => notes.pass(format!("Bob was denied: {denial}.")),
+    }
+    Ok(())
+}
+
+async fn restart_old_coordinators(
+    lab: &mut LessonCluster,
+    notes: &mut LessonTranscript,
+    stopped: &[NodeId],
+    data: &IntegrationLessonState,
+) -> Result<()> {
+    notes
+        .start_step(LessonStep {
+            title: "Restart the old coordinators",
+            done: format!("Nodes {} rejoin the cluster and catch up on the entries they missed.", format_list(stopped)),
+            watch_for: "the restarted nodes have every key, and all nodes have the same state hash",
+            by_hand: vec![
+                stopped.iter().map(|node| format!("client restart {node}")).collect::<Vec<_>>().join("; "),
+                format!("client list {PREFIX}; client hash"),
+            ],
+            ..LessonStep::default()
+        })
+        .await;
+    for node in stopped {
+        lab.cluster.restart(*node).await?;
+    }
+    lab.wait_for_catch_up(stopped).await?.into_iter().for_each(|line| notes.observe(line));
+    for node in stopped {
+        let lost = find_missing(&lab.cluster.for_node(*node).await?, PREFIX, &data.revisions).await?;
+        notes.observe(format!(
+            "node {node} has {} of {} keys",
+            data.revisions.len() - lost.len(),
+            data.revisions.len()
+        ));
+        ensure!(lost.is_empty(), "node {node} is missing {}", lost.join(", "));
+    }
+    notes.pass(lab.verify_replicas().await?);
+    Ok(())
+}

@@ -1,0 +1,185 @@
+//! The `log` lesson: every node replicates the same log.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, bail, ensure};
+use futures::future::try_join_all;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::kv::KvBatchOperation;
+use image_cloud_base::protocol::ledger::KvOperationResult;
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::time::now;
+use image_cloud_base::units::format::format_list;
+use image_cloud_client::Cluster;
+
+use super::kv_helpers::{get, put, write};
+use super::lesson_cluster::{LessonCluster, all_nodes, nodes_except};
+use super::transcript::{LessonStep, LessonTranscript};
+use crate::terminal::error_reason;
+
+const COLOR_KEY: &str = "color";
+/// Number of log entries to display.
+const SHOWN_ENTRIES: usize = 3;
+const INCREMENTS_PER_NODE: usize = 10;
+
+pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+    let follower = nodes_except(&[lab.initial_leader.node])[0];
+    write_through_follower(lab, notes, follower).await?;
+    compare_logs(lab, notes).await?;
+    increment_concurrently(lab, notes).await?;
+    race_compare_and_swap(lab, notes, follower).await
+}
+
+async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonTranscript, follower: NodeId) -> Result<()> {
+    let other_nodes = nodes_except(&[follower]);
+    notes
+        .start_step(LessonStep {
+            title: "Write to one node, read from the others",
+            done: format!(
+                "The client asks node {follower}, a follower, to set a key. It forwards the write to node {}, the \
+             coordinator, which appends an entry to its log and sends it to the followers in AppendEntries requests. \
+             Once a majority has stored the entry on disk, it is committed and node {follower} responds.",
+                lab.initial_leader.node
+            ),
+            watch_for: "every other node returns the new value",
+            by_hand: vec![
+                format!("client set {COLOR_KEY} blue --node {follower}"),
+                format!("client get {COLOR_KEY} --node {}", other_nodes[0]),
+            ],
+            ..LessonStep::default()
+        })
+        .await;
+    let written = write(&lab.cluster.for_node(follower).await?, vec![put(COLOR_KEY, "blue")]).await?;
+    notes.observe(format!("node {follower}: committed as log entry {}", written.commit));
+    verify_color(lab, notes, &other_nodes, "blue").await?;
+    notes.pass(format!("Written through node {follower} and read from nodes {}.", format_list(&other_nodes)));
+    Ok(())
+}
+
+/// Checks that each of `nodes` returns the expected color.
+async fn verify_color(
+    lab: &LessonCluster,
+    notes: &mut LessonTranscript,
+    nodes: &[NodeId],
+    expected: &str,
+) -> Result<()> {
+    for node in nodes {
+        let actual = get(&lab.cluster.for_node(*node).await?, COLOR_KEY).await?;
+        notes.observe(format!("node {node}: {actual}"));
+        ensure!(actual == expected, "node {node} returned {actual}, expected {expected}");
+    }
+    Ok(())
+}
+
+async fn compare_logs(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+    notes
+        .start_step(LessonStep {
+            title: "Compare the logs",
+            done: "A node's state comes only from applying the committed entries of its log in order, so \
+             nodes with the same log have the \
+             same state. To compare them, each node computes a hash of its state: a short fingerprint that changes if \
+             even one character differs."
+                .to_owned(),
+            watch_for: "all nodes have the same number of entries and the same state hash",
+            by_hand: vec!["client log".to_owned(), "client hash".to_owned()],
+            ..LessonStep::default()
+        })
+        .await;
+    for row in lab.log_rows().await.iter().rev().take(SHOWN_ENTRIES).rev() {
+        notes.observe(format!("entry {}, term {}: {}", row.entry, row.term, row.does));
+    }
+    notes.pass(lab.verify_replicas().await?);
+    Ok(())
+}
+
+async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+    notes.start_step(LessonStep {
+        title: "Write to all nodes concurrently",
+        done: format!(
+            "Each node receives {INCREMENTS_PER_NODE} requests to increment the same counter, all nodes at the same \
+             time. Without a common order, two nodes could read the same value and both add 1, losing an update. The \
+             log serializes the increments."
+        ),
+        watch_for: "no counter value is repeated or skipped",
+        by_hand: vec![
+            "for n in 1 2 3 4 5; do client incr visits --node $n & done; wait".to_owned(),
+            "client get visits".to_owned(),
+        ],
+        ..LessonStep::default()
+    })
+    .await;
+    let start = now();
+    let tasks = all_nodes().into_iter().map(async |node| increment_counter(&lab.cluster.for_node(node).await?).await);
+    let sums: Vec<i64> = try_join_all(tasks).await?.concat();
+    let elapsed_ms = now().since(start).as_millis();
+    let distinct = BTreeSet::from_iter(&sums);
+    let (first, last) = distinct.first().zip(distinct.last()).context("no increments completed")?;
+    notes.observe(format!("{} responses in {elapsed_ms} ms, with values from {first} to {last}", sums.len()));
+    let is_complete = distinct.len() == sums.len() && (**first, **last) == (1, sums.len() as i64);
+    ensure!(is_complete, "{} increments returned {} distinct values, up to {last}", sums.len(), distinct.len());
+    notes.pass(format!(
+        "{} increments, {} distinct values. {}",
+        sums.len(),
+        distinct.len(),
+        lab.verify_replicas().await?
+    ));
+    Ok(())
+}
+
+/// Increments the counter sequentially and returns its value after each increment.
+async fn increment_counter(cluster: &Cluster) -> Result<Vec<i64>> {
+    let mut sums = Vec::new();
+    for _ in 0..INCREMENTS_PER_NODE {
+        let written =
+            write(cluster, vec![KvBatchOperation::Add { key: "visits".to_owned(), by: 1, floor: None }]).await?;
+        match written.results[..] {
+            [KvOperationResult::Sum(sum)] => sums.push(sum),
+            _ => bail!("unexpected response to an increment: {:?}", written.results),
+        }
+    }
+    Ok(sums)
+}
+
+async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript, first_node: NodeId) -> Result<()> {
+    let writers = [(first_node, "red"), (nodes_except(&[first_node])[0], "green")];
+    notes.start_step(LessonStep {
+        title: "Race two compare-and-swap writes",
+        done: "Two nodes are asked at the same time to change the color, but only if it is still blue. The write that \
+             comes first in the log wins. By the time the second is applied, the color is no longer blue on any node."
+            .to_owned(),
+        watch_for: "one write succeeds, the other is rejected, and all nodes have the winner's color",
+        by_hand: vec![
+            format!("client cas {COLOR_KEY} blue {} --node {} &", writers[0].1, writers[0].0),
+            format!("client cas {COLOR_KEY} blue {} --node {}", writers[1].1, writers[1].0),
+            format!("client get {COLOR_KEY}"),
+        ],
+        ..LessonStep::default()
+    })
+    .await;
+    let swaps = writers.map(async |(node, color)| {
+        let is_blue = KvBatchOperation::Require {
+            key: COLOR_KEY.to_owned(),
+            present: None,
+            mod_revision: None,
+            value: Some("blue".to_owned()),
+        };
+        anyhow::Ok((node, color, write(&lab.cluster.for_node(node).await?, vec![is_blue, put(COLOR_KEY, color)]).await))
+    });
+    let mut winners = Vec::new();
+    for (node, color, outcome) in try_join_all(swaps).await? {
+        match outcome {
+            Ok(written) => {
+                notes.observe(format!("node {node}: {color} committed as log entry {}", written.commit));
+                winners.push(color);
+            }
+            Err(error) if error.problem_code() == Some(ProblemCode::Conflict) => {
+                notes.observe(format!("node {node}: {color} rejected: {}", error_reason(error.reason())));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let [winner] = winners[..] else { bail!("{} of the two writes succeeded, expected exactly one", winners.len()) };
+    verify_color(lab, notes, &all_nodes(), winner).await?;
+    notes.pass(format!("The color is {winner} on every node. {}", lab.verify_replicas().await?));
+    Ok(())
+}

@@ -1,0 +1,334 @@
+//! The local cluster that the demo starts. Nodes are child processes of the same binary, listening on free loopback
+//! ports and storing data in a temporary directory.
+//!
+//! Cleanup happens however the demo exits. Dropping the cluster stops the nodes and removes the directory, including on
+//! panic. If the demo is killed, each node's stdin closes; the node then stops, detects that it is orphaned and removes
+//! the directory itself.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use image_cloud_base::cli::format_error;
+use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsError};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, JobsConfig};
+use image_cloud_base::id::NodeId;
+use image_cloud_client::ClientSettings;
+use image_cloud_client::node_runner::{CombinedNodeLog, NodeProcesses, StdinHandles, find_free_addresses};
+use image_cloud_core::election::BootstrapMode;
+use image_cloud_node::daemon::{self, NodeOptions};
+use parking_lot::{Mutex, MutexGuard};
+use thiserror::Error;
+
+/// Hidden first argument that runs this binary as a node.
+pub const NODE_ARGUMENT: &str = "__node";
+const DIRECTORY_PREFIX: &str = "image-cloud-demo-";
+const CONFIG_FILE: &str = "cluster.toml";
+/// Grace period before a stopping node is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An error starting the cluster or controlling one of its nodes.
+#[derive(Debug, Error)]
+pub enum LocalClusterError {
+    #[error("cannot start the nodes: {what}: {source}")]
+    System { what: String, source: std::io::Error },
+    #[error("no free loopback ports for the nodes between 10000 and 31000")]
+    NoPorts,
+    #[error("node {node} exited during startup ({status}); last lines of {log}:\n{tail}")]
+    Ended { node: NodeId, status: String, log: String, tail: String },
+    #[error("the nodes are not ready: {0}")]
+    NotReady(String),
+    #[error(transparent)]
+    Secrets(#[from] SecretsError),
+}
+
+fn system_error(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> LocalClusterError {
+    let context = context.into();
+    |source| LocalClusterError::System { what: context, source }
+}
+
+/// Settings for a new cluster.
+#[derive(Clone, Debug)]
+pub struct LocalClusterSettings {
+    /// Number of nodes.
+    pub nodes: u16,
+    /// Image workers per node.
+    pub workers: u32,
+    /// Settings for the nodes' own random failure simulation.
+    pub failures: FailureConfig,
+    /// Run seed, from which each node derives its own.
+    pub seed: u64,
+    /// Run ID, used to name the temporary directory.
+    pub run_id: String,
+    /// Directory for node logs.
+    pub logs: PathBuf,
+    /// Whether node logs are also printed.
+    pub echo: NodeLogEcho,
+}
+
+/// Whether node logs are echoed in addition to being written to files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeLogEcho {
+    /// Echo to stderr, prefixed with the node ID.
+    On,
+    /// Write to the log files only.
+    Off,
+}
+
+/// A shared handle to the cluster, which the live page also uses to kill and restart nodes.
+#[derive(Clone, Debug)]
+pub struct SharedLocalCluster(Arc<Mutex<LocalCluster>>);
+
+impl SharedLocalCluster {
+    /// Locks the cluster. Hold the guard only briefly.
+    pub fn lock(&self) -> MutexGuard<'_, LocalCluster> {
+        self.0.lock()
+    }
+
+    /// Returns a function that kills a node and restarts it after `restart_delay` if the cluster still exists. The function
+    /// holds only a weak reference to the cluster.
+    pub fn killer(
+        &self,
+        restart_delay: Duration,
+    ) -> impl Fn(NodeId) -> Result<(), LocalClusterError> + Send + Sync + 'static {
+        let cluster = Arc::downgrade(&self.0);
+        move |node| {
+            let Some(shared) = cluster.upgrade().map(SharedLocalCluster) else { return Ok(()) };
+            shared.lock().kill(node)?;
+            let cluster = cluster.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(restart_delay).await;
+                let result = cluster.upgrade().map(|shared| SharedLocalCluster(shared).lock().restart(node));
+                if let Some(Err(error)) = result {
+                    log::warn!("cannot restart node {node} after killing it: {error}");
+                }
+            });
+            Ok(())
+        }
+    }
+}
+
+impl From<LocalCluster> for SharedLocalCluster {
+    fn from(cluster: LocalCluster) -> Self {
+        SharedLocalCluster(Arc::new(Mutex::new(cluster)))
+    }
+}
+
+/// A cluster of local node processes. Dropping it stops the nodes and removes their directory.
+#[derive(Debug)]
+pub struct LocalCluster {
+    directory: PathBuf,
+    config: ClusterConfig,
+    plan: LocalClusterSettings,
+    program: PathBuf,
+    log: CombinedNodeLog,
+    /// Created before the nodes start so that the demo's clients can use them too.
+    secrets: NodeSecrets,
+    processes: NodeProcesses,
+}
+
+impl LocalCluster {
+    /// Starts the nodes without waiting for them to become ready.
+    ///
+    /// # Errors
+    /// Fails if there are no free ports, or a directory or process cannot be created.
+    pub fn start(plan: &LocalClusterSettings) -> Result<LocalCluster, LocalClusterError> {
+        let node = |id: u16| {
+            let addresses = find_free_addresses().ok_or(LocalClusterError::NoPorts)?;
+            Ok(ConfiguredNode { id: NodeId(id), http: addresses.http, peer: Some(addresses.peer) })
+        };
+        let nodes = (1..=plan.nodes).map(node).collect::<Result<_, LocalClusterError>>()?;
+        let log = match plan.echo {
+            NodeLogEcho::On => CombinedNodeLog::new(std::io::stderr()),
+            NodeLogEcho::Off => CombinedNodeLog::new(std::io::sink()),
+        };
+        let log = log.map_err(system_error("spawning the log thread"))?;
+        let program = std::env::current_exe().map_err(system_error("locating the current executable"))?;
+        let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", plan.run_id));
+        DirBuilder::new().mode(0o700).create(&directory).map_err(system_error(directory.display().to_string()))?;
+        let config = ClusterConfig {
+            data: directory.join("data"),
+            nodes,
+            jobs: JobsConfig { workers: plan.workers, ..JobsConfig::default() },
+            failures: plan.failures.clone(),
+            ..ClusterConfig::default()
+        };
+        let secrets = match config.node_secrets(NodeId(1)) {
+            Ok(secrets) => secrets,
+            Err(error) => {
+                remove_directory(&directory);
+                return Err(error.into());
+            }
+        };
+        // From here on, an early return drops the cluster, which cleans up.
+        let (plan, processes) = (plan.clone(), NodeProcesses::default());
+        let mut cluster = LocalCluster { directory, config, plan, program, log, secrets, processes };
+        let text =
+            toml::to_string(&cluster.config).map_err(std::io::Error::other).map_err(system_error(CONFIG_FILE))?;
+        let path = cluster.directory.join(CONFIG_FILE);
+        fs::write(&path, text).map_err(system_error(path.display().to_string()))?;
+        for id in (1..=cluster.plan.nodes).map(NodeId) {
+            let file = cluster.log_path(id);
+            File::create(&file).map_err(system_error(file.display().to_string()))?;
+            cluster.restart(id)?;
+        }
+        Ok(cluster)
+    }
+
+    /// Starts a node, or restarts a killed one with its existing data. Output is appended to its log file.
+    ///
+    /// # Errors
+    /// Fails if the process cannot be spawned or its log file cannot be opened.
+    pub fn restart(&mut self, node: NodeId) -> Result<(), LocalClusterError> {
+        let path = self.log_path(node);
+        let file = OpenOptions::new().append(true).open(&path).map_err(system_error(path.display().to_string()))?;
+        let seed = self.plan.seed.wrapping_mul(1_000_003).wrapping_add(u64::from(node.0));
+        let mut command = Command::new(&self.program);
+        command
+            .args([NODE_ARGUMENT, &node.to_string(), &seed.to_string(), &std::process::id().to_string()])
+            .arg(&self.directory)
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
+        let result = self.processes.start(node, &mut command);
+        let child = result.map_err(system_error(format!("node {node} ({})", self.program.display())))?;
+        let Some(stderr) = child.stderr.take() else { return Ok(()) };
+        self.log.follow(node, stderr, Some(file)).map_err(system_error("spawning the log thread"))
+    }
+
+    fn log_path(&self, id: NodeId) -> PathBuf {
+        self.plan.logs.join(format!("node-{id}.log"))
+    }
+
+    /// Returns client settings with all node addresses and the admin token.
+    pub fn client_settings(&self, seed: u64) -> ClientSettings {
+        ClientSettings::from_node_secrets(&self.config, &self.secrets, seed)
+    }
+
+    /// Returns the cluster key, which the demo uses to verify sealed images.
+    pub fn key(&self) -> &ClusterKeyBytes {
+        &self.secrets.cluster_key
+    }
+
+    /// Checks that no node has exited unexpectedly.
+    ///
+    /// # Errors
+    /// Reports the exited node with its exit status and the tail of its log.
+    pub fn check(&mut self) -> Result<(), LocalClusterError> {
+        match self.processes.reap().first() {
+            None => Ok(()),
+            Some((node, status)) => Err(LocalClusterError::Ended {
+                node: *node,
+                status: status.to_string(),
+                log: self.log_path(*node).display().to_string(),
+                tail: self.log.last_lines(*node),
+            }),
+        }
+    }
+
+    /// Kills a node with SIGKILL to simulate a power failure. [`check`](LocalCluster::check) ignores nodes killed this
+    /// way.
+    ///
+    /// # Errors
+    /// Fails if the node is not running or the signal cannot be sent.
+    pub fn kill(&mut self, node: NodeId) -> Result<(), LocalClusterError> {
+        self.processes.kill(node).map(|_| ()).map_err(system_error(format!("killing node {node}")))
+    }
+
+    /// Returns the cluster's private temporary directory.
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Stops all nodes gracefully, killing any that are still running after the timeout.
+    pub fn stop_nodes(&mut self) {
+        for node in self.processes.stop_all(STOP_TIMEOUT) {
+            log::warn!("node {node} did not stop within {} s and was killed", STOP_TIMEOUT.as_secs());
+        }
+    }
+
+    /// Stops the nodes and removes their directory.
+    pub fn stop(&mut self) {
+        self.stop_nodes();
+        remove_directory(&self.directory);
+    }
+
+    /// Returns the nodes' stdin handles. Commands sent there reach a node even while it ignores the network during a
+    /// simulated failure.
+    pub fn inputs(&self) -> StdinHandles {
+        self.processes.inputs()
+    }
+}
+
+impl Drop for LocalCluster {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+fn remove_directory(directory: &Path) {
+    if let Err(error) = fs::remove_dir_all(directory)
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        log::warn!("cannot remove {}: {error}", directory.display());
+    }
+}
+
+/// Runs this process as a node. Called when the first argument is [`NODE_ARGUMENT`]. `arguments` are the remaining
+/// ones: node ID, seed, the demo's PID and the directory.
+pub fn run_as_node(arguments: &[String]) -> ExitCode {
+    daemon::init_logging(None);
+    let parsed = match arguments {
+        [id, seed, demo_pid, directory] => {
+            id.parse().ok().zip(seed.parse().ok()).zip(demo_pid.parse().ok()).zip(Some(directory))
+        }
+        _ => None,
+    };
+    let Some((((id, seed), demo_pid), directory)) = parsed else {
+        eprintln!("{}", format_error(format!("{NODE_ARGUMENT} is for internal use; hint: run `cloud-node` instead")));
+        return ExitCode::from(2);
+    };
+    let directory = Path::new(directory);
+    let code = run_node(directory, id, seed);
+    // A killed demo cannot clean up, so its orphaned nodes do. The demo may have died before this process started, so
+    // compare the parent PID with the one in the arguments.
+    let is_orphan = rustix::process::getppid().map(|parent| parent.as_raw_pid()) != Some(demo_pid);
+    let is_demo_directory =
+        directory.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
+    if is_orphan && is_demo_directory {
+        remove_directory(directory);
+    }
+    code
+}
+
+fn run_node(directory: &Path, id: NodeId, seed: u64) -> ExitCode {
+    let config = ClusterConfig::load(Some(&directory.join(CONFIG_FILE)));
+    let config = config.and_then(|config| Ok((config.node(id)?.addresses(), config)));
+    let (addresses, config) = match config {
+        Ok(loaded) => loaded,
+        Err(error) => {
+            eprintln!("{}", format_error(&error));
+            return ExitCode::from(2);
+        }
+    };
+    let first_start = BootstrapMode::Everybody;
+    let options = NodeOptions {
+        id,
+        config,
+        first_start,
+        place: addresses,
+        home: None,
+        secrets_from: None,
+        seed,
+        exit_with_parent: true,
+    };
+    match daemon::run(options) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            log::error!("node {id}: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -1,0 +1,472 @@
+//! Runs a script against the production election and Raft code, recording each message and event along with every
+//! node's state.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage};
+use image_cloud_core::election::{self, ElectionRule};
+use image_cloud_core::failure_detector;
+use image_cloud_node::actor::node_core::NodeCoreEffect;
+use openraft::AsyncRuntime;
+use openraft_rt_sim::SimRuntime;
+use serde::Serialize;
+use sim::disk::FsyncMode;
+use sim::node_cluster::{SimCluster, now};
+use sim::raft_cluster::{NetworkModel, SimMessage, SimWorld};
+
+use crate::describe_messages::{self, ConsensusProtocol, MessageDescription, MessageKind};
+use crate::simulation_script::{NODES, SimulationAction, SimulationScript};
+
+const MAX_STEPS: usize = 400;
+
+/// A completed simulation run.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct RecordedSimulation {
+    pub script: SimulationScript,
+    pub steps: Vec<TraceStep>,
+    pub outcome: SimulationVerdict,
+}
+
+/// A one-line summary of a run.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename = "Outcome")]
+pub struct SimulationVerdict {
+    pub text: String,
+    /// Whether the outcome would have affected users.
+    #[serde(rename = "is_bad")]
+    pub is_violation: bool,
+}
+
+/// One recorded event.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct TraceStep {
+    /// Microseconds since the start of the run.
+    pub at: u64,
+    pub kind: TraceStepKind,
+    /// Lets lessons find a step without matching its text.
+    #[serde(skip)]
+    pub subject: TraceSubject,
+    /// The node on which the event occurred.
+    pub node: u16,
+    /// For message events, the peer node and the message number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub message: Option<(u16, u64)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "part")]
+    pub layer: Option<ConsensusProtocol>,
+    pub text: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "why")]
+    pub explanation: String,
+    /// Node states after this step. Empty if unchanged.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<SimulatedNodeState>,
+}
+
+/// What a step is about.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum TraceSubject {
+    Message(MessageKind),
+    Action(SimulationAction),
+    LocalEvent,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TraceStepKind {
+    /// A message was sent.
+    Sent,
+    /// A message was delivered.
+    Arrived,
+    /// A message was sent and dropped.
+    Lost,
+    /// The receiver crashed while the message was in flight.
+    Nobody,
+    /// A local event on a node.
+    Did,
+    /// A user action.
+    Act,
+}
+
+/// A node's state at one point in time.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct SimulatedNodeState {
+    pub is_up: bool,
+    #[serde(rename = "is_cut_off")]
+    pub is_partitioned: bool,
+    pub load: f64,
+    /// The candidate and term of the node's latest vote.
+    pub vote: Option<(u16, u64)>,
+    /// The term in which the node is the leader, if any.
+    #[serde(rename = "leads")]
+    pub is_leader: Option<u64>,
+    /// The leader that the node follows, and its term.
+    #[serde(rename = "follows")]
+    pub leader: Option<(u16, u64)>,
+    /// The election phase, as display text.
+    pub phase: &'static str,
+    /// The term of each log entry.
+    pub log: Vec<u64>,
+    /// Number of entries that the node knows to be committed.
+    pub committed: u64,
+}
+
+struct SimulationRecorder {
+    script: SimulationScript,
+    cluster: OnceLock<SimCluster>,
+    trace: Mutex<SimulationTrace>,
+}
+
+#[derive(Default)]
+struct SimulationTrace {
+    /// Start time of the run. Earlier events are not recorded.
+    start_micros: Option<u64>,
+    steps: Vec<TraceStep>,
+    last_snapshots: Vec<SimulatedNodeState>,
+    /// Maps simulator message numbers, which also count heartbeats, to displayed numbers.
+    message_numbers: BTreeMap<u64, u64>,
+}
+
+impl SimulationRecorder {
+    fn trace(&self) -> MutexGuard<'_, SimulationTrace> {
+        self.trace.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record_step(
+        &self,
+        kind: TraceStepKind,
+        node: u16,
+        message: Option<(u16, u64)>,
+        subject: TraceSubject,
+        text: String,
+        explanation: String,
+    ) {
+        let Some(cluster) = self.cluster.get() else { return };
+        let nodes: Vec<SimulatedNodeState> =
+            (0..usize::from(NODES)).map(|index| snapshot_node(cluster, index)).collect();
+        let mut trace = self.trace();
+        let Some(start_micros) = trace.start_micros.filter(|_| trace.steps.len() < MAX_STEPS) else { return };
+        let nodes = if nodes == trace.last_snapshots { Vec::new() } else { nodes };
+        if !nodes.is_empty() {
+            trace.last_snapshots.clone_from(&nodes);
+        }
+        let part = match subject {
+            TraceSubject::Message(message_kind) => Some(message_kind.protocol()),
+            TraceSubject::Action(_) | TraceSubject::LocalEvent => None,
+        };
+        trace.steps.push(TraceStep {
+            at: now().0 - start_micros,
+            kind,
+            subject,
+            node,
+            message,
+            layer: part,
+            text,
+            explanation,
+            nodes,
+        });
+    }
+
+    fn record_local_event(&self, index: usize, text: String, explanation: String) {
+        self.record_step(TraceStepKind::Did, index as u16 + 1, None, TraceSubject::LocalEvent, text, explanation);
+    }
+
+    fn is_first_peer(node_id: u16, peer: NodeId) -> bool {
+        (1..=NODES).find(|node| *node != node_id) == Some(peer.0)
+    }
+
+    /// Records a core effect as a step, unless it is too minor to display.
+    fn record_effect(&self, index: usize, effect: &NodeCoreEffect) {
+        use election::ElectionEffect as Election;
+        let node_id = index as u16 + 1;
+        let (text, explanation) = match effect {
+            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Suspected { node, cause }) => (
+                format!("suspects that node {node} has failed"),
+                format!("Detected by its own failure detector: {cause}."),
+            ),
+            NodeCoreEffect::Election(Election::Campaign { campaign: CampaignKind::PreVote, .. })
+                if self.script.votes =>
+            {
+                (
+                    "starts a pre-vote".to_owned(),
+                    "Before it becomes a candidate and starts a new term, it checks whether a majority would vote for it."
+                        .to_owned(),
+                )
+            }
+            NodeCoreEffect::Election(Election::Campaign { .. }) if self.script.votes => (
+                "becomes a candidate".to_owned(),
+                "It is the nominee, but a nomination is only advisory: a candidate needs a majority of the votes."
+                    .to_owned(),
+            ),
+            NodeCoreEffect::Election(Election::Campaign { .. }) => (
+                "skips voting".to_owned(),
+                "It ranks first by the load responses, which is enough in this run.".to_owned(),
+            ),
+            // The announcement goes to every peer; record it only once.
+            NodeCoreEffect::Election(Election::Send {
+                to,
+                message: ElectionMessage::Coordinator { leadership, .. },
+            }) if Self::is_first_peer(node_id, *to) => {
+                let explanation = if self.script.votes {
+                    "It received a majority of votes."
+                } else {
+                    "No vote was held: it was only nominated."
+                };
+                (format!("becomes the leader in term {}", leadership.term), explanation.to_owned())
+            }
+            NodeCoreEffect::Election(Election::CoordinatorConfirmed(leader)) if leader.node == NodeId(node_id) => {
+                return;
+            }
+            NodeCoreEffect::Election(Election::CoordinatorConfirmed(leader)) => {
+                (format!("follows node {} in term {}", leader.node, leader.term), String::new())
+            }
+            NodeCoreEffect::Election(Election::CampaignRefused { why, .. }) => {
+                ("fails to win the election".to_owned(), format!("{why}."))
+            }
+            NodeCoreEffect::Election(Election::FallSilent) => (
+                "stops sending heartbeats".to_owned(),
+                "It is the leader but cannot reach a majority. It cannot commit entries, so it lets the other nodes \
+                 elect a new leader."
+                    .to_owned(),
+            ),
+            _ => return,
+        };
+        self.record_local_event(index, text, explanation);
+    }
+}
+
+impl NetworkModel for SimulationRecorder {
+    fn on_send(&self, message: &SimMessage) -> Option<Duration> {
+        let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
+        // Give each link a distinct latency so that no two events are simultaneous.
+        let latency = Duration::from_micros(800 + 90 * (message.from + 2 * message.to) as u64);
+        let is_receiver_up = self.cluster.get().is_some_and(|cluster| cluster.inspect(message.to, |_| ()).is_some());
+        let description = describe_messages::describe_message(&message.body, from, to, self.script.same_loads);
+        // There is no connection to a crashed node, so nothing is sent.
+        let Some(MessageDescription { kind: message_kind, text, explanation }) = description.filter(|_| is_receiver_up)
+        else {
+            return Some(latency);
+        };
+        let number = {
+            let mut trace = self.trace();
+            if trace.start_micros.is_none() {
+                return Some(latency);
+            }
+            let number = trace.message_numbers.len() as u64 + 1;
+            trace.message_numbers.insert(message.number, number);
+            number
+        };
+        let subject = TraceSubject::Message(message_kind);
+        let is_lost = self.script.actions.contains(&SimulationAction::Lose { message: number });
+        if is_lost || message.is_cut {
+            let explanation = if is_lost { "You dropped this message." } else { "The network link is down." };
+            self.record_step(TraceStepKind::Lost, from, Some((to, number)), subject, text, explanation.to_owned());
+            return None;
+        }
+        self.record_step(TraceStepKind::Sent, from, Some((to, number)), subject, text, explanation);
+        let extra_delays = self.script.actions.iter().map(|action| match action {
+            SimulationAction::Delay { message, by_ms } if *message == number => *by_ms,
+            _ => 0,
+        });
+        Some(latency + Duration::from_millis(extra_delays.sum()))
+    }
+
+    fn on_arrival(&self, message: &SimMessage, is_received: bool) {
+        let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
+        let Some(number) = self.trace().message_numbers.get(&message.number).copied() else { return };
+        let Some(MessageDescription { kind: message_kind, text, explanation }) =
+            describe_messages::describe_message(&message.body, from, to, self.script.same_loads)
+        else {
+            return;
+        };
+        let (kind, explanation) = if is_received {
+            (TraceStepKind::Arrived, explanation)
+        } else {
+            (TraceStepKind::Nobody, format!("Node {to} is down."))
+        };
+        self.record_step(kind, to, Some((from, number)), TraceSubject::Message(message_kind), text, explanation);
+    }
+}
+
+fn snapshot_node(cluster: &SimCluster, index: usize) -> SimulatedNodeState {
+    let node_id = NodeId(index as u16 + 1);
+    let to_pair =
+        |leadership: image_cloud_base::protocol::status::ElectedCoordinator| (leadership.node.0, leadership.term.0);
+    let core_state =
+        cluster.inspect(index, |cores| (cores.election.coordinator(), cores.election.phase(), cores.raft.applied));
+    let phase = match core_state.map(|(_, phase, _)| phase) {
+        None | Some(election::ElectionPhase::Idle) => "",
+        Some(election::ElectionPhase::Calling) => "querying loads",
+        Some(election::ElectionPhase::Nominated) => "awaiting nominee",
+        Some(election::ElectionPhase::Campaigning) => "candidate",
+        Some(election::ElectionPhase::RaftSaidNo) => "lost the vote",
+        Some(election::ElectionPhase::HandingOver) => "transferring leadership",
+    };
+    SimulatedNodeState {
+        is_up: core_state.is_some(),
+        is_partitioned: (0..usize::from(NODES)).all(|other| other == index || cluster.world.is_cut(index, other)),
+        load: cluster.load(index),
+        vote: cluster.world.vote(index).map(to_pair),
+        is_leader: cluster.leadership(index).map(|leadership| leadership.term.0),
+        leader: core_state.and_then(|(leader, ..)| leader).filter(|leader| leader.node != node_id).map(to_pair),
+        phase,
+        log: cluster.world.log_terms(index).iter().map(|term| term.0).collect(),
+        committed: core_state.map_or(0, |(_, _, commit)| commit),
+    }
+}
+
+/// Runs a script to completion.
+///
+/// # Errors
+/// Fails if the simulation panics, which indicates a bug.
+pub fn simulate(script: SimulationScript) -> Result<RecordedSimulation, String> {
+    // Use a dedicated thread, because the simulated runtime cannot be nested in another runtime.
+    let result = std::thread::spawn(move || simulate_on_current_thread(script)).join();
+    result.map_err(|_| "The simulation failed on this run. This is a bug; see the terminal for details.".to_owned())
+}
+
+fn simulate_on_current_thread(script: SimulationScript) -> RecordedSimulation {
+    let recorder =
+        Arc::new(SimulationRecorder { script: script.clone(), cluster: OnceLock::new(), trace: Mutex::default() });
+    let world = SimWorld::new(script.seed, FsyncMode::Durable).with_network(recorder.clone());
+    let rules = [(script.votes, ElectionRule::AnnounceConfirmed), (script.same_loads, ElectionRule::FreezeLoads)];
+    let disabled_rules = rules.into_iter().filter(|(is_enabled, _)| !is_enabled).map(|(_, rule)| rule).collect();
+    let listener = recorder.clone();
+    let cluster = SimCluster::new(
+        world,
+        disabled_rules,
+        Some(Arc::new(move |_, index, effect| listener.record_effect(index, effect))),
+    );
+    // Cannot fail: the cell was just created.
+    let _ = recorder.cluster.set(cluster.clone());
+    SimRuntime::with_seed(script.seed).block_on(run_script(&recorder, &cluster));
+    let steps = std::mem::take(&mut recorder.trace().steps);
+    let outcome = summarize_outcome(&script, &steps);
+    RecordedSimulation { script, steps, outcome }
+}
+
+async fn run_script(recorder: &SimulationRecorder, cluster: &SimCluster) {
+    for index in 0..usize::from(NODES) {
+        // Give node 1 the lowest load so that it is the initial leader.
+        cluster.set_load(index, index as f64, 0.0);
+        cluster.start(index).await;
+    }
+    while cluster.coordinator().is_none_or(|leader| leader.node != NodeId(1)) {
+        SimRuntime::sleep(Duration::from_millis(5)).await;
+    }
+    SimRuntime::sleep(Duration::from_millis(150)).await;
+    for (index, load) in recorder.script.loads.iter().enumerate() {
+        cluster.set_load(index, *load, 0.0);
+    }
+    SimRuntime::sleep(Duration::from_millis(10)).await;
+    let start_micros = now().0;
+    recorder.trace().start_micros = Some(start_micros);
+    recorder.record_local_event(
+        0,
+        "is the leader in term 1".to_owned(),
+        "The cluster is idle. Only heartbeats are exchanged, and they are not shown.".to_owned(),
+    );
+
+    let mut actions: Vec<SimulationAction> =
+        recorder.script.actions.iter().copied().filter(SimulationAction::is_timed).collect();
+    actions.sort_by_key(SimulationAction::at);
+    for (number, action) in actions.into_iter().enumerate() {
+        SimRuntime::sleep(Duration::from_micros((start_micros + action.at()).saturating_sub(now().0))).await;
+        apply_action(recorder, cluster, action, number as u64).await;
+    }
+    let end = start_micros + recorder.script.duration_ms * 1000;
+    SimRuntime::sleep(Duration::from_micros(end.saturating_sub(now().0))).await;
+    if recorder.script.votes
+        && let Some(leader) = cluster.coordinator()
+    {
+        let explanation = "The cluster is idle again. Only heartbeats are exchanged.";
+        recorder.record_local_event(
+            usize::from(leader.node.0) - 1,
+            format!("is still the leader in term {}", leader.term),
+            explanation.to_owned(),
+        );
+    }
+}
+
+async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, action: SimulationAction, number: u64) {
+    let index = |node: u16| usize::from(node) - 1;
+    let (node, text) = match action {
+        SimulationAction::Kill { node, .. } => {
+            cluster.kill(index(node));
+            (node, format!("You kill node {node}."))
+        }
+        SimulationAction::Start { node, .. } => {
+            if cluster.inspect(index(node), |_| ()).is_none() {
+                cluster.start(index(node)).await;
+            }
+            (node, format!("You restart node {node}."))
+        }
+        SimulationAction::Load { node, load, .. } => {
+            cluster.set_load(index(node), load, 0.0);
+            (node, format!("You give node {node} a load of {load:.2}."))
+        }
+        SimulationAction::Write { node, .. } => {
+            cluster.world.propose(index(node), number);
+            (node, format!("You ask node {node} to write an entry."))
+        }
+        SimulationAction::CutOff { node, .. } => {
+            for other in (0..usize::from(NODES)).filter(|other| *other != index(node)) {
+                cluster.world.set_cut(index(node), other, true);
+            }
+            (node, format!("You partition node {node} from the others."))
+        }
+        SimulationAction::Heal { .. } => {
+            cluster.world.heal_network();
+            (1, "You heal all links.".to_owned())
+        }
+        SimulationAction::Lose { .. } | SimulationAction::Delay { .. } => return,
+    };
+    recorder.record_step(TraceStepKind::Act, node, None, TraceSubject::Action(action), text, String::new());
+}
+
+/// Pairs each step with the node states in effect after it.
+pub fn with_node_snapshots(steps: &[TraceStep]) -> impl Iterator<Item = (&TraceStep, &[SimulatedNodeState])> {
+    let mut last: &[SimulatedNodeState] = &[];
+    steps.iter().map(move |step| {
+        if !step.nodes.is_empty() {
+            last = &step.nodes;
+        }
+        (step, last)
+    })
+}
+
+fn summarize_outcome(script: &SimulationScript, steps: &[TraceStep]) -> SimulationVerdict {
+    let good = |text: String| SimulationVerdict { text, is_violation: false };
+    let bad = |text: String| SimulationVerdict { text, is_violation: true };
+    let leaders = |nodes: &[SimulatedNodeState]| -> Vec<(usize, u64)> {
+        nodes.iter().enumerate().filter_map(|(index, snapshot)| Some((index + 1, snapshot.is_leader?))).collect()
+    };
+    for (_, nodes) in with_node_snapshots(steps) {
+        let leaders = leaders(nodes);
+        if let Some((_, term)) =
+            leaders.iter().find(|(node, term)| leaders.iter().any(|other| other.0 != *node && other.1 == *term))
+        {
+            return bad(format!("Two leaders in term {term}"));
+        }
+    }
+    let is_fault =
+        |action: &&SimulationAction| matches!(action, SimulationAction::Kill { .. } | SimulationAction::CutOff { .. });
+    let first_fault_at = script.actions.iter().filter(is_fault).map(SimulationAction::at).min().unwrap_or_default();
+    let next_leader = with_node_snapshots(steps).find_map(|(step, nodes)| {
+        let (node, _) = leaders(nodes).into_iter().find(|(_, term)| *term > 1)?;
+        Some((node, step.at.saturating_sub(first_fault_at) as f64 / 1000.0))
+    });
+    let is_initial_leader_active = with_node_snapshots(steps).last().is_some_and(|(_, nodes)| {
+        nodes.first().is_some_and(|first| first.is_leader == Some(1) && !first.is_partitioned)
+            && nodes.iter().skip(1).any(|node| node.is_up)
+    });
+    match next_leader {
+        Some((node, ms)) if ms < 500.0 => good(format!("Node {node} elected after {ms:.0} ms")),
+        Some((node, ms)) => bad(format!("Node {node} elected only after {ms:.0} ms")),
+        None if is_initial_leader_active => good("Node 1 remains the leader".to_owned()),
+        None => bad("No leader at the end of the run".to_owned()),
+    }
+}

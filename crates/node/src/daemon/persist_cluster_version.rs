@@ -1,0 +1,31 @@
+//! Persists the cluster version in the data directory, so that an older binary can detect incompatible data.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::data_dir::DataDir;
+use crate::raft::RaftNode;
+
+/// Delay before retrying a failed write.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Persists the cluster version whenever it increases, until Raft stops.
+pub async fn persist_cluster_version(directory: Arc<DataDir>, raft: RaftNode) {
+    let mut views = raft.views();
+    loop {
+        let version = raft.cluster_version();
+        if version > directory.cluster_version() {
+            log::info!("node {}: cluster version set to {version}", directory.member().node);
+            let directory = directory.clone();
+            let result = tokio::task::spawn_blocking(move || directory.set_cluster_version(version)).await;
+            if let Ok(Err(error)) = result {
+                log::error!("{error}");
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
+        }
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,354 @@
+//! The composition root: builds, runs and stops the components of an active cluster member.
+
+use std::iter;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::Actor;
+use futures::FutureExt;
+use futures::future::join_all;
+use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::signals::ShutdownSignalListener;
+use image_cloud_base::time;
+use image_cloud_core::{failure_injection, job_admission};
+use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::JoinHandle;
+
+use super::housekeeping::{self, CertificateReloader};
+use super::network::NodeNetworkStack;
+use super::options::NodeOptions;
+use super::peer_messages::InboundPeerHandler;
+use super::settings::{
+    MIB, election_settings, failure_settings, http_threads, liveness_settings, recovery_settings, worker_count,
+};
+use super::shutdown::{self, ParentProcess, wait_for_exit_request};
+use super::{
+    address_changes, data_loss, heartbeats, member_events, persist_cluster_version, raft_status_log,
+    share_link_listener, standby,
+};
+use crate::actor::node_core::{self, NodeCore, NodeCoreInput};
+use crate::actor::{NodeActor, NodeActorComponents};
+use crate::admin::NodeError;
+use crate::data_dir::DataDir;
+use crate::http::{self, HttpListener, StandbyState};
+use crate::jobs::{JobQueue, WorkerContext, start_workers};
+use crate::raft::{RaftError, RaftNode};
+use crate::services::{
+    BlobService, BlobStore, HELD_REQUEST_PERMITS, LedgerService, MembershipService, Node, RequestLimits, RightsService,
+};
+use crate::state::SharedNodeState;
+use crate::state::quorum::NO_QUORUM_TIMEOUT;
+use crate::transport::listener::{self, PeerListenerConfig};
+use crate::transport::{NodeTlsConfig, OwnMembershipStatus};
+
+/// Process state that outlives standby periods.
+pub struct ProcessContext {
+    pub options: NodeOptions,
+    /// The data directory, locked by this process.
+    pub directory: Arc<DataDir>,
+    /// The parent process. This process exits when the parent does.
+    pub parent: Option<ParentProcess>,
+}
+
+/// The node's HTTP and peer listeners, with their access settings.
+pub struct NodeListeners {
+    /// Listener for the client API.
+    pub http_socket: TcpListener,
+    pub http: http::HttpServerSettings,
+    /// Listeners on the LAN. Empty without `--home`.
+    pub lan: Vec<HttpListener>,
+    /// Listener for peer connections.
+    pub peer_socket: TcpListener,
+    pub tls: NodeTlsConfig,
+    /// Reloads certificates while the node runs.
+    pub reloader: CertificateReloader,
+}
+
+/// The next state of the process after the node has stopped.
+pub enum NodeRunOutcome {
+    /// The process exits.
+    Stopped,
+    /// The node enters standby and keeps serving HTTP on this listener.
+    Standby(Arc<StandbyState>, TcpListener),
+}
+
+/// The reason for stopping an active node.
+enum StopReason {
+    /// This incarnation of the node was removed from the cluster.
+    Removed,
+    /// The process must exit, for the given reason.
+    ProcessExit(&'static str),
+    /// The node received a shutdown command.
+    ShutdownCommand,
+}
+
+/// Runs the node as a cluster member until it stops or enters standby.
+///
+/// # Errors
+/// Fails on a startup error or a disk fault, or with [`NodeError::Removed`] if the node is removed from the cluster.
+pub async fn run_member(
+    process: ProcessContext,
+    worker_context: Arc<WorkerContext>,
+    sockets: NodeListeners,
+) -> Result<NodeRunOutcome, NodeError> {
+    // Subscribe to signals first. After standby the handler is still installed, so a signal without a subscriber would
+    // be lost.
+    let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
+    let NodeListeners { http_socket, http, lan, peer_socket, tls, reloader } = sockets;
+    let standby_socket = http_socket.try_clone().map_err(NodeError::system)?;
+    log_start(&process, &http_socket, &http, &lan)?;
+
+    let network = NodeNetworkStack::open(&process.options, &process.directory, &tls).await?;
+    let node = Arc::new(start_node(&process, &network, worker_context, &http_socket)?);
+    let mut tasks = start_tasks(&process, &network, &node, peer_socket, tls)?;
+    tasks.push(tokio::spawn(housekeeping::run_housekeeping(
+        process.options.clone(),
+        process.directory.clone(),
+        node.clone(),
+        reloader,
+    )));
+    let listeners = iter::once(HttpListener { listener: http_socket, settings: http }).chain(lan).collect();
+    let mut servers = http::serve(listeners, node.clone(), http_threads()).map_err(NodeError::system)?;
+    servers.extend(share_link_listener::serve(&node)?);
+
+    let outcome = tokio::select! {
+        outcome = run_until_stopped(&process, &node, &mut signals, standby_socket) => outcome,
+        fault = wait_for_raft_fault(&network.raft) => Err(fault.into()),
+    };
+    // Stop the peer listener and heartbeats first, so that peers detect the shutdown immediately.
+    tasks.iter().for_each(JoinHandle::abort);
+    join_all(servers.into_iter().map(http::RunningHttpServer::stop)).await;
+    network.raft.shutdown().await;
+    if signals.next().now_or_never().is_some() {
+        return outcome.map(|_| NodeRunOutcome::Stopped);
+    }
+    outcome
+}
+
+fn log_start(
+    process: &ProcessContext,
+    http_socket: &TcpListener,
+    http: &http::HttpServerSettings,
+    lan: &[HttpListener],
+) -> Result<(), NodeError> {
+    let NodeOptions { id, seed, .. } = &process.options;
+    let address = http_socket.local_addr().map_err(NodeError::system)?;
+    let scheme = if http.tls.is_some() { "https" } else { "http" };
+    log::info!(
+        "node {id}: listening on {scheme}://{address}, incarnation {}, seed {seed}",
+        process.directory.member().incarnation
+    );
+    for lan_listener in lan {
+        let address = lan_listener.listener.local_addr().map_err(NodeError::system)?;
+        log::info!("node {id}: listening on https://{address} for the home network");
+    }
+    Ok(())
+}
+
+/// Starts the actor and builds the node's services.
+fn start_node(
+    process: &ProcessContext,
+    network: &NodeNetworkStack,
+    worker_context: Arc<WorkerContext>,
+    http_socket: &TcpListener,
+) -> Result<Node, NodeError> {
+    let NodeOptions { id, config, seed, place, .. } = &process.options;
+    let NodeNetworkStack { configured, gate, faults, peers, raft, .. } = network;
+    let member = process.directory.member();
+    let address = http_socket.local_addr().map_err(NodeError::system)?;
+    let shared = Arc::new(SharedNodeState::new(member, address, place.clone()));
+    let workers = worker_count(config);
+    let job_queue = build_job_queue(config, workers, &worker_context);
+    let core_settings = node_core::NodeCoreSettings {
+        election: election_settings(&process.options, member),
+        liveness: liveness_settings(config, *id),
+        recovery: recovery_settings(config, *id),
+        failures: failure_settings(config),
+        configured: configured.iter().map(|node| (node.id, node.http.clone())).collect(),
+    };
+    let dependencies = NodeActorComponents {
+        shared: shared.clone(),
+        tools: worker_context.clone(),
+        desk: job_queue.clone(),
+        links: peers.clone(),
+        gate: gate.clone(),
+        raft: raft.as_ref().clone(),
+        workers,
+        tick: Duration::from_millis(config.election.tick_ms),
+        cores: NodeCore::new(time::now(), *seed, core_settings),
+    };
+    let actor = NodeActor::new(dependencies).start();
+
+    let ledger = LedgerService {
+        raft: raft.as_ref().clone(),
+        shared: shared.clone(),
+        rules: Arc::new(config.http.clone()),
+        kept: Arc::new(Semaphore::new(HELD_REQUEST_PERMITS)),
+        first_nodes: configured.iter().map(|node| node.id).collect(),
+        lost_after: NO_QUORUM_TIMEOUT.max(Duration::from_millis(config.election.suspicion_ms)),
+    };
+    let blobs = Arc::new(BlobService::new(
+        BlobStore { directory: config.blob_directory(), reserved: config.limits.kept_free_mib * MIB },
+        peers.clone(),
+        ledger.clone(),
+        worker_context.keys.clone(),
+        config.limits.sealed_mib * MIB + MIB,
+        config.limits.kept_user_mib * MIB,
+    ));
+    Ok(Node {
+        membership: MembershipService {
+            node: actor.clone(),
+            ledger: ledger.clone(),
+            links: peers.clone(),
+            changing: Arc::default(),
+        },
+        actor,
+        desk: job_queue,
+        shared,
+        faults: faults.clone(),
+        limits: RequestLimits {
+            original_bytes: config.limits.original_mib * MIB,
+            upload_time: Duration::from_secs_f64(config.http.upload_s),
+            key_bytes: config.limits.key_bytes as usize,
+            value_bytes: (config.limits.value_kib as usize) << 10,
+        },
+        rights: RightsService { ledger: ledger.clone(), tools: worker_context, kept: blobs.clone() },
+        kept: blobs,
+        link_place: share_link_listener::base_url(config, address.port()),
+        ledger,
+        random: Mutex::new(SmallRng::seed_from_u64(seed.wrapping_add(2) ^ member.incarnation.0)),
+        stand_by: Arc::new(Notify::new()),
+    })
+}
+
+/// Spawns the background tasks, such as the peer listener and the heartbeat sender.
+fn start_tasks(
+    process: &ProcessContext,
+    network: &NodeNetworkStack,
+    node: &Arc<Node>,
+    peer_socket: TcpListener,
+    tls: NodeTlsConfig,
+) -> Result<Vec<JoinHandle<()>>, NodeError> {
+    let NodeOptions { config, place, .. } = &process.options;
+    let NodeNetworkStack { configured, gate, faults, peers, raft_logs: logs, raft } = network;
+    let local_member = process.directory.member();
+    let listener_settings = PeerListenerConfig {
+        me: local_member,
+        place: place.clone(),
+        nodes: configured.iter().map(|node| node.id).collect(),
+        membership: raft.memberships(),
+        own_status: peers.membership_status(),
+        logs: logs.clone(),
+        connections: 256,
+        greeting_timeout: Duration::from_secs(1),
+        tls,
+    };
+    peer_socket.set_nonblocking(true).map_err(NodeError::system)?;
+    let peer_socket = tokio::net::TcpListener::from_std(peer_socket).map_err(NodeError::system)?;
+    let handler = Arc::new(InboundPeerHandler(node.clone()));
+    let heartbeat_interval = Duration::from_millis(config.election.heartbeat_ms);
+    Ok(vec![
+        tokio::spawn(listener::serve(peer_socket, listener_settings, gate.clone(), faults.clone(), handler)),
+        tokio::spawn(heartbeats::send_heartbeats(node.clone(), heartbeat_interval, worker_count(config))),
+        tokio::spawn(raft_status_log::log_progress(local_member, raft.as_ref().clone())),
+        tokio::spawn(member_events::report_presence(node.clone())),
+        tokio::spawn(persist_cluster_version::persist_cluster_version(
+            process.directory.clone(),
+            raft.as_ref().clone(),
+        )),
+        tokio::spawn(address_changes::track_address_changes(node.membership.clone())),
+        tokio::spawn({
+            let node = node.clone();
+            async move { node.kept.run_resync_loop().await }
+        }),
+        tokio::spawn({
+            let node = node.clone();
+            async move { node.kept.run_key_sync_loop().await }
+        }),
+    ])
+}
+
+/// Waits for a stop condition, then shuts down gracefully.
+async fn run_until_stopped(
+    process: &ProcessContext,
+    node: &Node,
+    signals: &mut ShutdownSignalListener,
+    standby_socket: TcpListener,
+) -> Result<NodeRunOutcome, NodeError> {
+    let ProcessContext { options: NodeOptions { id, config, .. }, directory, parent } = process;
+    let end_simulated_failure = async || {
+        // A closed mailbox means that the node is already stopping.
+        let _ = node.actor.send(NodeCoreInput::Failure(failure_injection::FailureInjectorInput::End)).await;
+    };
+    let reason = tokio::select! {
+        never = data_loss::stop_if_data_is_stale(directory, node) => match never {},
+        never = data_loss::monitor_quorum_loss(node) => match never {},
+        () = wait_for_removal(node) => StopReason::Removed,
+        description = wait_for_exit_request(signals, parent.as_ref(), end_simulated_failure) => StopReason::ProcessExit(description),
+        () = node.stand_by.notified() => StopReason::ShutdownCommand,
+    };
+    let description = match reason {
+        StopReason::Removed => "this incarnation was removed from the cluster",
+        StopReason::ProcessExit(description) => description,
+        StopReason::ShutdownCommand => "shutdown requested",
+    };
+    log::info!("node {id}: {description}, stopping");
+    let (finish_timeout, drain_timeout) =
+        (Duration::from_secs_f64(config.jobs.finish_s), Duration::from_secs_f64(config.http.drain_s));
+    let is_exiting = matches!(reason, StopReason::ProcessExit(_));
+    let should_exit =
+        shutdown::shut_down(node, description, (finish_timeout, drain_timeout), signals, is_exiting).await;
+    match reason {
+        StopReason::Removed => Err(NodeError::Removed { node: *id, directory: directory.path().to_owned() }),
+        StopReason::ShutdownCommand if !should_exit => {
+            Ok(NodeRunOutcome::Standby(standby::standby_status(node).await?, standby_socket))
+        }
+        _ => Ok(NodeRunOutcome::Stopped),
+    }
+}
+
+/// Resolves when Raft stops with a fatal error, such as a failed fsync.
+async fn wait_for_raft_fault(raft: &RaftNode) -> RaftError {
+    let mut fault = raft.fault();
+    match fault.wait_for(Option::is_some).await {
+        Ok(fault) => fault.clone().expect("`wait_for` returns only once a fault is set"),
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// Resolves when the local log or a peer reports that this incarnation was removed from the cluster.
+async fn wait_for_removal(node: &Node) {
+    let local_member = node.shared.member;
+    let (mut local_status, mut memberships) =
+        (node.membership.links.membership_status(), node.ledger.raft.memberships());
+    let reported_by_peer = local_status.wait_for(|status| *status == OwnMembershipStatus::Removed);
+    let applied_locally = memberships.wait_for(|membership| membership.removed.contains(&local_member));
+    // Both futures fail only if the peer pool and Raft have stopped, which is handled elsewhere.
+    let is_removed =
+        tokio::select! { Ok(_) = reported_by_peer => true, Ok(_) = applied_locally => true, else => false };
+    if !is_removed {
+        std::future::pending::<()>().await;
+    }
+}
+
+fn build_job_queue(config: &ClusterConfig, workers: u32, worker_context: &Arc<WorkerContext>) -> JobQueue {
+    let settings = job_admission::JobAdmissionSettings {
+        workers,
+        waiting_per_worker: config.jobs.waiting_per_worker,
+        transfer_bytes: config.limits.transfer_memory_mib * MIB,
+        repeat_bytes: config.jobs.repeats_mib * MIB,
+        simulated_load: config.jobs.simulated_load,
+        smoothing: Duration::from_millis(500),
+    };
+    let decode_bytes = config.limits.decode_memory_mib * MIB;
+    JobQueue::new(
+        settings,
+        decode_bytes,
+        worker_context.limits.clone(),
+        start_workers(workers, worker_context).recipient(),
+    )
+}

@@ -1,0 +1,295 @@
+//! Endpoints for image jobs: sealing and labeling.
+
+use std::collections::BTreeMap;
+
+use actix_web::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
+use actix_web::{HttpRequest, HttpResponse, web};
+use bytes::{Bytes, BytesMut};
+use futures::StreamExt;
+use image_cloud_base::id::{NodeId, RequestId, UserId};
+use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::sharing_api::parse_rights;
+use image_cloud_base::protocol::user::BodyHash;
+use image_cloud_base::units::format::format_size;
+use image_cloud_core::job_admission::CompletedJob;
+use image_cloud_image::{ImageAccessTerms, ImageTask};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::body_limits;
+use super::chunked_body::ChunkedBody;
+use super::error::{self, ApiError};
+use super::openapi_errors::JobErrors;
+use super::signature_auth::{self, request_id};
+use crate::jobs::{JobAdmissionRequest, JobAdmissionResult};
+use crate::services::{Node, UnverifiedSignature};
+
+/// Maximum length of the file name stored in a sealed image, in bytes.
+const MAX_NAME_BYTES: usize = 255;
+/// Maximum number of users in a label.
+const MAX_LABEL_USERS: usize = 1024;
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct SealImageParams {
+    /// Encoding of the output PNG.
+    #[serde(default)]
+    #[param(inline)]
+    #[serde(rename = "form")]
+    encoding: SealedImageEncoding,
+    /// File name, which is encrypted with the image.
+    #[serde(default)]
+    #[param(max_length = 255)]
+    name: String,
+    /// Recipients and their view quotas, by name or ID, e.g. `bob=3,carol=1`. The user who signs the request is the
+    /// owner. An unsigned request creates an image without an owner, which only the cluster key can decrypt.
+    to: Option<String>,
+    /// Expiry time of these permissions, in Unix milliseconds.
+    expires: Option<u64>,
+    /// Whether unused views of a lease can be returned.
+    #[serde(default)]
+    leases_returnable: bool,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct EmbedLabelParams {
+    /// Recipients: 1 to 1,024 comma-separated names.
+    to: String,
+    /// Number of views allowed.
+    quota: u64,
+    /// Encoding of the output PNG.
+    #[serde(default)]
+    #[param(inline)]
+    #[serde(rename = "form")]
+    encoding: SealedImageEncoding,
+}
+
+/// Encrypt an image
+///
+/// The body is the image file: PNG, JPEG, WebP, HEIC, AVIF, GIF, TIFF, BMP, JPEG XL or most camera raw formats.
+/// `Content-Length` is required. The response is a PNG that displays *Access Denied* and contains the encrypted
+/// original.
+#[utoipa::path(post, path = route::SEAL, operation_id = "images_seal", tag = "images",
+    params(
+        ("idempotency-key" = Option<RequestId>, Header, description = "Reuse in retries, so that the job runs only once"),
+    ),
+    request_body(content = [u8], content_type = "application/octet-stream"),
+    responses((status = 200, description = "The encrypted PNG", body = [u8], content_type = "image/png", headers(
+        ("x-node" = NodeId, description = "The node that ran the job"),
+        ("x-job-micros" = u64, description = "Time from admission to completion, in microseconds"),
+        ("x-repeated" = Option<bool>, description = "`true` if this is the cached response to an earlier request with the same ID"),
+    )), JobErrors))]
+pub async fn seal(
+    node: web::Data<Node>,
+    request: HttpRequest,
+    query: web::Query<SealImageParams>,
+    body: web::Payload,
+) -> Result<HttpResponse, ApiError> {
+    let SealImageParams { encoding: form, name, to, expires, leases_returnable } = query.into_inner();
+    if name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
+        let detail =
+            format!("the file name must be at most {MAX_NAME_BYTES} bytes and must not contain control characters");
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
+    }
+    let claim = signature_auth::parse_claim(&request)?;
+    let terms = match &claim {
+        None if to.is_some() || expires.is_some() || leases_returnable => {
+            let detail =
+                "only an owner can grant permissions; hint: sign the request, e.g. with `client encrypt --owner NAME`";
+            return Err(ApiError::new(ProblemCode::SignatureRefused, detail));
+        }
+        None => ImageAccessTerms::default(),
+        Some(claim) => {
+            let (owner, rights) = resolve_rights(&node, &request, claim, to.as_deref()).await?;
+            ImageAccessTerms { owner: Some(owner), rights, expires_at_ms: expires, leases_returnable }
+        }
+    };
+    run_job(&node, &request, ImageTask::Seal { form, name, terms }, claim.as_ref(), body).await
+}
+
+/// Authenticates the owner and resolves the recipients' view quotas.
+async fn resolve_rights(
+    node: &web::Data<Node>,
+    request: &HttpRequest,
+    claim: &UnverifiedSignature,
+    to: Option<&str>,
+) -> Result<(UserId, BTreeMap<UserId, u64>), ApiError> {
+    signature_auth::check_timestamp(node, claim)?;
+    let signer = signature_auth::authenticate(node, request, claim.clone()).await?;
+    let grants = to.map_or(Ok(Vec::new()), parse_rights);
+    let grants = grants.map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("to={error}")))?;
+    let rights = node.rights.resolve(grants)?;
+    Ok((signer.user, rights))
+}
+
+/// Label an image
+///
+/// The body is the image file: PNG, JPEG or WebP. `Content-Length` is required. The response is the same image as a
+/// PNG, with the names and quota embedded in its least significant bits.
+#[utoipa::path(post, path = route::LABEL, operation_id = "images_label", tag = "images",
+    params(
+        ("idempotency-key" = Option<RequestId>, Header, description = "Reuse in retries, so that the job runs only once"),
+    ),
+    request_body(content = [u8], content_type = "application/octet-stream"),
+    responses((status = 200, description = "The labeled PNG", body = [u8], content_type = "image/png", headers(
+        ("x-node" = NodeId, description = "The node that ran the job"),
+        ("x-job-micros" = u64, description = "Time from admission to completion, in microseconds"),
+        ("x-repeated" = Option<bool>, description = "`true` if this is the cached response to an earlier request with the same ID"),
+    )), JobErrors))]
+pub async fn label(
+    node: web::Data<Node>,
+    request: HttpRequest,
+    query: web::Query<EmbedLabelParams>,
+    body: web::Payload,
+) -> Result<HttpResponse, ApiError> {
+    let EmbedLabelParams { to, quota, encoding: form } = query.into_inner();
+    let usernames: Vec<String> = to.split(',').map(|name| name.trim().to_owned()).collect();
+    if usernames.len() > MAX_LABEL_USERS
+        || usernames.iter().any(|name| name.is_empty() || name.chars().any(char::is_control))
+    {
+        let detail = format!("to= requires 1 to {MAX_LABEL_USERS} comma-separated names, e.g. to=alice,bob");
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
+    }
+    let claim = signature_auth::parse_claim(&request)?;
+    run_job(&node, &request, ImageTask::Label { label: ImageLabel { usernames, quota }, form }, claim.as_ref(), body)
+        .await
+}
+
+async fn run_job(
+    node: &web::Data<Node>,
+    request: &HttpRequest,
+    task: ImageTask,
+    claim: Option<&UnverifiedSignature>,
+    body: web::Payload,
+) -> Result<HttpResponse, ApiError> {
+    let id = request_id(node, request)?;
+    let length = content_length(node, request)?;
+    let reservation = match node.reserve(JobAdmissionRequest { id, work: task, bytes: length }).await {
+        Ok(reservation) => reservation,
+        Err(problem) => {
+            // Drain only small bodies. A large upload is rejected immediately.
+            if length <= body_limits::MAX_DRAIN_BYTES as u64 {
+                body_limits::drain(body).await;
+            }
+            return Err(problem.into());
+        }
+    };
+    let (output, repeated) = match reservation {
+        JobAdmissionResult::Repeated { done: output, checksum } => {
+            if body_checksum(node, body, length, claim).await? != checksum {
+                return Err(ProblemDetails::reused_id(id).into());
+            }
+            (output, true)
+        }
+        JobAdmissionResult::Admitted(submit) => {
+            let image = read_body(node, body, length, claim).await?;
+            (submit(image).await?, false)
+        }
+    };
+    Ok(job_response(node, output, repeated))
+}
+
+fn job_response(node: &web::Data<Node>, output: CompletedJob, repeated: bool) -> HttpResponse {
+    let mut response = HttpResponse::Ok();
+    response
+        .content_type("image/png")
+        .insert_header((route::NODE, node.shared.node().to_string()))
+        .insert_header((route::JOB_MICROS, output.took.as_micros().to_string()));
+    if repeated {
+        response.insert_header((route::REPEATED, "true"));
+    }
+    let transfer_guard = node.desk.track_response(output.image.len() as u64);
+    response.body(ChunkedBody::from_image(output.image, Box::new(transfer_guard)))
+}
+
+fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, ApiError> {
+    // Memory is reserved before the body is read, so its length must be known.
+    if request.headers().contains_key(TRANSFER_ENCODING) {
+        return Err(ApiError::new(
+            ProblemCode::BadRequest,
+            "chunked uploads are not supported; hint: send the image with a Content-Length header",
+        ));
+    }
+    let declared = request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+    let declared = declared.unwrap_or(0);
+    let limit = node.limits.original_bytes;
+    if declared > limit {
+        let mut error = ApiError::new(
+            ProblemCode::TooLarge,
+            format!(
+                "the image size of {} exceeds the limit of {} (limits.original_mib)",
+                format_size(declared),
+                format_size(limit)
+            ),
+        );
+        (error.0.need, error.0.have) = (Some(declared), Some(limit));
+        return Err(error);
+    }
+    Ok(declared)
+}
+
+/// Reads the body into a single preallocated buffer.
+async fn read_body(
+    node: &web::Data<Node>,
+    body: web::Payload,
+    length: u64,
+    claim: Option<&UnverifiedSignature>,
+) -> Result<Bytes, ApiError> {
+    let mut image = BytesMut::with_capacity(length as usize);
+    for_each_chunk(node, body, length, claim, |chunk| image.extend_from_slice(chunk)).await?;
+    Ok(image.freeze())
+}
+
+/// Computes the CRC-32 of the body without buffering it.
+async fn body_checksum(
+    node: &web::Data<Node>,
+    body: web::Payload,
+    length: u64,
+    claim: Option<&UnverifiedSignature>,
+) -> Result<u32, ApiError> {
+    let mut hasher = crc32fast::Hasher::new();
+    for_each_chunk(node, body, length, claim, |chunk| hasher.update(chunk)).await?;
+    Ok(hasher.finalize())
+}
+
+/// Passes each chunk of the body to `on_chunk`. Enforces the upload timeout, the declared length and, for a signed request,
+/// the signed hash.
+async fn for_each_chunk(
+    node: &web::Data<Node>,
+    mut body: web::Payload,
+    length: u64,
+    claim: Option<&UnverifiedSignature>,
+    mut on_chunk: impl FnMut(&[u8]),
+) -> Result<(), ApiError> {
+    let read = async {
+        let mut received = 0;
+        let mut hasher = claim.map(|_| blake3::Hasher::new());
+        while let Some(chunk) = body.next().await {
+            let chunk = chunk.map_err(|error| {
+                ApiError::new(ProblemCode::BadRequest, format!("the upload was interrupted: {error}"))
+            })?;
+            received += chunk.len() as u64;
+            // With an `Upgrade` header, actix-web delivers all incoming bytes, even beyond the reserved length.
+            if received > length {
+                let detail = format!("the upload exceeds its Content-Length of {length} bytes");
+                return Err(ApiError::new(ProblemCode::BadRequest, detail));
+            }
+            on_chunk(&chunk);
+            if let Some(hasher) = &mut hasher {
+                hasher.update(&chunk);
+            }
+        }
+        match (claim, hasher) {
+            (Some(claim), Some(hasher)) => signature_auth::check_hash(claim, BodyHash(*hasher.finalize().as_bytes())),
+            _ => Ok(()),
+        }
+    };
+    let upload_timeout = node.limits.upload_time;
+    tokio::time::timeout(upload_timeout, read)
+        .await
+        .unwrap_or_else(|_| Err(error::upload_timeout_error(upload_timeout)))
+}

@@ -1,0 +1,209 @@
+//! The watch endpoint: one server-sent event per key change, in revision order.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix_web::{HttpRequest, HttpResponse, web};
+use bytes::Bytes;
+use futures::{Stream, stream};
+use image_cloud_base::protocol::kv::{KvItem, KvWatchEvent, route};
+use image_cloud_base::protocol::ledger::KvChange;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use serde::Deserialize;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use utoipa::IntoParams;
+
+use super::chunked_body;
+use super::error::ApiError;
+use super::openapi_errors::WatchErrors;
+use crate::services::Node;
+
+/// Maximum number of concurrent watchers per node.
+const MAX_WATCHERS: usize = 256;
+
+/// Maximum number of changes in one chunk of the stream.
+const MAX_CHUNK_CHANGES: usize = 256;
+
+/// A chunk ends with the revision that takes it past this size, so that a slow client holds only one chunk in the
+/// connection's buffer.
+const TARGET_CHUNK_BYTES: usize = 256 << 10;
+
+/// Idle time after which a keep-alive comment is sent, so that both sides detect dead connections.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// `Retry-After` value when the watcher limit is reached, in milliseconds.
+const RETRY_AFTER_MS: u64 = 1000;
+
+/// Header in which a browser's `EventSource` sends the last received `id` when it reconnects.
+const LAST_EVENT_ID: &str = "last-event-id";
+
+/// Limits the number of concurrent watchers.
+pub struct WatcherLimiter(Arc<Semaphore>);
+
+impl Default for WatcherLimiter {
+    fn default() -> Self {
+        WatcherLimiter(Arc::new(Semaphore::new(MAX_WATCHERS)))
+    }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct KvWatchParams {
+    /// Key prefix. Default: all keys.
+    #[serde(default)]
+    prefix: String,
+    /// Start after this revision. Default: the current revision.
+    after: Option<u64>,
+}
+
+struct KvWatcher {
+    node: Arc<Node>,
+    prefix: Bytes,
+    cursor: u64,
+    /// The node's failure count when the stream started. A new failure ends the stream, because changes are lost while
+    /// the node is Failed and the client must resubscribe.
+    failures: u64,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// Watch for changes
+///
+/// Streams server-sent events. `data` is a `WatchEvent` object in JSON. `id` is the revision up to which all changes have
+/// been delivered; it is sent at the start, with the last change of each revision, and periodically. While nothing
+/// changes, the server sends keep-alive comment lines, which start with a colon.
+#[utoipa::path(get, path = route::WATCH, operation_id = "kv_watch", tag = "kv",
+    params(
+        ("last-event-id" = Option<u64>, Header, description = "The last `id` received on an interrupted stream. Resumes after it and overrides `after`"),
+    ),
+    responses((status = 200, description = "An unbounded event stream", body = String, content_type = "text/event-stream"), WatchErrors))]
+pub async fn watch(
+    node: web::Data<Node>,
+    slots: web::Data<WatcherLimiter>,
+    request: HttpRequest,
+    query: web::Query<KvWatchParams>,
+) -> Result<HttpResponse, ApiError> {
+    let KvWatchParams { prefix, after } = query.into_inner();
+    let cursor = last_event_id(&request)?.or(after).unwrap_or_else(|| node.ledger.revision());
+    node.ledger.changes_after(cursor, prefix.as_bytes(), 1)?;
+    let Ok(permit) = slots.0.clone().try_acquire_owned() else {
+        let detail = format!(
+            "this node has reached its limit of {MAX_WATCHERS} watchers; hint: use another node or retry later"
+        );
+        return Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
+    };
+    let failures = node.shared.failures();
+    let watcher = KvWatcher { node: node.into_inner(), prefix: prefix.into(), cursor, failures, _permit: permit };
+    Ok(chunked_body::stream("text/event-stream", event_stream(watcher), &request))
+}
+
+fn last_event_id(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
+    let Some(id) = request.headers().get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else { return Ok(None) };
+    id.to_str().ok().and_then(|id| id.parse().ok()).map(Some).ok_or_else(|| {
+        let detail = format!(
+            "{LAST_EVENT_ID} {id:?} is not a revision; hint: send the last id from the stream, or omit the header"
+        );
+        ApiError::new(ProblemCode::BadRequest, detail)
+    })
+}
+
+fn event_stream(watcher: KvWatcher) -> impl Stream<Item = Result<Bytes, Infallible>> {
+    let preamble = stream::iter([Ok(Bytes::from(format!("id: {}\n: watching\n\n", watcher.cursor)))]);
+    let updates = stream::unfold(watcher, |mut watcher| async {
+        let chunk = watcher.next_chunk().await?;
+        Some((Ok(chunk), watcher))
+    });
+    futures::StreamExt::chain(preamble, updates)
+}
+
+impl KvWatcher {
+    /// Returns the next chunk of changes or a keep-alive, or `None` at the end of the stream.
+    async fn next_chunk(&mut self) -> Option<Bytes> {
+        loop {
+            if self.node.shared.failures() != self.failures {
+                return None;
+            }
+            // Fails if the watcher lags so far that its revision was compacted. The stream then ends, and the client
+            // gets the error when it reconnects.
+            let (changes, cursor) =
+                self.node.ledger.changes_after(self.cursor, &self.prefix, MAX_CHUNK_CHANGES).ok()?;
+            if !changes.is_empty() {
+                let (chunk, resume_after) = encode_chunk(changes)?;
+                self.cursor = resume_after.unwrap_or(cursor);
+                return Some(Bytes::from(chunk));
+            }
+            self.cursor = cursor;
+            let wait = tokio::time::timeout(KEEP_ALIVE_INTERVAL, self.node.ledger.wait_for_revision_after(cursor));
+            let result = tokio::select! {
+                result = wait => result,
+                () = self.node.shared.until_stopping() => return None,
+            };
+            if result.is_err() {
+                return Some(Bytes::from(format!("id: {cursor}\n: still here\n\n")));
+            }
+        }
+    }
+}
+
+/// Encodes as many complete revisions as fit in a chunk, but at least one. If changes remain, also returns the last
+/// revision encoded.
+///
+/// Only the last change of a revision carries an `id`, so a client that disconnects mid-revision receives the entire
+/// revision again.
+fn encode_chunk(changes: Vec<KvChange>) -> Option<(String, Option<u64>)> {
+    let mut chunk = String::new();
+    let mut changes = changes.into_iter().peekable();
+    while let Some(change) = changes.next() {
+        let revision = change.revision();
+        let key = String::from_utf8_lossy(change.key()).into_owned();
+        let item = match change {
+            KvChange::Written(entry) => Some(KvItem::from(entry)),
+            KvChange::Gone { .. } => None,
+        };
+        let changed = KvWatchEvent { revision, key, item };
+        let is_last = changes.peek().is_none_or(|next| next.revision() != revision);
+        if is_last {
+            chunk += &format!("id: {revision}\n");
+        }
+        chunk += &format!("data: {}\n\n", serde_json::to_string(&changed).ok()?);
+        if is_last && chunk.len() >= TARGET_CHUNK_BYTES && changes.peek().is_some() {
+            return Some((chunk, Some(revision)));
+        }
+    }
+    Some((chunk, None))
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::ledger::VersionedKeyValue;
+
+    use super::*;
+
+    fn change(revision: u64, key: &str, bytes: usize) -> KvChange {
+        let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::from(vec![b'x'; bytes]));
+        KvChange::Written(VersionedKeyValue {
+            key,
+            value,
+            create_revision: 1,
+            mod_revision: revision,
+            version: 1,
+            expires: None,
+        })
+    }
+
+    #[test]
+    fn only_last_change_of_revision_has_id() {
+        let (text, resume_after) = encode_chunk(vec![change(7, "a", 1), change(7, "b", 1), change(9, "c", 1)]).unwrap();
+        let ids: Vec<bool> = text.split_terminator("\n\n").map(|event| event.starts_with("id: ")).collect();
+        assert_eq!((ids, resume_after), (vec![false, true, true], None));
+    }
+
+    #[test]
+    fn chunk_ends_on_revision_boundary() {
+        let half = TARGET_CHUNK_BYTES / 2 + 1;
+        let changes = vec![change(7, "a", half), change(7, "b", half), change(7, "c", half), change(9, "d", 1)];
+        let (text, resume_after) = encode_chunk(changes).unwrap();
+        assert_eq!((text.matches("data: ").count(), resume_after), (3, Some(7)));
+    }
+}

@@ -1,0 +1,237 @@
+//! Node endpoints: job announcements, status, events, fault injection, shutdown, restart and health checks.
+
+use std::time::Duration;
+
+use actix_web::http::header::{ACCEPT, USER_AGENT};
+use actix_web::{HttpRequest, HttpResponse, web};
+use image_cloud_base::protocol::election::ElectionResult;
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
+use image_cloud_base::protocol::status::{NodeControlResponse, NodeState, NodeStatus};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::authorization::AdminAction;
+use super::body_limits::{SmallJsonBody, SmallRawBody};
+use super::error::ApiError;
+use super::openapi_errors::{CommandErrors, CommonErrors, QueryErrors, ReadinessErrors};
+use super::{lan_addresses, signature_auth};
+use crate::services::{Node, ReadinessKind};
+use crate::state::SharedNodeState;
+
+/// Announce image jobs
+///
+/// Every node responds with its load. The coordinator also names the node assigned to each job. An announcement can
+/// contain up to 256 jobs.
+#[utoipa::path(post, path = route::ANNOUNCEMENTS, operation_id = "announce", tag = "images",
+    request_body = JobAnnouncementBatch,
+    responses((status = 200, description = "One response per job, in request order", body = [EncryptionResponse]), CommandErrors))]
+pub async fn announcements(
+    node: web::Data<Node>,
+    request: HttpRequest,
+    body: SmallRawBody,
+) -> Result<HttpResponse, ApiError> {
+    if let Some(claim) = signature_auth::parse_claim(&request)? {
+        signature_auth::check_body(&claim, &body.0)?;
+    }
+    let announcement: JobAnnouncementBatch = signature_auth::parse_json(&body.0)?;
+    if announcement.requests.len() > JobAnnouncementBatch::MAX_REQUESTS {
+        let detail = format!(
+            "the announcement contains {} requests, which exceeds the limit of {}",
+            announcement.requests.len(),
+            JobAnnouncementBatch::MAX_REQUESTS
+        );
+        return Err(ApiError::new(ProblemCode::TooLarge, detail));
+    }
+    Ok(HttpResponse::Ok().json(node.announce(announcement).await?))
+}
+
+/// Get the node's status
+#[utoipa::path(get, path = route::STATUS, operation_id = "status", tag = "node",
+    responses((status = 200, description = "State, load, log position and peers, as seen by this node", body = NodeStatus), CommonErrors))]
+pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut status = node.status().await?;
+    for address in status.peers.iter_mut().filter_map(|peer| peer.address.as_mut()) {
+        if let Some(lan_address) = lan_addresses::to_lan_address(&request, address) {
+            *address = lan_address.to_string();
+        }
+    }
+    Ok(HttpResponse::Ok().json(status))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct NodeEventsParams {
+    /// Return events starting at this sequence number.
+    #[serde(default)]
+    pub since: u64,
+}
+
+/// List the node's recent events
+#[utoipa::path(get, path = route::EVENTS, operation_id = "events", tag = "node",
+    responses((status = 200, description = "Up to 1,024 recent events, oldest first", body = [NodeEvent]), QueryErrors))]
+pub async fn events(node: web::Data<Node>, request: HttpRequest, query: web::Query<NodeEventsParams>) -> HttpResponse {
+    events_response(&node.shared, &request, &query)
+}
+
+pub fn events_response(shared: &SharedNodeState, request: &HttpRequest, query: &NodeEventsParams) -> HttpResponse {
+    let mut events = shared.events.since(query.since);
+    if is_legacy_client(request) {
+        events.retain(|event| is_legacy_event(&event.what));
+    }
+    HttpResponse::Ok().json(events)
+}
+
+/// Whether the request has the headers of client 0.1.0, which discards the entire list if one event has an unknown
+/// kind. Client 0.2.0 sends the cluster header whenever it has the CA certificate, and later clients and other HTTP
+/// tools send a `User-Agent`.
+fn is_legacy_client(request: &HttpRequest) -> bool {
+    let headers = request.headers();
+    !headers.contains_key(USER_AGENT)
+        && !headers.contains_key(route::CLUSTER)
+        && headers.get(ACCEPT).is_some_and(|accept| accept == "*/*")
+}
+
+fn is_legacy_event(kind: &NodeEventKind) -> bool {
+    matches!(
+        kind,
+        NodeEventKind::StateChanged { .. }
+            | NodeEventKind::Suspected { .. }
+            | NodeEventKind::Elected(_)
+            | NodeEventKind::CoordinatorKnown { .. }
+            | NodeEventKind::HandedOver { .. }
+            | NodeEventKind::CampaignRefused { .. }
+            | NodeEventKind::HandOverRefused { .. }
+            | NodeEventKind::Recovered { .. }
+            | NodeEventKind::LinkFaults { .. }
+            | NodeEventKind::Alarm { .. }
+    )
+}
+
+/// List the elections recorded in the log
+#[utoipa::path(get, path = route::ELECTIONS, operation_id = "cluster_elections", tag = "cluster",
+    responses((status = 200, description = "Up to 64 elections, oldest first", body = [ElectionResult]), CommonErrors))]
+pub async fn elections(node: web::Data<Node>) -> HttpResponse {
+    HttpResponse::Ok().json(node.ledger.raft.elections())
+}
+
+/// Simulate a node failure
+///
+/// The node ignores all communication for the given duration and then recovers.
+#[utoipa::path(post, path = route::FAIL, operation_id = "node_fail", tag = "node", security(("admin_token" = [])),
+    responses((status = 202, description = "The failure has started", body = SimulateFailureRequest), CommandErrors))]
+pub async fn fail(
+    node: web::Data<Node>,
+    command: SmallJsonBody<SimulateFailureRequest>,
+) -> Result<HttpResponse, ApiError> {
+    let command = command.0;
+    let duration_ms = command.duration_ms;
+    let max_ms = SimulateFailureRequest::MAX_DURATION.as_millis() as u64;
+    if duration_ms == 0 || duration_ms > max_ms {
+        let detail = format!("duration_ms must be between 1 and {max_ms}, found {duration_ms}");
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
+    }
+    node.fail(Duration::from_millis(duration_ms)).await?;
+    Ok(HttpResponse::Accepted().json(command))
+}
+
+/// Shut down the node
+///
+/// The node transfers leadership if it is the leader, finishes its jobs and enters standby. The process keeps running,
+/// but stays out of the cluster until it is restarted.
+#[utoipa::path(post, path = route::SHUTDOWN, operation_id = "node_shutdown", tag = "node", security(("admin_token" = [])),
+    responses((status = 202, description = "Shutdown has started, or the node is already in standby", body = NodeControlResponse), CommonErrors))]
+pub async fn shutdown(node: web::Data<Node>) -> HttpResponse {
+    node.stand_by.notify_one();
+    HttpResponse::Accepted().json(NodeControlResponse { node: node.shared.node(), stood_by: false })
+}
+
+/// Restart a node that is in standby
+///
+/// The node catches up with its peers and becomes Active. Has no effect on a node that is already running.
+#[utoipa::path(post, path = route::RESTART, operation_id = "node_restart", tag = "node", security(("admin_token" = [])),
+    responses((status = 202, description = "The node is running or about to start", body = NodeControlResponse), ReadinessErrors))]
+pub async fn restart(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
+    let id = node.shared.node();
+    if node.status().await?.state == NodeState::Stopping {
+        let detail = format!("node {id} is still shutting down; hint: retry once it is in standby");
+        return Err(ProblemDetails::new(ProblemCode::NotActive, detail).retry_after(1000).into());
+    }
+    Ok(HttpResponse::Accepted().json(NodeControlResponse { node: id, stood_by: false }))
+}
+
+/// List the node's injected link faults
+#[utoipa::path(get, path = route::FAULTS, operation_id = "faults", tag = "node",
+    responses((status = 200, description = "The active link faults", body = [NetworkLinkFault]), CommonErrors))]
+pub async fn faults(node: web::Data<Node>) -> HttpResponse {
+    HttpResponse::Ok().json(node.faults.active_faults())
+}
+
+/// Set the node's injected link faults
+///
+/// Replaces the current list. An empty list clears all faults.
+#[utoipa::path(post, path = route::FAULTS, operation_id = "set_faults", tag = "node", security(("admin_token" = [])),
+    responses((status = 200, description = "The link faults now active", body = [NetworkLinkFault]), CommandErrors))]
+pub async fn set_faults(
+    node: web::Data<Node>,
+    faults: SmallJsonBody<Vec<NetworkLinkFault>>,
+) -> Result<HttpResponse, ApiError> {
+    node.set_faults(&faults.0)?;
+    Ok(faults_set_response(&node.faults.active_faults()))
+}
+
+fn faults_set_response(active: &[NetworkLinkFault]) -> HttpResponse {
+    let mut response = HttpResponse::Ok().json(active);
+    let action = if active.is_empty() { "link faults cleared" } else { "link faults injected" };
+    response.extensions_mut().insert(AdminAction(action));
+    response
+}
+
+/// Check liveness
+///
+/// Succeeds whenever the process is running, with or without a quorum.
+#[utoipa::path(get, path = route::LIVEZ, operation_id = "livez", tag = "health", security(()),
+    responses((status = 200, description = "The process is running", body = String, content_type = "text/plain; charset=utf-8"), CommonErrors))]
+pub async fn livez() -> &'static str {
+    "live\n"
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct ReadinessParams {
+    /// With `store`, also checks that the node can serve reads, writes and image views.
+    #[serde(rename = "for", default)]
+    #[param(inline)]
+    need: ReadinessKind,
+}
+
+/// Check readiness
+///
+/// Succeeds if the node accepts jobs. With `for=store`, the node must also be able to serve reads, writes and views,
+/// all of which require contact with a coordinator.
+#[utoipa::path(get, path = route::READYZ, operation_id = "readyz", tag = "health", security(()), params(ReadinessParams),
+    responses((status = 200, description = "The node is ready", body = String, content_type = "text/plain; charset=utf-8"), ReadinessErrors))]
+pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessParams>) -> Result<&'static str, ApiError> {
+    node.check_ready(query.need)?;
+    Ok("ready\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn healing_is_recorded_as_clearing_faults() {
+        let action =
+            |faults: &[NetworkLinkFault]| faults_set_response(faults).extensions().get::<AdminAction>().copied();
+        let cut = NetworkLinkFault { cut_in: true, ..NetworkLinkFault::none(NodeId(2)) };
+        assert_eq!(action(&[cut]), Some(AdminAction("link faults injected")));
+        assert_eq!(action(&[]), Some(AdminAction("link faults cleared")));
+    }
+}

@@ -1,0 +1,150 @@
+//! Request authentication: verifies the user signature in the headers and checks the body against the signed hash.
+
+use actix_web::http::header::AUTHORIZATION;
+use actix_web::{HttpMessage, HttpRequest, web};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use image_cloud_base::id::RequestId;
+use image_cloud_base::identity::{AUTH_SCHEME, AuthorizationHeader};
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::ledger::LedgerError;
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::user::{BodyHash, MAX_SIGNATURE_SKEW_MS};
+use serde::de::DeserializeOwned;
+
+use super::body_limits;
+use super::error::ApiError;
+use crate::services::{AuthenticatedUser, Node, SignedImageHeader, UnverifiedSignature};
+
+/// Returns the request's idempotency key, or a new ID if it has none.
+pub fn request_id(node: &web::Data<Node>, request: &HttpRequest) -> Result<RequestId, ApiError> {
+    let Some(value) = request.headers().get(route::REQUEST_ID) else { return Ok(node.new_request_id()) };
+    let text = value.to_str().unwrap_or("(not text)");
+    text.parse().map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("{}: {error}", route::REQUEST_ID)))
+}
+
+/// Parses the signature headers without verifying them. Returns `None` for an unsigned request.
+///
+/// # Errors
+/// Fails if the signature is malformed or the request has no ID.
+pub fn parse_claim(request: &HttpRequest) -> Result<Option<UnverifiedSignature>, ApiError> {
+    let signature_error = |detail: String| ApiError::new(ProblemCode::SignatureRefused, detail);
+    let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let Some((_, parameters)) =
+        header.and_then(|text| text.split_once(' ')).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(AUTH_SCHEME))
+    else {
+        return Ok(None);
+    };
+    let authorization = AuthorizationHeader::parse(parameters).map_err(|error| signature_error(error.to_string()))?;
+    let id = request.headers().get(route::REQUEST_ID).and_then(|value| value.to_str().ok()?.parse().ok());
+    let id = id.ok_or_else(|| {
+        signature_error(format!("a signed request requires a unique ID in the {} header", route::REQUEST_ID))
+    })?;
+    let path = request.uri().path_and_query().map_or_else(String::new, ToString::to_string);
+    Ok(Some(UnverifiedSignature { authorization, id, method: request.method().to_string(), path }))
+}
+
+/// Like [`parse_claim`], but rejects unsigned requests.
+pub fn require_claim(request: &HttpRequest) -> Result<UnverifiedSignature, ApiError> {
+    parse_claim(request)?.ok_or_else(|| {
+        let detail = format!(
+            "{} {} requires a user's signature; hint: run `client register NAME` to create the keys that `client` \
+             signs with",
+            request.method(),
+            request.path()
+        );
+        ApiError::new(ProblemCode::SignatureRefused, detail)
+    })
+}
+
+/// Checks that the body matches the signed hash.
+pub fn check_body(claim: &UnverifiedSignature, body: &[u8]) -> Result<(), ApiError> {
+    check_hash(claim, BodyHash::from_body(body))
+}
+
+/// Like [`check_body`], for a body that was hashed while streaming.
+pub fn check_hash(claim: &UnverifiedSignature, body: BodyHash) -> Result<(), ApiError> {
+    if claim.authorization.body == body {
+        return Ok(());
+    }
+    Err(ApiError::new(ProblemCode::SignatureRefused, "the request body does not match the signed hash"))
+}
+
+/// Authenticates a command and parses its JSON body. The ledger checks the signature's timestamp.
+pub async fn parse_signed_command<T: DeserializeOwned>(
+    node: &web::Data<Node>,
+    request: &HttpRequest,
+    body: &body_limits::SmallRawBody,
+) -> Result<(AuthenticatedUser, T), ApiError> {
+    verify_and_parse(node, request, body, require_claim(request)?).await
+}
+
+/// Like [`parse_signed_command`], for a query. A query creates no log entry, so this node checks the timestamp itself.
+pub async fn parse_signed_query<T: DeserializeOwned>(
+    node: &web::Data<Node>,
+    request: &HttpRequest,
+    body: &body_limits::SmallRawBody,
+) -> Result<(AuthenticatedUser, T), ApiError> {
+    let claim = require_claim(request)?;
+    check_timestamp(node, &claim)?;
+    verify_and_parse(node, request, body, claim).await
+}
+
+/// Authenticates a query without a body, including its timestamp.
+pub async fn authenticate_read(node: &web::Data<Node>, request: &HttpRequest) -> Result<AuthenticatedUser, ApiError> {
+    let claim = require_claim(request)?;
+    check_body(&claim, &[])?;
+    check_timestamp(node, &claim)?;
+    authenticate(node, request, claim).await
+}
+
+async fn verify_and_parse<T: DeserializeOwned>(
+    node: &web::Data<Node>,
+    request: &HttpRequest,
+    body: &body_limits::SmallRawBody,
+    claim: UnverifiedSignature,
+) -> Result<(AuthenticatedUser, T), ApiError> {
+    check_body(&claim, &body.0)?;
+    // Check the signature before parsing the body.
+    let signer = authenticate(node, request, claim).await?;
+    Ok((signer, parse_json(&body.0)?))
+}
+
+/// Verifies the signature and returns the signer.
+pub async fn authenticate(
+    node: &web::Data<Node>,
+    request: &HttpRequest,
+    claim: UnverifiedSignature,
+) -> Result<AuthenticatedUser, ApiError> {
+    // If the listener requires authentication on every route, `access::authorize` has already verified the signature.
+    let cached = request.extensions().get::<AuthenticatedUser>().copied();
+    match cached {
+        Some(signer) => Ok(signer),
+        None => Ok(node.rights.authenticate(claim).await?),
+    }
+}
+
+/// Rejects a signature whose timestamp is too far from the current time. Used for requests that create no log entry to
+/// compare it with.
+pub fn check_timestamp(node: &web::Data<Node>, claim: &UnverifiedSignature) -> Result<(), ApiError> {
+    let (signed_at, now) = (claim.authorization.at.0, node.rights.date().0);
+    if signed_at.abs_diff(now) <= MAX_SIGNATURE_SKEW_MS {
+        return Ok(());
+    }
+    let error = LedgerError::NotOfThisTime { now_unix_ms: now };
+    Err(ApiError::new(ProblemCode::SignatureRefused, error.to_string()))
+}
+
+/// Parses a JSON request body.
+pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(body)
+        .map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("invalid request body: {error}")))
+}
+
+/// Decodes a base64 image header and pairs it with the request's signer.
+pub fn decode_signed_header(signer: AuthenticatedUser, header: &str) -> Result<SignedImageHeader, ApiError> {
+    let header = BASE64_STANDARD.decode(header).map_err(|error| {
+        ApiError::new(ProblemCode::BadRequest, format!("the image header is not valid base64: {error}"))
+    })?;
+    Ok(SignedImageHeader { signer, header })
+}

@@ -1,0 +1,181 @@
+//! Raft membership changes, one step at a time. `core::membership` decides which changes are allowed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use image_cloud_base::id::MemberId;
+use image_cloud_base::protocol::membership::{MAX_CATCH_UP_LAG, MemberAddresses};
+use image_cloud_core::membership::Membership;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError as ApiError};
+use openraft::type_config::TypeConfigExt;
+use openraft::{AsyncRuntime, ChangeMembers, Precondition, ServerState};
+use thiserror::Error;
+
+use crate::raft::error::RaftError;
+use crate::raft::handle::RaftGroup;
+use crate::raft::types::{StoredMembership, TypeConfig, log_position};
+
+/// Time to wait for a change to commit before its outcome is reported as unknown.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval between checks of a new member's replication progress.
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A membership change that failed or has an unknown outcome.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum MembershipError {
+    /// This node is not the leader. Nothing was changed.
+    #[error("{}", .leader.map_or_else(|| "no leader is currently elected".to_owned(), |leader| format!("node {leader} is the leader")))]
+    NotLeader { leader: Option<MemberId> },
+    #[error(
+        "the membership changed concurrently, so nothing was done; hint: check the current membership and try again"
+    )]
+    Changed,
+    #[error(
+        "node {member} has replicated {has} of {of} entries after {} s and is still catching up as a learner; hint: \
+         repeat the command to keep waiting, or run `client members remove {}` to cancel", .limit.as_secs(), .member.node
+    )]
+    Behind { member: MemberId, has: u64, of: u64, limit: Duration },
+    #[error("the outcome is unknown: {0}; hint: run `client members` to check the membership")]
+    Unknown(String),
+    #[error(transparent)]
+    Stopped(#[from] RaftError),
+}
+
+impl<R: AsyncRuntime> RaftGroup<R> {
+    /// Returns this node's view of the membership.
+    pub fn membership(&self) -> Membership {
+        let server_metrics = self.raft().server_metrics().borrow_watched().clone();
+        let effective = &server_metrics.membership_config;
+        let committed = &server_metrics.committed_membership_config;
+        let configs = effective.get_joint_config();
+        let addresses =
+            committed.nodes().chain(effective.nodes()).map(|(member, address)| (*member, address.clone())).collect();
+        Membership {
+            places: addresses,
+            voters: effective.voter_ids().collect(),
+            next_voters: configs.last().cloned().unwrap_or_default(),
+            removed: self.machine().applied().state.removed().collect(),
+            log_length: log_position(*effective.log_id()).length,
+        }
+    }
+
+    /// Returns the log positions of the effective, committed and applied memberships. [`RaftGroup::membership`] is derived
+    /// from these three and changes only when one of them does.
+    pub(crate) fn membership_positions(&self) -> [u64; 3] {
+        let server_metrics = self.raft().server_metrics().borrow_watched().clone();
+        let applied = *self.machine().applied().membership.log_id();
+        [*server_metrics.membership_config.log_id(), *server_metrics.committed_membership_config.log_id(), applied]
+            .map(|id| log_position(id).length)
+    }
+
+    /// Returns the number of entries replicated to `member` and the length of the log. Leader only.
+    pub fn progress(&self, member: MemberId) -> Option<(u64, u64)> {
+        let data_metrics = self.raft().data_metrics().borrow_watched().clone();
+        let matched = data_metrics.replication.as_ref()?.get(&member)?;
+        Some((log_position(*matched).length, log_position(data_metrics.last_log).length))
+    }
+
+    /// Adds `member` as a learner, which replicates the log but does not vote. An existing member keeps its role and
+    /// only has its addresses updated. Leader only.
+    pub async fn add_learner(
+        &self,
+        membership: &Membership,
+        member: MemberId,
+        addresses: MemberAddresses,
+    ) -> Result<(), MembershipError> {
+        if membership.places.get(&member) == Some(&addresses) {
+            return Ok(());
+        }
+        // `SetNodes` adds a learner, or updates a member's addresses without changing its role.
+        self.propose_membership_change(membership, ChangeMembers::SetNodes(BTreeMap::from([(member, addresses)]))).await
+    }
+
+    /// Waits until `member` is within [`MAX_CATCH_UP_LAG`] entries of the end of the log. Leader only.
+    ///
+    /// # Errors
+    /// Returns [`MembershipError::Behind`] on timeout, or [`MembershipError::NotLeader`].
+    pub async fn wait_until_caught_up(&self, member: MemberId, timeout: Duration) -> Result<(), MembershipError> {
+        let mut progress = (0, 0);
+        let poll = async {
+            loop {
+                let server_metrics = self.raft().server_metrics().borrow_watched().clone();
+                if server_metrics.state != ServerState::Leader {
+                    let leader = server_metrics.current_leader.filter(|leader| *leader != self.me());
+                    return Err(MembershipError::NotLeader { leader });
+                }
+                progress = self.progress(member).unwrap_or(progress);
+                let (matched, log_length) = progress;
+                if matched > 0 && matched + MAX_CATCH_UP_LAG >= log_length {
+                    return Ok(());
+                }
+                TypeConfig::<R>::sleep(CATCH_UP_POLL_INTERVAL).await;
+            }
+        };
+        match TypeConfig::<R>::timeout(timeout, poll).await {
+            Ok(result) => result,
+            Err(_) => Err(MembershipError::Behind { member, has: progress.0, of: progress.1, limit: timeout }),
+        }
+    }
+
+    /// Promotes the learner `promote` to voter and removes the members in `remove` in a single joint consensus change,
+    /// during which a quorum requires majorities of both the old and the new voters. Leader only.
+    pub async fn change_voters(
+        &self,
+        membership: &Membership,
+        promote: Option<MemberId>,
+        remove: &BTreeSet<MemberId>,
+    ) -> Result<(), MembershipError> {
+        let (voters, learners): (BTreeSet<MemberId>, BTreeSet<MemberId>) =
+            remove.iter().partition(|member| membership.voters.contains(member));
+        let mut changes = Vec::new();
+        if !learners.is_empty() {
+            changes.push(ChangeMembers::RemoveNodes(learners));
+        }
+        if promote.is_some() || !voters.is_empty() {
+            changes.push(ChangeMembers::AddVoterIds(promote.into_iter().collect()));
+            changes.push(ChangeMembers::RemoveVoters(voters));
+        }
+        self.propose_membership_change(membership, ChangeMembers::Batch(changes)).await
+    }
+
+    /// Completes a joint consensus change started by a previous leader. Leader only.
+    pub async fn finish_change(&self, membership: &Membership) -> Result<(), MembershipError> {
+        self.propose_membership_change(membership, ChangeMembers::AddVoterIds(BTreeSet::new())).await
+    }
+
+    async fn propose_membership_change(
+        &self,
+        membership: &Membership,
+        changes: ChangeMembers<MemberId, MemberAddresses>,
+    ) -> Result<(), MembershipError> {
+        let current: StoredMembership = {
+            let server_metrics = self.raft().server_metrics().borrow_watched().clone();
+            server_metrics.membership_config.as_ref().clone()
+        };
+        // The change was validated against `membership` and must not be applied to any other.
+        if log_position(*current.log_id()).length != membership.log_length {
+            return Err(MembershipError::Changed);
+        }
+        let precondition = Precondition::LastMembershipLogId { last_membership_log_id: *current.log_id() };
+        let request = self.raft().change_membership_if(changes, false, [precondition]);
+        match TypeConfig::<R>::timeout(CHANGE_TIMEOUT, request).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(ApiError::Fatal(fatal))) => Err(self.to_raft_error(&fatal).into()),
+            Ok(Err(ApiError::APIError(error))) => Err(self.to_membership_error(error)),
+            Err(_) => Err(MembershipError::Unknown(format!("no response within {} s", CHANGE_TIMEOUT.as_secs()))),
+        }
+    }
+
+    fn to_membership_error(&self, error: ClientWriteError<TypeConfig<R>>) -> MembershipError {
+        match error {
+            ClientWriteError::ForwardToLeader(forward) => {
+                MembershipError::NotLeader { leader: self.leader_hint(&forward) }
+            }
+            ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
+            | ClientWriteError::PreconditionFailed(_) => MembershipError::Changed,
+            other => MembershipError::Unknown(other.to_string()),
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! The node's services, as used by the HTTP handlers: `node.ledger.write(…)`, `node.rights.act(…)`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::Addr;
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
+use image_cloud_base::protocol::kv::MAX_REQUEST_OVERHEAD_BYTES;
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::share_links::CreateShareLinkResponse;
+use image_cloud_base::protocol::status::{NodeState, NodeStatus};
+use image_cloud_base::time::now;
+use image_cloud_core::failure_injection;
+use image_cloud_image::ImageTask;
+use parking_lot::Mutex;
+use rand::RngExt;
+use rand::rngs::SmallRng;
+use serde::Deserialize;
+use tokio::sync::Notify;
+use utoipa::ToSchema;
+
+use super::blobs::BlobService;
+use super::ledger::LedgerService;
+use super::members::MembershipService;
+use super::rights::RightsService;
+use crate::actor::node_core::NodeCoreInput;
+use crate::actor::{GetStatus, NodeActor, PlaceJobs};
+use crate::jobs::{JobAdmissionRequest, JobAdmissionResult, JobQueue};
+use crate::raft::StateHashError;
+use crate::state::SharedNodeState;
+use crate::state::quorum::time_without_quorum;
+use crate::transport::NetworkFaults;
+
+/// `Retry-After` value if the node is not Active or has no coordinator, in milliseconds. It is short because the client
+/// can try another node.
+const RETRY_AFTER_MS: u64 = 20;
+
+/// `Retry-After` value while another state hash is being computed, in milliseconds.
+const HASH_RETRY_AFTER_MS: u64 = 200;
+
+pub struct Node {
+    pub actor: Addr<NodeActor>,
+    pub desk: JobQueue,
+    pub shared: Arc<SharedNodeState>,
+    /// Injected faults on the node's network links.
+    pub faults: NetworkFaults,
+    pub limits: RequestLimits,
+    pub ledger: LedgerService,
+    pub membership: MembershipService,
+    pub rights: RightsService,
+    pub kept: Arc<BlobService>,
+    pub link_place: ShareLinkBaseUrl,
+    /// Fallback generator for request IDs if the system RNG fails.
+    pub random: Mutex<SmallRng>,
+    /// Notified when an operator requests a shutdown to standby.
+    pub stand_by: Arc<Notify>,
+}
+
+/// The base URL of share links.
+#[derive(Clone, Debug)]
+pub struct ShareLinkBaseUrl {
+    /// The part of a share link that precedes `#` and the secret.
+    pub address: String,
+    /// Whether this is the configured public address rather than the loopback default.
+    pub is_public: bool,
+}
+
+impl ShareLinkBaseUrl {
+    /// Builds the response for the newly created link `number`.
+    pub fn to_create_response(&self, number: u64) -> CreateShareLinkResponse {
+        CreateShareLinkResponse { number, address: self.address.clone(), is_public: self.is_public }
+    }
+}
+
+/// The kind of service that a readiness check tests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = Need)]
+pub enum ReadinessKind {
+    /// Image jobs, which do not depend on other nodes.
+    #[default]
+    Jobs,
+    /// Reads, writes and views, which require a coordinator.
+    Store,
+}
+
+/// Request limits that are enforced before the body is read.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestLimits {
+    /// Maximum size of an original image.
+    pub original_bytes: u64,
+    pub upload_time: Duration,
+    /// Maximum key length in the key-value store.
+    pub key_bytes: usize,
+    /// Maximum value size in the key-value store.
+    pub value_bytes: usize,
+}
+
+impl RequestLimits {
+    /// Maximum total size of the keys and values in one request, which must fit in one log entry.
+    pub const fn request_bytes(&self) -> usize {
+        self.value_bytes + MAX_REQUEST_OVERHEAD_BYTES
+    }
+
+    /// Maximum size of a JSON body, allowing for base64 and field name overhead.
+    pub const fn json_bytes(&self) -> usize {
+        2 * self.request_bytes()
+    }
+}
+
+impl Node {
+    /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `Host` header.
+    pub fn has_host_name(&self, host: &str) -> bool {
+        let has_name = |addresses: &MemberAddresses| matches!(&addresses.http, HostAndPort::Name(name, _) if name.eq_ignore_ascii_case(host));
+        has_name(&self.shared.place)
+            || self.ledger.raft.memberships().borrow().places.get(&self.shared.member).is_some_and(has_name)
+    }
+
+    /// Generates an ID for a request that has none.
+    pub fn new_request_id(&self) -> RequestId {
+        // Prefer the system RNG: a seeded generator would repeat IDs after a restart, and those requests would be
+        // wrongly deduplicated.
+        let mut bytes = [0; 16];
+        if aws_lc_rs::rand::fill(&mut bytes).is_err() {
+            self.random.lock().fill(&mut bytes);
+        }
+        RequestId(bytes)
+    }
+
+    /// Handles a job announcement.
+    ///
+    /// # Errors
+    /// Fails if the node is stopping.
+    pub async fn announce(
+        &self,
+        announcement: JobAnnouncementBatch,
+    ) -> Result<Vec<EncryptionResponse>, ProblemDetails> {
+        self.actor.send(PlaceJobs(announcement)).await.map_err(stopping_error)
+    }
+
+    /// Runs admission control for an image job before its image is read.
+    ///
+    /// # Errors
+    /// Fails if the node is not Active or is overloaded, or if the request ID belongs to another job.
+    pub async fn reserve(&self, job: JobAdmissionRequest) -> Result<JobAdmissionResult, ProblemDetails> {
+        let state = self.shared.view().state;
+        if state != NodeState::Active {
+            return Err(not_active_error(state));
+        }
+        // A sealed image embeds the cluster ID. If it is still unknown, reject the job before the upload.
+        if matches!(job.work, ImageTask::Seal { .. }) && self.rights.tools.cluster_id.get().is_none() {
+            return Err(self.ledger.no_cluster_id());
+        }
+        self.desk.reserve(job).await
+    }
+
+    /// Returns the node's status.
+    ///
+    /// # Errors
+    /// Fails if the node is stopping.
+    pub async fn status(&self) -> Result<NodeStatus, ProblemDetails> {
+        self.actor.send(GetStatus).await.map(|status| *status).map_err(stopping_error)
+    }
+
+    /// Simulates a failure of this node.
+    ///
+    /// # Errors
+    /// Fails if the node is stopping.
+    pub async fn fail(&self, duration: Duration) -> Result<(), ProblemDetails> {
+        self.actor
+            .send(NodeCoreInput::Failure(failure_injection::FailureInjectorInput::Command(duration)))
+            .await
+            .map_err(stopping_error)
+    }
+
+    /// Replaces the injected faults on the node's network links.
+    ///
+    /// # Errors
+    /// Fails without changing anything if any fault is invalid.
+    pub fn set_faults(&self, faults: &[NetworkLinkFault]) -> Result<(), ProblemDetails> {
+        self.faults.replace(faults).map_err(|error| ProblemDetails::new(ProblemCode::BadRequest, error.to_string()))?;
+        let faults = self.faults.active_faults();
+        self.shared.record(log::Level::Warn, NodeEventKind::LinkFaults { faults });
+        Ok(())
+    }
+
+    /// Records a readiness probe and checks that the node can provide the requested kind of service.
+    pub fn check_ready(&self, kind: ReadinessKind) -> Result<(), ProblemDetails> {
+        {
+            let mut probes = self.shared.asked_ready.lock();
+            *probes = (probes.0 + 1, now());
+        }
+        let state = self.shared.view().state;
+        if state != NodeState::Active {
+            return Err(not_active_error(state));
+        }
+        let Some(leaderless) = time_without_quorum(&self.shared).filter(|_| kind == ReadinessKind::Store) else {
+            return Ok(());
+        };
+        let detail = format!(
+            "this node has had no coordinator for {:.0} s and accepts only image jobs",
+            leaderless.as_secs_f64()
+        );
+        Err(ProblemDetails::new(ProblemCode::NoQuorum, detail).retry_after(RETRY_AFTER_MS))
+    }
+
+    /// Returns the number of applied log entries and the hash of the resulting state.
+    ///
+    /// # Errors
+    /// Fails if another hash is being computed.
+    pub async fn state_hash(&self) -> Result<(u64, [u8; 32]), ProblemDetails> {
+        let raft = self.ledger.raft.clone();
+        let internal = |error: String| ProblemDetails::new(ProblemCode::Internal, error);
+        let result = tokio::task::spawn_blocking(move || raft.state_hash()).await;
+        result.map_err(|error| internal(error.to_string()))?.map_err(|error| match error {
+            StateHashError::Busy => {
+                ProblemDetails::new(ProblemCode::Overloaded, error.to_string()).retry_after(HASH_RETRY_AFTER_MS)
+            }
+            error => internal(error.to_string()),
+        })
+    }
+}
+
+fn stopping_error(error: actix::MailboxError) -> ProblemDetails {
+    ProblemDetails::new(ProblemCode::Internal, format!("the node is stopping: {error}"))
+}
+
+fn not_active_error(state: NodeState) -> ProblemDetails {
+    let advice = match state {
+        NodeState::Stopping => {
+            "is not accepting new jobs while it finishes its current ones; hint: send the request to another node"
+        }
+        _ => "will accept jobs once it is Active",
+    };
+    ProblemDetails::new(ProblemCode::NotActive, format!("this node is {state} and {advice}"))
+        .retry_after(RETRY_AFTER_MS)
+}

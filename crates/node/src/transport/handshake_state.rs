@@ -1,0 +1,122 @@
+//! Peer state learned from handshakes: each node's current incarnation, which members have lost their data, and whether
+//! peers consider this node a non-member or its data stale.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::peer_frame::HandshakeRejection;
+use image_cloud_base::protocol::status::StaleData;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::transport::dial::{DialError, OutboundPeerConnection};
+
+/// This node's membership status as reported by its peers. Variants are ordered by severity, and later ones override
+/// earlier ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OwnMembershipStatus {
+    /// No peer has disputed this node's membership.
+    #[default]
+    Undisputed,
+    /// A member does not recognize this incarnation, possibly because that member is lagging.
+    Unknown,
+    /// This node's data is stale: it lacks entries that the node previously acknowledged.
+    OldCopy(StaleData),
+    /// This incarnation was removed and can never rejoin.
+    Removed,
+}
+
+impl OwnMembershipStatus {
+    pub fn stale_data(self) -> Option<StaleData> {
+        if let OwnMembershipStatus::OldCopy(stale_data) = self { Some(stale_data) } else { None }
+    }
+}
+
+/// Handshake results, shared by all of a node's connectors.
+#[derive(Clone, Debug)]
+pub(crate) struct PeerRegistry {
+    local_id: MemberId,
+    identities: Arc<Mutex<BTreeMap<NodeId, (MemberId, MemberAddresses)>>>,
+    /// The error from the last failed connection attempt to each node.
+    dial_errors: Arc<Mutex<BTreeMap<NodeId, String>>>,
+    lost_members: watch::Sender<BTreeSet<MemberId>>,
+    membership_status: watch::Sender<OwnMembershipStatus>,
+}
+
+impl PeerRegistry {
+    pub fn new(local_id: MemberId) -> Self {
+        PeerRegistry {
+            local_id,
+            identities: Arc::default(),
+            dial_errors: Arc::default(),
+            lost_members: watch::Sender::default(),
+            membership_status: watch::Sender::default(),
+        }
+    }
+
+    pub fn record_handshake(&self, node: NodeId, result: &Result<OutboundPeerConnection, DialError>) {
+        match result {
+            Ok(connection) => {
+                let member = connection.introduction.member;
+                let identity = (member, connection.introduction.place.clone());
+                self.identities.lock().insert(node, identity);
+                self.lost_members.send_if_modified(|lost| lost.remove(&member));
+            }
+            Err(DialError::Unwelcome { refusal, .. }) => match *refusal {
+                HandshakeRejection::NotAMember { .. } => self.report_status(OwnMembershipStatus::Unknown),
+                HandshakeRejection::Removed { .. } => self.report_status(OwnMembershipStatus::Removed),
+                HandshakeRejection::OldCopy { caller, has, had } if caller == self.local_id => {
+                    self.report_status(OwnMembershipStatus::OldCopy(StaleData { has, had }));
+                }
+                HandshakeRejection::OldCopy { caller: member, .. }
+                | HandshakeRejection::AnotherIncarnation { asked: member, .. } => {
+                    self.lost_members.send_if_modified(|lost| lost.insert(member));
+                }
+                _ => {}
+            },
+            Err(_) => {}
+        }
+    }
+
+    /// Records a status reported by a peer, unless a more severe one is already recorded.
+    pub fn report_status(&self, status: OwnMembershipStatus) {
+        self.membership_status.send_if_modified(|current| {
+            let changed = status > *current;
+            *current = status.max(*current);
+            changed
+        });
+    }
+
+    /// Returns the incarnation and addresses from the last successful handshake with `node`.
+    pub fn identity(&self, node: NodeId) -> Option<(MemberId, MemberAddresses)> {
+        self.identities.lock().get(&node).cloned()
+    }
+
+    /// Records the result of opening the heartbeat connection to `node`.
+    pub fn record_dial_result(&self, node: NodeId, result: &Result<OutboundPeerConnection, DialError>) {
+        let mut dial_errors = self.dial_errors.lock();
+        match result {
+            Ok(_) => dial_errors.remove(&node),
+            Err(error) => dial_errors.insert(node, error.to_string()),
+        };
+    }
+
+    /// Returns the error from the last connection attempt to `node`, or `None` if it succeeded.
+    pub fn last_dial_error(&self, node: NodeId) -> Option<String> {
+        self.dial_errors.lock().get(&node).cloned()
+    }
+
+    /// Subscribes to the set of members that have lost their data: they were replaced by another incarnation or are
+    /// running on stale data.
+    pub fn lost_members(&self) -> watch::Receiver<BTreeSet<MemberId>> {
+        self.lost_members.subscribe()
+    }
+
+    /// Subscribes to this node's membership status, which changes when a peer reports that it is not a member or has
+    /// stale data.
+    pub fn membership_status(&self) -> watch::Receiver<OwnMembershipStatus> {
+        self.membership_status.subscribe()
+    }
+}

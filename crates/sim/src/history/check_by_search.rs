@@ -1,0 +1,184 @@
+//! A search-based linearizability checker for short histories, using only call times and responses. It looks for a
+//! total order that respects real time and in which a sequential store returns the same responses (J. Wing and C. Gong,
+//! "Testing and Verifying Concurrent Objects", 1993, with the memoization from G. Lowe, "Testing for Linearizability",
+//! 2017).
+//!
+//! Linearizability is a local property, so keys are checked independently unless a call spans several. The search
+//! ignores revisions and commit indexes, so it does not trust the order that the ledger reports.
+
+use std::collections::{BTreeMap, HashSet};
+
+use bytes::Bytes;
+use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition};
+
+use super::reference_store::ReferenceKvStore;
+use super::{KvRequest, KvResponsePayload, LinearizabilityError, NEVER, RecordedKvCall, VersionedValue};
+
+/// Maximum number of calls in one partition of related keys.
+pub const MAX_CALLS: usize = 128;
+
+/// Maximum number of states that one search may visit.
+const MAX_STATES: usize = 2_000_000;
+
+/// Checks a history with at most [`MAX_CALLS`] calls per partition of related keys.
+pub fn check(history: &[RecordedKvCall]) -> Result<(), LinearizabilityError> {
+    partition_by_key(history).into_iter().try_for_each(|partition| LinearizationSearch::new(partition).run())
+}
+
+/// Splits a history into partitions with disjoint key sets.
+fn partition_by_key(history: &[RecordedKvCall]) -> Vec<Vec<&RecordedKvCall>> {
+    let mut keys: Vec<&Bytes> = history.iter().flat_map(|call| keys_of(&call.request)).flatten().collect();
+    keys.sort();
+    keys.dedup();
+    let mut partition_of: BTreeMap<&Bytes, usize> =
+        keys.iter().enumerate().map(|(partition, key)| (*key, partition)).collect();
+    for call in history {
+        let linked: Vec<usize> = match keys_of(&call.request) {
+            Some(keys) => keys.iter().map(|key| partition_of[*key]).collect(),
+            None => partition_of.values().copied().collect(),
+        };
+        for partition in partition_of.values_mut().filter(|partition| linked.contains(partition)) {
+            *partition = linked[0];
+        }
+    }
+    let mut partitions: BTreeMap<usize, Vec<&RecordedKvCall>> = BTreeMap::new();
+    for call in history {
+        let first = match keys_of(&call.request) {
+            Some(keys) => keys.first().map(|key| partition_of[*key]),
+            None => partition_of.values().next().copied(),
+        };
+        // A list call that is not linked to any key forms its own partition.
+        partitions.entry(first.unwrap_or(usize::MAX)).or_default().push(call);
+    }
+    partitions.into_values().collect()
+}
+
+/// Returns the keys that a call touches, or `None` if it touches all keys.
+fn keys_of(request: &KvRequest) -> Option<Vec<&Bytes>> {
+    match request {
+        KvRequest::Write(operations) => Some(operations.iter().map(KvOperation::key).collect()),
+        KvRequest::Get(key) => Some(vec![key]),
+        KvRequest::List => None,
+    }
+}
+
+/// Store contents as (key, value, version) tuples.
+type KvStoreContents = Vec<(Bytes, Bytes, u64)>;
+
+struct LinearizationSearch<'a> {
+    calls: Vec<&'a RecordedKvCall>,
+    /// Visited states: a bitset of linearized calls and the resulting store contents.
+    visited: HashSet<(u128, KvStoreContents)>,
+    /// The largest set of calls linearized so far, for the error message.
+    best_prefix: u128,
+}
+
+impl<'a> LinearizationSearch<'a> {
+    fn new(calls: Vec<&'a RecordedKvCall>) -> Self {
+        // A read without a response imposes no constraint.
+        let mut calls: Vec<_> = calls
+            .into_iter()
+            .filter(|call| call.response.is_some() || matches!(call.request, KvRequest::Write(_)))
+            .collect();
+        calls.sort_by_key(|call| call.start);
+        assert!(calls.len() <= MAX_CALLS, "too many calls to search: {}", calls.len());
+        LinearizationSearch { calls, visited: HashSet::new(), best_prefix: 0 }
+    }
+
+    fn run(mut self) -> Result<(), LinearizabilityError> {
+        let has_response = |call: &&RecordedKvCall| call.response.is_some();
+        let required: u128 =
+            self.calls.iter().enumerate().filter(|(_, call)| has_response(call)).map(|(index, _)| 1 << index).sum();
+        let mut stack = vec![(0u128, ReferenceKvStore::default())];
+        while let Some((linearized, store)) = stack.pop() {
+            if linearized & required == required {
+                return Ok(());
+            }
+            if (linearized & required).count_ones() > (self.best_prefix & required).count_ones() {
+                self.best_prefix = linearized;
+            }
+            if self.visited.len() > MAX_STATES {
+                return Err(LinearizabilityError(format!(
+                    "undecided after visiting {MAX_STATES} states for {} calls",
+                    self.calls.len()
+                )));
+            }
+            let is_pending = |index: &usize| linearized & (1 << index) == 0;
+            // A call that started after another one finished must be ordered after it.
+            let first_end =
+                (0..self.calls.len()).filter(is_pending).map(|index| self.calls[index].end).min().unwrap_or(NEVER);
+            let may_be_next = |index: &usize| is_pending(index) && self.calls[*index].start <= first_end;
+            let mut candidates: Vec<usize> = (0..self.calls.len()).filter(may_be_next).collect();
+            // The stack pops the earliest-finishing call first. Calls that never finished are tried only if no other
+            // call fits.
+            candidates.sort_by_key(|index| std::cmp::Reverse(self.calls[*index].end));
+            for index in candidates {
+                let call = self.calls[index];
+                let mut next_store = store.clone();
+                let payload = next_store.execute(&call.request);
+                let is_match =
+                    call.response.as_ref().is_none_or(|response| eq_ignoring_revisions(&payload, &response.payload));
+                if is_match && self.visited.insert((linearized | 1 << index, next_store.without_revisions())) {
+                    stack.push((linearized | 1 << index, next_store));
+                }
+            }
+        }
+        let remaining = self
+            .calls
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| self.best_prefix & (1 << index) == 0)
+            .map(|(_, call)| call);
+        Err(LinearizabilityError(format!(
+            "the longest valid order has {} calls, and none of these can follow it: {:#?}",
+            self.best_prefix.count_ones(),
+            remaining.take(4).collect::<Vec<_>>()
+        )))
+    }
+}
+
+/// Returns `true` if two responses are equal, ignoring revisions.
+fn eq_ignoring_revisions(left: &KvResponsePayload, right: &KvResponsePayload) -> bool {
+    let strip_revisions = |entries: &[(Bytes, VersionedValue)]| -> KvStoreContents {
+        entries.iter().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.version)).collect()
+    };
+    match (left, right) {
+        (KvResponsePayload::Found(left), KvResponsePayload::Found(right)) => {
+            strip_revisions(left) == strip_revisions(right)
+        }
+        (KvResponsePayload::Rejected(left), KvResponsePayload::Rejected(right)) => {
+            without_revision(left) == without_revision(right)
+        }
+        (left, right) => left == right,
+    }
+}
+
+/// Strips the revision from the message of a failed comparison.
+fn without_revision(reason: &str) -> &str {
+    reason.split(" at revision ").next().unwrap_or(reason)
+}
+
+/// Returns `false` if the operations require a specific revision, which depends on the global order and cannot be
+/// checked by this search.
+pub fn is_searchable(operations: &[KvOperation]) -> bool {
+    let needs_revision = |operation: &KvOperation| {
+        matches!(operation, KvOperation::Require { expect: KvPrecondition::ModRevision(_), .. })
+    };
+    !operations.iter().any(needs_revision)
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::ledger_error::LedgerError;
+
+    use super::*;
+
+    /// Guards `without_revision`, which depends on the wording of the error.
+    #[test]
+    fn failed_comparisons_differ_only_by_key_existence() {
+        let rejected =
+            |mod_revision| KvResponsePayload::Rejected(LedgerError::NotAsExpected { mod_revision }.to_string());
+        assert!(eq_ignoring_revisions(&rejected(Some(7)), &rejected(Some(9))));
+        assert!(!eq_ignoring_revisions(&rejected(Some(7)), &rejected(None)));
+    }
+}

@@ -1,0 +1,34 @@
+//! Builds the `LD_PRELOAD` libraries that intercept a process's libc calls.
+
+pub mod compiler;
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use crate::binary_paths::artifact;
+
+/// Returns the library that records file operations and injects I/O errors. Built once per test binary.
+pub fn file_io_library() -> PathBuf {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| build("files")).clone()
+}
+
+/// Returns the library that skews the wall clock. Built once per test binary.
+pub fn clock_skew_library() -> PathBuf {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| build("clock")).clone()
+}
+
+/// Returns the library that drops large outgoing packets. Built once per test binary.
+pub fn packet_loss_library() -> PathBuf {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| build("packets")).clone()
+}
+
+fn build(name: &str) -> PathBuf {
+    // Build under a unique name and then rename, because another test process may have the library loaded.
+    let (temporary, target) = (artifact(&format!("{name}.{}", std::process::id())), artifact(&format!("{name}.so")));
+    compiler::build(&format!("ld_preload/{name}.c"), &["-shared", "-fPIC"], &temporary);
+    std::fs::rename(temporary, &target).unwrap();
+    target
+}

@@ -1,0 +1,48 @@
+//! Helpers for tests of `cloud-node up`, `down` and `restart`.
+
+use std::net::TcpStream;
+use std::process::{Command, Output};
+
+use crate::TestCluster;
+
+/// Runs `cloud-node` for this cluster and returns its exit code and combined output.
+pub fn cloud_node(cluster: &TestCluster, arguments: &str) -> (i32, String) {
+    log_output(arguments, command(cluster, arguments).output().unwrap())
+}
+
+/// Async version of [`cloud_node`], so the test can do other work concurrently.
+pub async fn cloud_node_async(cluster: &TestCluster, arguments: &str) -> (i32, String) {
+    log_output(arguments, tokio::process::Command::from(command(cluster, arguments)).output().await.unwrap())
+}
+
+pub fn command(cluster: &TestCluster, arguments: &str) -> Command {
+    let mut command = Command::new(crate::binary_paths::binary("cloud-node"));
+    command.args(arguments.split(' ')).arg("--config").arg(cluster.directory().join("cluster.toml"));
+    command
+}
+
+pub fn log_output(arguments: &str, Output { status, stdout, stderr }: Output) -> (i32, String) {
+    let text = String::from_utf8([stdout, stderr].concat()).unwrap();
+    println!("cloud-node {arguments}: {status}\n{text}");
+    (status.code().unwrap(), text)
+}
+
+/// Returns the PID of a node started by the runner.
+pub fn pid(cluster: &TestCluster, node: u16) -> Option<i32> {
+    let (_, text) = cloud_node(cluster, "ready");
+    let line = text.lines().find(|line| line.starts_with(&format!("node {node}  ready (pid ")))?;
+    line.split("(pid ").nth(1)?.trim_end_matches(')').parse().ok()
+}
+
+/// Runs `cloud-node down` on drop, including when the test fails.
+pub struct ClusterShutdownGuard<'a>(pub &'a TestCluster);
+
+impl Drop for ClusterShutdownGuard<'_> {
+    fn drop(&mut self) {
+        cloud_node(self.0, "down");
+    }
+}
+
+pub fn is_listening(cluster: &TestCluster, node: u16) -> bool {
+    TcpStream::connect(cluster.http_address(node)).is_ok()
+}

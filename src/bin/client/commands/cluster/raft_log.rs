@@ -1,0 +1,70 @@
+//! `client log`: prints the most recent entries of the replicated log.
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::log_tail::MAX_ENTRIES;
+use image_cloud_base::terminal::terminal_width;
+use image_cloud_base::units::parse::integer_parser;
+use image_cloud_client::observe::LogComparisonTable;
+
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::report::warn;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  client log                    the last 20 entries and which nodes have them\n  client log --last \
+     100\n  client log --node 2           only node 2's log\n  client log -o json | jq '.entries[].does'\n\nAll nodes \
+     apply the same log entries in the same order. An entry is committed once a majority has stored it. An entry \
+     stored only by a partitioned node is discarded when the partition heals. The output does not show who viewed or \
+     shared which image. To read the log of a stopped node, run `cloud-node log data/node-1`."
+)]
+pub struct ClusterLogArguments {
+    /// Number of entries to show
+    #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = integer_parser(1..=MAX_ENTRIES))]
+    last: usize,
+    /// Include entries that only advance the clock
+    #[arg(long)]
+    all: bool,
+    /// Query only this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<NodeId>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: OutputFormat,
+}
+
+pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let ClusterLogArguments { last, all, node, output } = arguments;
+    let cluster = target.open(None)?;
+    let cluster = match node {
+        Some(node) => cluster.for_node(*node).await?,
+        None => cluster,
+    };
+    let (mut tails, mut errors) = (Vec::new(), Vec::new());
+    for (address, response) in cluster.log_tails(*last, *all).await {
+        match response {
+            Ok(tail) if node.is_none_or(|node| node == tail.node) => tails.push(tail),
+            Ok(_) => {}
+            Err(error) => errors.push(format!("{address}: {error}")),
+        }
+    }
+    if tails.is_empty() {
+        if let Some(rejection) = cluster.non_retryable_error() {
+            return Err(rejection.into());
+        }
+        return Err(CommandError {
+            causes: errors,
+            ..CommandError::new(CliExitCode::Unavailable, "no node is reachable")
+        });
+    }
+    let table = LogComparisonTable::from_tails(&tails, *last);
+    match output {
+        OutputFormat::Json => print_line(&json_line(&table)?)?,
+        OutputFormat::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
+    }
+    for line in errors.iter().filter(|_| node.is_none()) {
+        warn(format!("cannot get the log from {line}"));
+    }
+    Ok(())
+}

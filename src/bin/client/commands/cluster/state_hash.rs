@@ -1,0 +1,247 @@
+//! `client hash` and `client leader`: compare replica state hashes and show the coordinator.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use image_cloud_base::cli::split_hints;
+use image_cloud_base::time::now;
+use image_cloud_base::units::parse::parse_duration;
+use image_cloud_client::{Cluster, NodeStatusResult};
+use serde::Serialize;
+
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, TableLayout, json_line, new_table, print_line, print_table, print_values};
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  client hash\n  client hash -o json | jq .equal\n\nPolls each node for a hash of its applied state \
+     until all reachable nodes have applied the same entries. A node that is partitioned from the majority receives \
+     no new entries and is given one second to rejoin. Exits with code 0 if the hashes are equal, 6 if they differ, \
+     and 4 if they cannot be compared because fewer than two nodes respond or a node is lagging."
+)]
+pub struct StateHashArguments {
+    /// Maximum time to wait for all nodes to apply the same entries
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
+    pub timeout: Duration,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: OutputFormat,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  client leader
+  client leader -o json")]
+pub struct LeaderArguments {
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: OutputFormat,
+}
+
+#[derive(Serialize)]
+struct StateHashReport {
+    /// `null` if the replicas cannot be compared.
+    equal: Option<bool>,
+    nodes: Vec<NodeStateHash>,
+}
+
+#[derive(Serialize)]
+struct NodeStateHash {
+    address: String,
+    commit: Option<u64>,
+    hash: Option<String>,
+    /// Why the node is unreachable or not receiving new entries.
+    #[serde(rename = "problem")]
+    error: Option<String>,
+}
+
+impl NodeStateHash {
+    async fn fetch(cluster: &Cluster, report: &NodeStatusResult) -> NodeStateHash {
+        let address = report.address.clone();
+        match cluster.state_hash(report).await {
+            Ok(state) => {
+                let without_quorum_ms = report.result.as_ref().ok().and_then(|status| status.without_quorum_ms);
+                let problem = without_quorum_ms
+                    .map(|without_quorum_ms| format!("no quorum for {:.1} s", without_quorum_ms as f64 / 1000.0));
+                NodeStateHash { address, commit: Some(state.commit), hash: Some(state.hash), error: problem }
+            }
+            Err(problem) => NodeStateHash { address, commit: None, hash: None, error: Some(problem) },
+        }
+    }
+}
+
+/// How long to wait for a node without quorum, which may have just reconnected.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Whether all connected nodes have applied the same entries. Nodes without quorum are ignored after
+/// [`REJOIN_TIMEOUT`].
+fn have_caught_up(rows: &[NodeStateHash], elapsed: Duration) -> bool {
+    let lacks_quorum = |row: &NodeStateHash| row.commit.is_some() && row.error.is_some();
+    let mut commits = rows.iter().filter(|row| row.error.is_none()).map(|row| row.commit);
+    let first = commits.next();
+    commits.all(|commit| Some(commit) == first) && (elapsed >= REJOIN_TIMEOUT || !rows.iter().any(lacks_quorum))
+}
+
+pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let cluster = target.open(None)?;
+    let start = now();
+    let nodes = loop {
+        let reports = cluster.status().await;
+        let rows = join_all(reports.iter().map(|report| NodeStateHash::fetch(&cluster, report))).await;
+        let elapsed = now().since(start);
+        if have_caught_up(&rows, elapsed) || elapsed > arguments.timeout {
+            break rows;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    };
+    if arguments.output == OutputFormat::Table
+        && nodes.iter().all(|row| row.hash.is_none())
+        && let Some(error) = cluster.non_retryable_error()
+    {
+        return Err(error.into());
+    }
+    let outcome = StateHashComparison::from_rows(&nodes);
+    let hash_report = StateHashReport { equal: outcome.is_equal(), nodes };
+    match arguments.output {
+        OutputFormat::Json => print_line(&json_line(&hash_report)?)?,
+        OutputFormat::Table => {
+            let table = |layout: TableLayout| {
+                let mut table = new_table();
+                table.set_header(["NODE", "COMMIT", "HASH"]);
+                for row in &hash_report.nodes {
+                    let commit = row.commit.map_or_else(|| "-".to_owned(), |commit| commit.to_string());
+                    let hash = row.hash.as_ref().map(|hash| layout.id(hash));
+                    let hash = hash.or_else(|| row.error.as_ref().map(split_hints)).unwrap_or_default();
+                    table.add_row([row.address.clone(), commit, hash]);
+                }
+                table
+            };
+            print_table(table, &[])?;
+            if let Some(result) = outcome.label() {
+                let (responding, total) =
+                    (hash_report.nodes.iter().filter(|row| row.hash.is_some()).count(), hash_report.nodes.len());
+                let coverage = if responding < total {
+                    format!(", {responding} of {total} nodes responded")
+                } else {
+                    String::new()
+                };
+                print_line(&format!("{result}{coverage}"))?;
+            }
+        }
+    }
+    match outcome {
+        StateHashComparison::Equal => Ok(()),
+        StateHashComparison::Different => Err(CommandError::new(CliExitCode::Corrupt, "replica hashes differ")),
+        StateHashComparison::Lagging => {
+            Err(CommandError::new(CliExitCode::Unavailable, describe_lag(&hash_report.nodes)))
+        }
+        StateHashComparison::TooFewNodes => {
+            Err(CommandError::new(CliExitCode::Unavailable, "fewer than two nodes responded"))
+        }
+    }
+}
+
+fn describe_lag(rows: &[NodeStateHash]) -> String {
+    let max_commit = rows.iter().filter_map(|row| row.commit).max().unwrap_or_default();
+    let lagging = rows.iter().filter_map(|row| {
+        let commit = row.commit.filter(|commit| *commit < max_commit)?;
+        let reason = row.error.as_ref().map_or_else(String::new, |problem| format!(" ({problem})"));
+        Some(format!("{} has applied {commit} of {max_commit} entries{reason}", row.address))
+    });
+    format!("{}; hint: run `client status` for details", lagging.collect::<Vec<_>>().join(", "))
+}
+
+/// The result of comparing replica hashes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StateHashComparison {
+    Equal,
+    /// Two nodes applied the same entries but reached different states.
+    Different,
+    /// No divergence was found, but some nodes have not applied all entries yet.
+    Lagging,
+    TooFewNodes,
+}
+
+impl StateHashComparison {
+    fn from_rows(rows: &[NodeStateHash]) -> StateHashComparison {
+        let mut hashes = BTreeMap::new();
+        let responses = || rows.iter().filter_map(|row| row.commit.zip(row.hash.as_ref()));
+        for (commit, hash) in responses() {
+            if hashes.insert(commit, hash).is_some_and(|other| other != hash) {
+                return StateHashComparison::Different;
+            }
+        }
+        match (responses().count(), hashes.len()) {
+            (0 | 1, _) => StateHashComparison::TooFewNodes,
+            (_, 1) => StateHashComparison::Equal,
+            _ => StateHashComparison::Lagging,
+        }
+    }
+
+    const fn is_equal(self) -> Option<bool> {
+        match self {
+            StateHashComparison::Equal => Some(true),
+            StateHashComparison::Different => Some(false),
+            StateHashComparison::Lagging | StateHashComparison::TooFewNodes => None,
+        }
+    }
+
+    /// The summary line below the table. [`StateHashComparison::TooFewNodes`] is reported only as an error.
+    const fn label(self) -> Option<&'static str> {
+        match self {
+            StateHashComparison::Equal => Some("equal"),
+            StateHashComparison::Different => Some("not equal"),
+            StateHashComparison::Lagging => Some("not comparable: a node is lagging"),
+            StateHashComparison::TooFewNodes => None,
+        }
+    }
+}
+
+pub async fn leader(arguments: &LeaderArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let leadership = target.open(None)?.coordinator().await?;
+    match arguments.output {
+        OutputFormat::Table => print_line(&format!("node {} in term {}", leadership.node, leadership.term)),
+        OutputFormat::Json => print_values(&leadership, OutputFormat::Json),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A partitioned node gets one second to catch up. An unreachable node is not awaited.
+    #[test]
+    fn reconnected_node_gets_time_to_catch_up() {
+        let row = |commit: Option<u64>, problem: Option<&str>| NodeStateHash {
+            address: String::new(),
+            commit,
+            hash: None,
+            error: problem.map(str::to_owned),
+        };
+        let healing = [row(Some(5), None), row(Some(5), None), row(Some(3), Some("no quorum for 3.0 s"))];
+        assert!(!have_caught_up(&healing, Duration::ZERO) && have_caught_up(&healing, REJOIN_TIMEOUT));
+        assert!(have_caught_up(&[row(Some(5), None), row(None, Some("no response"))], Duration::ZERO));
+        assert!(!have_caught_up(&[row(Some(5), None), row(Some(4), None)], REJOIN_TIMEOUT));
+    }
+
+    /// A lagging replica does not count as divergence.
+    #[test]
+    fn only_replicas_at_same_commit_are_compared() {
+        let compare = |nodes: &[Option<(u64, &str)>]| {
+            let row = |replica: &Option<(u64, &str)>| NodeStateHash {
+                address: String::new(),
+                commit: replica.map(|(commit, _)| commit),
+                hash: replica.map(|(_, hash)| hash.to_owned()),
+                error: None,
+            };
+            StateHashComparison::from_rows(&nodes.iter().map(row).collect::<Vec<_>>())
+        };
+        assert_eq!(compare(&[Some((5, "a")), None, Some((5, "a"))]), StateHashComparison::Equal);
+        assert_eq!(compare(&[Some((5, "a")), Some((5, "a")), Some((4, "b"))]), StateHashComparison::Lagging);
+        assert_eq!(compare(&[Some((5, "a")), Some((4, "b")), Some((5, "c"))]), StateHashComparison::Different);
+        assert_eq!(compare(&[Some((5, "a")), None, None]), StateHashComparison::TooFewNodes);
+    }
+}

@@ -1,0 +1,26 @@
+//! `client capacity`: shows the maximum label size for an image.
+
+use std::path::Path;
+
+use crate::support::batch::run_and_print_values;
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
+use crate::support::input_files::{self, InputImagesArgument};
+use crate::support::output::OutputFormat;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  client capacity cat.jpg\n\nSupported formats: PNG, JPEG and WebP.")]
+pub struct LabelCapacityArguments {
+    #[command(flatten)]
+    pub images: InputImagesArgument,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: OutputFormat,
+}
+
+pub async fn run(arguments: &LabelCapacityArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let limits = target.limits();
+    let measure =
+        async |path: &Path| Ok(image_cloud_image::capacity(&input_files::read_original(path, &limits)?, &limits)?);
+    run_and_print_values(arguments.images.paths(), "measured", arguments.output, measure).await
+}

@@ -1,0 +1,51 @@
+//! `cloud-node log`: prints the Raft log from a node's data directory in human-readable form.
+
+use std::path::PathBuf;
+
+use image_cloud_base::protocol::log_tail::MAX_ENTRIES;
+use image_cloud_base::terminal::terminal_width;
+use image_cloud_base::units::parse::integer_parser;
+use image_cloud_client::observe::LogComparisonTable;
+use image_cloud_node::admin::NodeError;
+use image_cloud_node::data_dir::DataDir;
+
+#[derive(clap::Args)]
+#[command(after_help = "\
+Examples:
+  cloud-node log data/node-1                 the last 20 entries
+  cloud-node log data/node-1 data/node-2     two logs side by side
+  cloud-node log data/node-1 --last 100
+
+Each node's stored term and vote are shown after the entries. The files are read without being modified, even while \
+the node is running. The commit status in the files can lag slightly behind the node. To query running nodes, use \
+`client log`.")]
+pub struct LogDumpArguments {
+    /// Node data directories; multiple logs are shown side by side
+    #[arg(required = true, value_name = "DIR")]
+    directories: Vec<PathBuf>,
+    /// Number of entries to show
+    #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = integer_parser(1..=MAX_ENTRIES))]
+    last: usize,
+    /// Include entries that only advance the clock
+    #[arg(long)]
+    all: bool,
+}
+
+/// Renders the last entries of each directory's log as a table, followed by each node's stored term and vote.
+pub fn render_log(LogDumpArguments { directories, last, all }: &LogDumpArguments) -> Result<String, NodeError> {
+    let tails = directories.iter().map(|directory| DataDir::last_entries(directory, *last, *all));
+    let tails = tails.collect::<Result<Vec<_>, _>>()?;
+    if let Some(node) = tails
+        .iter()
+        .enumerate()
+        .find_map(|(index, tail)| tails[..index].iter().find(|earlier| earlier.node == tail.node))
+    {
+        return Err(NodeError::SameNode { node: node.node });
+    }
+    let mut lines = LogComparisonTable::from_tails(&tails, *last).lines(terminal_width().map(usize::from));
+    lines.push(String::new());
+    for (directory, tail) in directories.iter().zip(&tails) {
+        lines.push(format!("node {}: {}", tail.node, DataDir::describe_vote(directory)?));
+    }
+    Ok(lines.join("\n") + "\n")
+}

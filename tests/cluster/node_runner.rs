@@ -1,0 +1,128 @@
+//! Tests of `cloud-node up` and related commands: crashed nodes are restarted, stopped nodes stay down, and no process
+//! is left behind.
+
+use std::fs;
+use std::io::Read;
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use image_cloud_base::time::now;
+use image_cloud_client::node_runner::NodeProcesses;
+use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening, log_output};
+use testkit::{TestCluster, wait_for};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::time::timeout;
+
+/// If `down` runs during a rolling restart, no node is started again.
+#[tokio::test]
+async fn down_aborts_rolling_restart() {
+    let cluster = TestCluster::configure(3, "");
+    let _guard = ClusterShutdownGuard(&cluster);
+    assert_eq!(cloud_node(&cluster, "up --detach").0, 0);
+    let run_down = async {
+        let read_log = || std::fs::read_to_string(cluster.directory().join("data/run/nodes.log")).unwrap();
+        wait_for("a node stops", async || read_log().contains(", stopping").then_some(())).await;
+        cloud_node_async(&cluster, "down").await
+    };
+    let ((restart_code, output), (down_code, _)) = tokio::join!(cloud_node_async(&cluster, "restart all"), run_down);
+    // The message depends on whether `down` arrives before or after the node restarts.
+    let has_reason =
+        output.contains("all nodes are shutting down") || output.contains("was stopped before it became ready");
+    assert!((restart_code, down_code) == (1, 0) && has_reason, "{output}");
+    assert!((1..=3).all(|node| !is_listening(&cluster, node)));
+}
+
+#[tokio::test]
+async fn killing_runner_stops_its_nodes() {
+    let cluster = TestCluster::configure(1, "");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_cloud-node"));
+    command.arg("up").arg("--config").arg(cluster.directory().join("cluster.toml"));
+    let mut runner = command.stderr(Stdio::null()).spawn().unwrap();
+    wait_for("the node is listening", async || is_listening(&cluster, 1).then_some(())).await;
+    runner.kill().unwrap();
+    runner.wait().unwrap();
+    wait_for("the node has exited", async || (!is_listening(&cluster, 1)).then_some(())).await;
+}
+
+/// A request sent before the cluster has formed immediately reports which nodes are missing.
+#[tokio::test]
+async fn job_before_bootstrap_reports_missing_nodes() {
+    let cluster = TestCluster::configure(3, "");
+    let _guard = ClusterShutdownGuard(&cluster);
+    assert_eq!(cloud_node(&cluster, "up --nodes 1 --detach").0, 0);
+    let mut client = cluster.client_command("1 5").stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut stderr_lines = BufReader::new(client.stderr.take().unwrap()).lines();
+    let line = timeout(Duration::from_secs(10), stderr_lines.next_line())
+        .await
+        .expect("the client should report the missing nodes immediately")
+        .unwrap()
+        .unwrap();
+    assert!(line.contains("waiting for node 2, node 3"), "{line}");
+}
+
+#[tokio::test]
+async fn externally_started_nodes_are_not_managed() {
+    let mut cluster = TestCluster::configure(3, "");
+    (1..=2).for_each(|id| cluster.spawn(id));
+    wait_for("both nodes are listening", async || {
+        (is_listening(&cluster, 1) && is_listening(&cluster, 2)).then_some(())
+    })
+    .await;
+    {
+        let _guard = ClusterShutdownGuard(&cluster);
+        let (code, output) = cloud_node(&cluster, "up --detach");
+        assert!(code == 0 && output.contains("node 1 is already running on"), "{output}");
+        assert!(output.contains("node 3 ready on"), "{output}");
+        for command in ["down 1", "restart 1"] {
+            assert_eq!(cloud_node(&cluster, command).0, 1, "the runner must not manage an externally started node");
+        }
+    }
+    assert_eq!((cluster.running(), is_listening(&cluster, 3)), (vec![1, 2], false));
+}
+
+/// A process that ignores SIGTERM is killed after the grace period.
+#[test]
+fn process_ignoring_sigterm_is_killed_after_timeout() {
+    let mut processes = NodeProcesses::default();
+    let node = image_cloud_base::id::NodeId(1);
+    let mut command = Command::new("sh");
+    command.args(["-c", "trap '' TERM; echo; while :; do sleep 0.1; done"]).stdout(Stdio::piped());
+    let child = processes.start(node, &mut command).unwrap();
+    // The process writes this byte once its trap is installed.
+    child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+    let start = now();
+    assert_eq!(processes.stop_all(Duration::from_millis(300)), [node]);
+    assert!(now().since(start) < Duration::from_secs(10) && processes.running().is_empty());
+}
+
+/// If another process holds the ports, the command reports the conflict and the runner exits.
+#[tokio::test(flavor = "multi_thread")]
+async fn port_in_use_is_reported() {
+    let cluster = TestCluster::configure(3, "");
+    let _listeners: Vec<_> = (1..=3).map(|id| TcpListener::bind(cluster.http_address(id)).unwrap()).collect();
+    let (code, output) = cloud_node(&cluster, "up --detach");
+    let expected = format!("cannot start node 2: address {} is in use", cluster.http_address(2));
+    assert!(code == 4 && output.contains(&expected), "{output}");
+    wait_for("the runner has exited", async || {
+        cloud_node(&cluster, "down").1.contains("No nodes started by `cloud-node up` are running").then_some(())
+    })
+    .await;
+}
+
+/// Two clusters on one machine share the default ports, so the client must not write to the wrong one.
+#[tokio::test(flavor = "multi_thread")]
+async fn client_rejects_foreign_cluster_on_same_port() {
+    let cluster = TestCluster::configure(1, "");
+    assert_eq!(cloud_node(&cluster, "up --detach").0, 0);
+    assert_eq!(cloud_node(&cluster, "down").0, 0);
+    let other = TestCluster::single("").await;
+    let config_path = cluster.directory().join("cluster.toml");
+    let [own_address, foreign_address] = [&cluster, &other].map(|cluster| cluster.http_address(1).to_string());
+    fs::write(&config_path, fs::read_to_string(&config_path).unwrap().replace(&own_address, &foreign_address)).unwrap();
+    let result =
+        Command::new(env!("CARGO_BIN_EXE_client")).args(["set", "color", "red", "--config"]).arg(&config_path).output();
+    let (code, output) = log_output("client set", result.unwrap());
+    assert!(code == 5 && output.contains("belongs to a different cluster"), "{code} {output}");
+    assert_eq!(other.run_client("get color").await.0, 3, "the other cluster must not be written to");
+}
