@@ -56,7 +56,7 @@ async fn album_access_is_granted_and_revoked_for_all_images() {
     assert!(fixture.run_ok("links --user alice").await.contains("No share links"));
     assert!(fixture.run_ok("inbox --user carol").await.contains("alice offers three.png"), "Carol keeps her access");
     let stderr = fixture.run_expecting(3, "album Holiday --remove bob --user alice").await;
-    assert!(stderr.contains("bob is not a recipient or an image of album Holiday"), "{stderr}");
+    assert!(stderr.contains("bob does not match any recipient or image in album Holiday"), "{stderr}");
     let stderr = fixture.run_expecting(3, "album Christmas --user alice").await;
     assert!(stderr.contains("album Christmas not found"), "{stderr}");
 }

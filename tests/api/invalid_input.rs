@@ -70,7 +70,7 @@ fn config_next_to_bundle_is_loaded() {
         node.args(["1", "--secrets", "node-1", "--workers", "99999"]).current_dir(temp_dir.path());
         node.env_remove("CLOUD_CONFIG").env_remove("RUST_LOG").stdin(Stdio::null()).output().unwrap()
     };
-    assert_exit(&start(), 2, &["no configuration lists the nodes", "cluster.toml", "--config", "99999"]);
+    assert_exit(&start(), 2, &["no node list is configured", "cluster.toml", "--config", "99999"]);
     fs::write(temp_dir.path().join("cluster.toml"), "[jobs]\nworker = 3\n").unwrap();
     assert_exit(&start(), 2, &["cluster.toml", "line 2", "worker"]);
 }

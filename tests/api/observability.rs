@@ -67,7 +67,7 @@ async fn events_include_timestamp_and_actor() {
     })
     .await;
     let events = fixture.cluster.run_client("events").await.1;
-    let expel_event = events.lines().find(|line| line.contains("expelled by admin (127.0.0.1)"));
+    let expel_event = events.lines().find(|line| line.contains("banned by admin (127.0.0.1)"));
     assert!(expel_event.is_some_and(|line| line.starts_with("20")), "{events}");
 }
 

@@ -168,7 +168,7 @@ async fn replayed_view_is_denied_after_revocation() {
 
     fixture.cluster.run_client_ok("expel alice").await;
     let output = fixture.run_expecting(5, "view --input @sealed.png --user bob -o @d.png").await;
-    assert!(output.contains("its owner was expelled from the cluster"), "{output}");
+    assert!(output.contains("its owner was banned from the cluster"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -346,7 +346,7 @@ async fn image_can_be_referenced_by_id_prefix() {
 
     fs::remove_file(fixture.path("sealed.png")).unwrap();
     let missing_file_error = fixture.run_expecting(3, &format!("view {id_prefix} --user alice -o @b.png")).await;
-    assert!(missing_file_error.contains("sealed.png and is no longer there"), "{missing_file_error}");
+    assert!(missing_file_error.contains("sealed.png but is no longer there"), "{missing_file_error}");
     fixture.run_ok(&format!("revoke {id_prefix} bob --user alice")).await;
     assert!(fixture.run_ok(&format!("rights {id_prefix} --user alice")).await.contains("revoked"));
     fixture.run_expecting(3, "rights 0123456789abcdef --user alice").await;
@@ -393,7 +393,7 @@ async fn key_rotation_preserves_access_and_names_are_unique() {
             format!("{command} --owner alice")
         };
         let error = fixture.run_expecting(3, &command).await;
-        assert!(error.contains("bob was expelled") && !error.contains("register"), "{error}");
+        assert!(error.contains("bob is banned") && !error.contains("register"), "{error}");
     }
 }
 
@@ -407,7 +407,7 @@ async fn holder_of_sealed_image_can_request_views() {
     let initial_error = carol_view_error().await;
     let request_output = fixture.run_ok("request @sealed.png --views 5 --user carol").await;
     assert!(
-        request_output.contains("request 1 is waiting") && !request_output.contains("alice"),
+        request_output.contains("request 1 is awaiting") && !request_output.contains("alice"),
         "the owner must not be revealed to a requester: {request_output}"
     );
     // Carol's error does not reveal that another user has viewed the image.
@@ -453,7 +453,7 @@ async fn holder_of_sealed_image_can_request_views() {
     fixture.run_ok("request @sealed.png --user dave").await;
     let replacement = fixture.run_ok("request @sealed.png --views 2 --user dave").await;
     assert!(
-        replacement.contains("request 4 is waiting") && replacement.contains("replaces request 3"),
+        replacement.contains("request 4 is awaiting") && replacement.contains("replaces request 3"),
         "{replacement}"
     );
     fixture.run_ok("withdraw 4 --user dave").await;

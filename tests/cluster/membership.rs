@@ -108,7 +108,7 @@ async fn invalid_membership_changes_are_rejected() {
     let leader = cluster.wait_until_stable().await.node.0;
     let live_follower = [1, 2, 3].into_iter().find(|id| ![dead, leader].contains(id)).unwrap();
     let expected = format!(
-        "would lose the quorum: 1 of the 2 resulting voters are reachable, but 2 are required\nhint: start node {dead}"
+        "would break quorum: 1 of the 2 resulting voters are reachable, but 2 are required\nhint: start node {dead}"
     );
     wait_for("the dead node is detected", async || {
         let (code, _, stderr) = cluster.run_client(&format!("members remove {live_follower}")).await;

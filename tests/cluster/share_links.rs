@@ -37,7 +37,7 @@ async fn share_link_quota_holds_across_leader_crash() {
     let listing = fixture.run_ok("links --user alice").await;
     assert!(listing.contains("Grandma") && listing.contains("0 of 10"), "{listing}");
     let output = fixture.run_ok("withdraw 1 --user alice").await;
-    assert!(output.contains("share link 1 is withdrawn"), "{output}");
+    assert!(output.contains("share link 1 was revoked"), "{output}");
     for id in 0..64 {
         assert_eq!(link.view(&header, id).await.unwrap_err().code, ProblemCode::NotFound);
     }

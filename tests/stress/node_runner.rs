@@ -100,7 +100,7 @@ async fn cluster_recovers_when_all_addresses_change() {
     cluster.reassign_ports();
     let _guard = ClusterShutdownGuard(&cluster);
     let (code, output) = cloud_node(&cluster, "up --detach");
-    assert!(code == 0 && output.contains("the members will update its address"), "{output}");
+    assert!(code == 0 && output.contains("the cluster will update its address"), "{output}");
     assert_eq!(cluster.run_client("get color").await.1.trim(), "blue");
     wait_for("the membership has the new addresses", async || {
         let (_, members, _) = cluster.run_client("members").await;

@@ -208,7 +208,7 @@ pub enum MembershipChangeRejectedError {
     #[error("cannot remove node {node} because it is the last voter; hint: stop the node instead")]
     LastVoter { node: NodeId },
     #[error(
-        "the change would lose the quorum: {live} of the {voters} resulting voters are reachable, but {needed} are \
+        "the change would break quorum: {live} of the {voters} resulting voters are reachable, but {needed} are \
          required; hint: start {missing} first, or remove a node that is permanently down"
     )]
     LosesQuorum { voters: usize, live: usize, needed: usize, missing: String },
@@ -225,7 +225,9 @@ pub enum MembershipChangeRejectedError {
     WrongNode { wanted: NodeId, found: NodeId },
     #[error("a cluster can have at most {MAX_MEMBERS} members; hint: remove a member first")]
     TooMany,
-    #[error("another membership change is in progress, so nothing was done; hint: try again when it has finished")]
+    #[error(
+        "another membership change is in progress, so the request was not applied; hint: try again when it has finished"
+    )]
     Unfinished,
 }
 

@@ -154,7 +154,10 @@ pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalW
     let (all_back, rights) = recovery_phase.unwrap_or_default();
     let mut notes = report_notes(&driver, prepared, total, cut_short_by.is_some());
     if !all_back && cut_short_by.is_none() {
-        notes.push(format!("not all nodes became Active within {} s after the load", RECOVERY_TIMEOUT.as_secs()));
+        notes.push(format!(
+            "not all nodes became Active within {} s of the end of the load test",
+            RECOVERY_TIMEOUT.as_secs()
+        ));
     }
     let clients_waited = Duration::from_micros(counters.waited_for_checks_micros.load(Ordering::Relaxed));
     let verification = VerificationStats {
@@ -251,7 +254,7 @@ fn report_notes(
     if options.arguments.op == OperationMix::Share {
         if run.rate.is_none() {
             notes.push(format!(
-                "each client is a user with {} requests in flight, as if using several devices concurrently",
+                "each client simulates a user on several devices, with {} requests in flight",
                 share_workload::REQUESTS_IN_FLIGHT_PER_CLIENT
             ));
         }

@@ -35,7 +35,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum LocalClusterError {
     #[error("cannot start the nodes: {what}: {source}")]
     System { what: String, source: std::io::Error },
-    #[error("no free loopback ports for the nodes between 10000 and 31000")]
+    #[error("no free loopback ports between 10000 and 31000 for the nodes")]
     NoPorts,
     #[error("node {node} exited during startup ({status}); last lines of {log}:\n{tail}")]
     Ended { node: NodeId, status: String, log: String, tail: String },

@@ -101,7 +101,10 @@ pub fn write_report(
         if let Err(error) = fs::write(&path, content) {
             // Remove the partial file so that the run does not appear corrupt.
             let _ = fs::remove_file(&path);
-            bail!("cannot write {}: {error}; hint: save the output above, the only record of this run", path.display());
+            bail!(
+                "cannot write {}: {error}; hint: save the output above; it is the only record of this run",
+                path.display()
+            );
         }
     }
     Ok(())

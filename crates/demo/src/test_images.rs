@@ -31,7 +31,9 @@ pub enum InputImageError {
         "--images {path} contains no images ({skipped} other files); hint: specify a directory that contains images"
     )]
     Empty { path: PathBuf, skipped: usize },
-    #[error("--images {path} contains no image that can be labeled; hint: add a PNG, JPEG or WebP, or omit --op label")]
+    #[error(
+        "--images {path} contains no images that can be labeled; hint: add a PNG, JPEG or WebP file, or omit --op label"
+    )]
     NoneToLabel { path: PathBuf },
     #[error("the images in --images {path} exceed {} MiB in total; hint: use fewer or smaller images", MAX_TOTAL_BYTES >> 20)]
     TooMuch { path: PathBuf },

@@ -123,7 +123,7 @@ fn parse_metric(name: &str) -> Result<ThresholdMetric, String> {
         "max" => ThresholdMetric::Latency(LatencyStatistic::Max),
         _ => {
             return Err(format!(
-                "\"{name}\" is not a metric; hint: use success_rate, requests_per_sec, min, mean, p50, p90, p95, \
+                "unknown metric \"{name}\"; hint: use success_rate, requests_per_sec, min, mean, p50, p90, p95, \
                  p99, p999 or max"
             ));
         }
@@ -137,7 +137,7 @@ fn parse_limit(metric: ThresholdMetric, text: &str) -> Result<f64, String> {
             .parse::<f64>()
             .ok()
             .filter(|value| value.is_finite() && *value >= 0.0)
-            .ok_or_else(|| format!("\"{text}\" is not a limit; hint: use a non-negative number"))
+            .ok_or_else(|| format!("invalid limit \"{text}\"; hint: use a non-negative number"))
     };
     match metric {
         ThresholdMetric::SuccessRate => {
@@ -187,11 +187,11 @@ mod tests {
             ("p95<250", "not a duration"),
             ("p95<fast", "not a duration"),
             ("p95<xms", "not a duration"),
-            ("p95=<3ms", "not a metric"),
-            ("p42<3ms", "not a metric"),
+            ("p95=<3ms", "unknown metric"),
+            ("p42<3ms", "unknown metric"),
             ("success_rate>=99", "99%"),
-            ("requests_per_sec>-1", "not a limit"),
-            ("requests_per_sec>NaN", "not a limit"),
+            ("requests_per_sec>-1", "invalid limit"),
+            ("requests_per_sec>NaN", "invalid limit"),
         ];
         for (text, reason) in cases {
             let error = text.parse::<MetricThreshold>().unwrap_err();

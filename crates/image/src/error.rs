@@ -78,7 +78,7 @@ pub enum ImageError {
     Tampered { part: &'static str },
     #[error("file name is {have} bytes, which exceeds the limit of {limit}; hint: shorten the name")]
     NameTooLong { have: usize, limit: usize },
-    #[error("{have} recipients exceed the limit of {limit} per image; hint: list fewer recipients")]
+    #[error("image has {have} recipients, which exceeds the limit of {limit} per image; hint: list fewer recipients")]
     TooManyRights { have: usize, limit: usize },
 }
 

@@ -108,7 +108,7 @@ fn explain_stale_log(voter: Option<&LogId>, candidate: Option<&LogId>) -> String
     let term = |last: Option<&LogId>| last.map(|last| last.committed_leader_id().term);
     let rule = match term(voter) == term(candidate) {
         true => "The last terms are equal, so the longer log is more up to date.",
-        false => "The log with the later last term is more up to date, regardless of length.",
+        false => "The log whose last entry has the later term is more up to date, regardless of length.",
     };
     format!(
         "The voter's log {}, and the candidate's log {}. {rule}",
@@ -165,7 +165,7 @@ fn describe_raft_response(
         (RaftRpcRequest::PreVote(_), RaftRpcResponse::Vote(RequestVoteResponse { is_granted: true, .. })) => {
             MessageKind::PreVoteResponse.describe(
                 "Pre-vote granted",
-                "The voter has no contact with a leader, and the nominee's log is at least as up to date as its own. \
+                "The voter is not in contact with a leader, and the nominee's log is at least as up to date as its own. \
                  This is not a binding vote.",
             )
         }
@@ -250,7 +250,9 @@ fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: 
                         "The sender reports the same load throughout this election, so every caller ranks the nodes \
                          identically."
                     }
-                    false => "In this run, the sender may use a different load when it ranks the nodes itself.",
+                    false => {
+                        "In this run, the sender may rank the nodes using a different load than the one it reported."
+                    }
                 },
             )
         }
@@ -274,7 +276,7 @@ fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: 
         }
         ElectionMessage::Ok { .. } => MessageKind::NominationAccepted.describe(
             "OK: nomination accepted",
-            "The nominee has checked the load responses included in the nomination.",
+            "The nominee has verified the reported loads included in the nomination.",
         ),
         ElectionMessage::Coordinator { leadership, result } => {
             let explanation = match result.votes.len() {
@@ -304,7 +306,7 @@ mod tests {
         let entry = |term, index: u64| LogId::new_term_index(term, index - 1);
         let shorter_but_newer = explain_stale_log(Some(&entry(2, 3)), Some(&entry(1, 5)));
         assert!(shorter_but_newer.contains("voter's log ends with an entry from term 2 at index 3"));
-        assert!(shorter_but_newer.contains("later last term") && !shorter_but_newer.contains("longer"));
+        assert!(shorter_but_newer.contains("has the later term") && !shorter_but_newer.contains("longer"));
         assert!(explain_stale_log(Some(&entry(2, 5)), Some(&entry(2, 3))).contains("equal, so the longer log"));
     }
 }

@@ -150,7 +150,7 @@ fn voting_lesson() -> Lesson {
         text: "Node 2's load rises now, between two load queries. Can both nodes be nominated?",
         choices: &["Yes", "No"],
         correct_choice: 0,
-        explanation: "Each node ranks the loads that it received, and the two received different values. Watch the headline.",
+        explanation: "Each node ranks the nodes by reported load, and the two nodes saw different values. Watch the headline.",
     }];
     let tries = vec![LessonExperiment {
         at: last_step,
@@ -163,8 +163,7 @@ fn voting_lesson() -> Lesson {
     Lesson {
         id: "votes",
         title: "Why a nomination is not enough",
-        description: "Voting is disabled here, so a nominee becomes the leader immediately. To allow two nominees, a second \
-             rule is also disabled: that a node reports the same load to every caller in an election.",
+        description: "Voting is disabled here, so a nominee becomes the leader immediately. To allow two nominees, nodes may also report different loads to different callers in the same election.",
         name: "Nominations only, no voting",
         run: without_votes,
         questions,

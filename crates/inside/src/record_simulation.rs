@@ -203,7 +203,7 @@ impl SimulationRecorder {
             ),
             NodeCoreEffect::Election(Election::Campaign { .. }) => (
                 "skips voting".to_owned(),
-                "It ranks first by the load responses, which is enough in this run.".to_owned(),
+                "It ranks first by reported load, which is enough to become the leader in this run.".to_owned(),
             ),
             // The announcement goes to every peer; record it only once.
             NodeCoreEffect::Election(Election::Send {
@@ -213,7 +213,7 @@ impl SimulationRecorder {
                 let explanation = if self.script.votes {
                     "It received a majority of votes."
                 } else {
-                    "No vote was held: it was only nominated."
+                    "It was nominated, but no vote was held."
                 };
                 (format!("becomes the leader in term {}", leadership.term), explanation.to_owned())
             }
@@ -406,7 +406,7 @@ async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, actio
         }
         SimulationAction::Load { node, load, .. } => {
             cluster.set_load(index(node), load, 0.0);
-            (node, format!("You give node {node} a load of {load:.2}."))
+            (node, format!("You set node {node}'s load to {load:.2}."))
         }
         SimulationAction::Write { node, .. } => {
             cluster.world.propose(index(node), number);
@@ -420,7 +420,7 @@ async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, actio
         }
         SimulationAction::Heal { .. } => {
             cluster.world.heal_network();
-            (1, "You heal all links.".to_owned())
+            (1, "You restore all network links.".to_owned())
         }
         SimulationAction::Lose { .. } | SimulationAction::Delay { .. } => return,
     };

@@ -64,7 +64,9 @@ pub enum DataDirError {
         /// The PID from the lock file, or `?` if the file is empty.
         pid: String,
     },
-    #[error("{path} belongs to node {id}; hint: start node {id} with this directory, or give this node its own")]
+    #[error(
+        "{path} belongs to node {id}; hint: start node {id} with this directory, or use a separate directory for this node"
+    )]
     BelongsTo { path: PathBuf, id: NodeId },
     #[error(
         "{path} is not the data directory of a node ({IDENTITY_FILE} is missing); hint: pass the correct directory \
@@ -80,11 +82,11 @@ pub enum DataDirError {
     FormatTooNew { path: PathBuf, found: u32 },
     #[error(
         "{path} uses format {found}, which this binary no longer supports (oldest supported: {LEGACY_FORMAT}); hint: use \
-         the release that wrote it, or move the directory away and start with an empty one"
+         the release that wrote it, or move the directory aside and start with an empty one"
     )]
     FormatTooOld { path: PathBuf, found: u32 },
     #[error(
-        "{path} is damaged ({what}); hint: move the whole directory away, start the node with an empty one, and run \
+        "{path} is damaged ({what}); hint: move the whole directory aside, start the node with an empty one, and run \
          `client members replace NODE ADDRESS` (do not restore a copy of the directory, because the cluster rejects \
          stale data)"
     )]

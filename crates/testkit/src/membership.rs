@@ -130,7 +130,7 @@ pub async fn wait_until_responsive(cluster: &TestCluster, id: u16) {
 
 /// Phrases of the errors that guarantee that a membership change had no effect and can be retried.
 const TRANSIENT_REJECTIONS: [&str; 4] =
-    ["would lose the quorum", "nothing was done", "the request was not applied", "the membership is unchanged"];
+    ["would break quorum", "nothing was done", "the request was not applied", "the membership is unchanged"];
 
 /// Runs a membership command and returns its stderr. Retries if the change is rejected without effect because a voter
 /// or a leadership transfer is briefly delayed.

@@ -32,7 +32,7 @@ pub fn startup_notice(selected: &SelectedCluster, addresses: Option<&[IpAddr]>) 
         // Removal succeeds only if the marker existed.
         return fs::remove_file(marker).is_ok().then(|| {
             format_warning(
-                "now serving only this machine; hint: to serve the home network too, stop the nodes and start them \
+                "now listening on localhost only; hint: to serve the home network too, stop the nodes and start them \
                  with --home",
             )
         });

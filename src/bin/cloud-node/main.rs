@@ -40,7 +40,7 @@ Examples:
                                    wait to be added by `client members add`
   cloud-node init --out secrets    create secrets for a multi-machine cluster
   cloud-node 1 --secrets node-1    run one of its nodes on that node's machine
-  cloud-node key rotate            create a new key; old images still open
+  cloud-node key rotate            create a new key; old images remain readable
   cloud-node reset 2 --yes         delete node 2's data on this machine
   cloud-node restore FILE 1        restore from a backup; see also rescue
   cloud-node log data/node-1       show a node's log, even if it is stopped
@@ -130,8 +130,8 @@ Examples:
     #[command(after_help = "\
 Examples:
   cloud-node key list                      show each key's ID, state and date
-  cloud-node key rotate                    add a new key; old images still open
-  cloud-node key retire 1a2b3c4d5e6f7081   images under this key no longer open
+  cloud-node key rotate                    add a new key; old images remain readable
+  cloud-node key retire 1a2b3c4d5e6f7081   this key's images can no longer be opened
   cloud-node key rotate --out secrets      update the `cloud-node init` bundles")]
     Key {
         #[command(subcommand)]
@@ -149,7 +149,7 @@ Examples:
 
 #[derive(Subcommand)]
 enum ClusterKeySubcommand {
-    /// Create a new current key; images that are already encrypted still open
+    /// Create a new current key; images that are already encrypted remain readable
     Rotate,
     /// Retire an old key; images encrypted with it can no longer be opened
     Retire {

@@ -34,13 +34,13 @@ including spent views. The command fails if a former member is still running or 
 pub struct RestoreBackupArguments {
     /// Backup file, or `-` for stdin
     file: PathBuf,
-    /// Node to restore to; it must have no data
+    /// Target node (must have no existing data)
     #[arg(required_unless_present = "check")]
     node: Option<NodeId>,
     /// Validate the backup without restoring it; safe while the cluster is running
     #[arg(long, visible_alias = "dry-run")]
     check: bool,
-    /// Cluster secrets: a copy of data/cluster, which is restored there, or the node's bundle from `cloud-node init`
+    /// Cluster secrets: a backup of data/cluster (restored to that location), or the node's bundle from `cloud-node init`
     /// [default: data/cluster]
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,

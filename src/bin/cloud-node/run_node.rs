@@ -48,7 +48,7 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
     }
     if arguments.secrets.is_some() && !config.has_explicit_nodes() {
         log::warn!(
-            "no configuration lists the nodes, so peers are assumed to be on this machine; hint: copy cluster.toml \
+            "no node list is configured, so peers are assumed to be on this machine; hint: copy cluster.toml \
              from where you ran `cloud-node init` and put it next to the bundle, or specify it with --config"
         );
     }

@@ -211,7 +211,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
             if let Some(home) = &home {
                 if !lan::is_served(&selected, home) {
                     print_error(format!(
-                        "the running nodes do not serve {}; hint: stop them with `cloud-node down`, then start them \
+                        "the running nodes are not listening on {}; hint: stop them with `cloud-node down`, then start them \
                          with --home",
                         format_addresses(home)
                     ));
@@ -433,7 +433,7 @@ async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -
         }
     }
     for (node, (address, configured)) in moved {
-        eprintln!("node {node} moved from {address} to {configured}; the members will update its address");
+        eprintln!("node {node} moved from {address} to {configured}; the cluster will update its address");
     }
     Ok(())
 }

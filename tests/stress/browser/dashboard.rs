@@ -65,7 +65,7 @@ async fn dashboard_tracks_failover_and_full_restart() {
     for id in cluster.running() {
         cluster.kill(id);
     }
-    assert_updates_promptly(&browser, "h1", "No node is reachable").await;
+    assert_updates_promptly(&browser, "h1", "No nodes are reachable").await;
     browser.wait_for_text("#age", "No node has responded for").await;
     browser.save_screenshot("live-all-dead").await;
     (1..=3).for_each(|id| cluster.spawn(id));
@@ -91,14 +91,14 @@ async fn dashboard_shows_both_sides_of_partition() {
     );
     browser.find(By::Id("cut_off")).await.unwrap().send_keys(Key::Enter + "").await.unwrap();
     browser.wait_for_text("#said", &format!("node {} is partitioned", first.node)).await;
-    browser.wait_for_text("#details", &format!("node {} is partitioned and accepts none", first.node)).await;
+    browser.wait_for_text("#details", &format!("node {} is partitioned and cannot accept writes", first.node)).await;
     browser.wait_for_text("#nodes", "stale leader, cannot commit").await;
     browser.wait_for_text("#verdicts", "Writes available – 2 of 3 nodes in the quorum").await;
     browser.save_screenshot("live-partitioned").await;
 
     // Partitioning one more node would lose the quorum.
     browser.find(By::Id("cut_off")).await.unwrap().click().await.unwrap();
-    browser.wait_for_text("dialog", "loses its majority").await;
+    browser.wait_for_text("dialog", "will lose quorum").await;
     browser.press(Key::Enter + "").await;
     browser.find(By::Id("heal")).await.unwrap().click().await.unwrap();
     browser.wait_for_text("#events", "All link faults were cleared").await;

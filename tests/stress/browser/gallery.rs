@@ -201,10 +201,7 @@ async fn notifications_are_concise_and_actionable(browser: &WebDriverBrowser, fi
     select_files(browser, fixture, &["received.png"]).await;
     run_script(browser, "document.querySelector('#lock button').click()").await;
     browser
-        .wait_for_text(
-            "#news",
-            "received.png was not encrypted: this image is already encrypted. To open it, move it to",
-        )
+        .wait_for_text("#news", "received.png was not encrypted: this image is already encrypted; hint: move it to")
         .await;
 }
 
@@ -314,7 +311,7 @@ async fn share_link_is_managed_from_gallery(browser: &WebDriverBrowser, fixture:
 /// An opened image is never displayed because the browser cannot render it, the page is reloaded, or the browser is
 /// killed.
 async fn undisplayed_image_reopens_for_free(browser: WebDriverBrowser, fixture: &SharingFixture) {
-    const UNSEEN_NOTICE: &str = "Not displayed last time. Reopening will not use a view.";
+    const UNSEEN_NOTICE: &str = "This photo was not displayed last time. Reopening will not use a view.";
     fs::write(fixture.path("phone.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();
     fixture.run_ok("encrypt --input @phone.heic --owner alice --to bob=1 -o @unseen/phone.png").await;
     let gallery = serve_gallery(fixture, "bob", "unseen").await;

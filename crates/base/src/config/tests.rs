@@ -127,7 +127,7 @@ fn syntax_errors_include_line_and_explanation() {
         ("jobs.cover = 10.0.0.1:8001", "must be quoted; hint: write jobs.cover = \"10.0.0.1:8001\""),
         ("data = data", "must be quoted; hint: write data = \"data\""),
         ("data = /srv/data", "must be quoted; hint: write data = \"/srv/data\""),
-        (r#"data = "C:\Users\me""#, "backslash; hint: put the value in single quotes"),
+        (r#"data = "C:\Users\me""#, "escape sequence; hint: put the value in single quotes"),
         ("election.heartbeat_ms = \"20ms\" # to each", "20ms is not a whole number of milliseconds"),
     ] {
         let error = parse(&format!("# three nodes\n{line}\n")).unwrap_err().to_string();
@@ -223,7 +223,10 @@ fn overlapping_addresses_are_rejected() {
     for (text, expected) in [
         (node(1, "127.0.0.1:1", "127.0.0.1:2") + &node(2, "127.0.0.1:3", "127.0.0.1:2"), "127.0.0.1:2 of node 2"),
         (node(1, "127.0.0.1:1", "127.0.0.1:1"), "127.0.0.1:1 of node 1"),
-        (node(1, "0.0.0.0:1", "127.0.0.1:1"), "http 0.0.0.0:1 and peer 127.0.0.1:1 of node 1 overlap"),
+        (
+            node(1, "0.0.0.0:1", "127.0.0.1:1"),
+            "node 1's HTTP address 0.0.0.0:1 conflicts with its peer address 127.0.0.1:1",
+        ),
         // Without `peer`, the peer port defaults to the HTTP port + 1000.
         (
             "[[nodes]]\nid = 1\nhttp = \"127.0.0.1:1\"\n".to_owned() + &node(2, "127.0.0.1:1001", "127.0.0.1:9"),

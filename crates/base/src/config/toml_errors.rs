@@ -22,7 +22,7 @@ pub fn syntax_error_message(text: &str, error: &Error) -> String {
             Some(format!("found a non-ASCII space (U+{:04X}); hint: replace it with a regular space", u32::from(ch)))
         }
         '\\' if !without_comment.contains('\'') => {
-            Some("invalid backslash; hint: put the value in single quotes, e.g. 'C:\\data'".to_owned())
+            Some("invalid escape sequence; hint: put the value in single quotes, e.g. 'C:\\data'".to_owned())
         }
         _ => None,
     });

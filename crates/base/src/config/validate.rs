@@ -103,7 +103,9 @@ fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
         // `0.0.0.0` covers every local address, so it conflicts with the node's other address on the same port.
         // Different nodes may share it, because they may run on different machines.
         if http.port() == peer.port() && (http.is_unspecified() || peer.is_unspecified()) {
-            return invalid(format!("http {http} and peer {peer} of node {id} overlap; hint: use different ports"));
+            return invalid(format!(
+                "node {id}'s HTTP address {http} conflicts with its peer address {peer}; hint: use different ports"
+            ));
         }
     }
     Ok(())
@@ -183,7 +185,7 @@ fn check_leadership_transfer(election: &ElectionConfig) -> Result<(), ConfigErro
     check_range("election.hand_over_cooldown_s", election.hand_over_cooldown_s, 0.0..=MAX_SECONDS)?;
     if election.hand_over_margin == 0.0 {
         return invalid(
-            "election.hand_over_margin is 0, so every load change would move leadership; hint: use 0.01 or more",
+            "election.hand_over_margin is 0, so every load change would trigger a leadership transfer; hint: use 0.01 or more",
         );
     }
     Ok(())

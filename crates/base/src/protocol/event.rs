@@ -161,7 +161,7 @@ impl fmt::Display for NodeEventKind {
                 write!(formatter, "transferred leadership to node {to} in {milliseconds:.1} ms ({cause})")
             }
             NodeEventKind::CampaignRefused { campaign_term, why } => {
-                write!(formatter, "campaign from term {campaign_term} failed: {why}")
+                write!(formatter, "campaign started in term {campaign_term} failed: {why}")
             }
             NodeEventKind::HandOverRefused { coordinator, to, why } => {
                 write!(formatter, "leadership transfer to node {to} failed in term {}: {why}", coordinator.term)
@@ -206,7 +206,7 @@ mod tests {
     fn failed_transfer_message_differs_from_lost_election() {
         let reason = "its log is behind".to_owned();
         let lost_election = NodeEventKind::CampaignRefused { campaign_term: Term(4), why: reason.clone() };
-        assert_eq!(lost_election.to_string(), "campaign from term 4 failed: its log is behind");
+        assert_eq!(lost_election.to_string(), "campaign started in term 4 failed: its log is behind");
         let coordinator = ElectedCoordinator { term: Term(4), node: NodeId(1) };
         let failed_transfer = NodeEventKind::HandOverRefused { coordinator, to: NodeId(3), why: reason };
         assert_eq!(failed_transfer.to_string(), "leadership transfer to node 3 failed in term 4: its log is behind");

@@ -70,20 +70,20 @@ pub enum LedgerError {
     KeyReplaced,
     #[error("signer is not a registered user of this cluster; hint: run `client register NAME`")]
     UnknownCaller,
-    #[error("user does not exist or was expelled; hint: run `client users` to list users")]
+    #[error("user does not exist or is banned; hint: run `client users` to list users")]
     NoSuchUser,
-    #[error("this user was expelled from the cluster")]
+    #[error("this user is banned from the cluster")]
     UserExpelled,
     #[error(
-        "name is already taken (names are case-insensitive, and expelled users keep theirs); hint: choose a \
+        "name is already taken (names are case-insensitive, and banned users' names cannot be reused); hint: choose a \
          different name"
     )]
     NameTaken,
-    #[error("keys belong to another user or to an expelled user; hint: generate new keys")]
+    #[error("keys belong to another user or to a banned user; hint: generate new keys")]
     KeysTaken,
     #[error("registration requires an unused invitation; hint: ask an administrator to run `client invite`")]
     NotInvited,
-    #[error("too many open invitations; hint: wait until some are used or expire")]
+    #[error("too many open invitations; hint: wait for some to be used or to expire")]
     TooManyInvitations,
     /// The caller has no right to this image, or the image does not exist. The two cases are deliberately
     /// indistinguishable.
@@ -104,7 +104,7 @@ pub enum LedgerError {
     NotTheOwner,
     #[error("an image can have at most {MAX_RIGHTS} recipients")]
     TooManyRights,
-    #[error("a user's total granted views of an image must be from 1 to {MAX_VIEWS}")]
+    #[error("the total number of views granted to a user for an image must be between 1 and {MAX_VIEWS}")]
     TooManyViews,
     #[error(
         "this owner's storage quota for permissions and audit entries is full; hint: let images expire to free up \
@@ -131,11 +131,10 @@ pub enum LedgerError {
     #[error("too many pending requests or offers to this user; hint: withdraw some, or wait for a response")]
     TooManyLetters,
     /// The sender requested their own image, or offered an image to themselves.
-    #[error("you own this image and can open it without limit")]
+    #[error("you own this image and have unlimited views")]
     ToOneself,
     #[error(
-        "storage quota of {} per user exceeded; hint: free up space with `client withdraw` (fetched offers also \
-         count, see `client inbox --all`), or serve the image from your own machine with `client share --no-keep`",
+        "storage quota of {} per user exceeded; hint: free up space with `client withdraw` (fetched offers also count; see `client inbox --all`), or serve the image from your own machine with `client share --no-keep`",
         format_size(*.most_bytes)
     )]
     TooMuchKept {
@@ -146,7 +145,7 @@ pub enum LedgerError {
     #[error("this link has expired or been revoked")]
     NoSuchLink,
     /// The request ID is older than the view TTL.
-    #[error("this view has expired, and opening the image again uses another view")]
+    #[error("this view has expired; hint: open the image again (this uses another view)")]
     ViewOver,
 }
 

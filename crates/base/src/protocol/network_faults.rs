@@ -142,7 +142,7 @@ impl fmt::Display for NetworkLinkFault {
 /// Formats a node's link faults as a single line.
 pub fn format_faults(faults: &[NetworkLinkFault]) -> String {
     let descriptions: Vec<String> = faults.iter().map(NetworkLinkFault::to_string).collect();
-    if descriptions.is_empty() { "all links are healed".to_owned() } else { descriptions.join("; ") }
+    if descriptions.is_empty() { "no active link faults".to_owned() } else { descriptions.join("; ") }
 }
 
 #[cfg(test)]
@@ -155,7 +155,7 @@ mod tests {
         let slow = NetworkLinkFault { delay_ms: 50, jitter_ms: 10, loss: 0.125, ..NetworkLinkFault::none(NodeId(3)) };
         let expected = "link to node 2: cut in both directions; link to node 3: delay 50 ± 10 ms, loss 12.5%";
         assert_eq!(format_faults(&[fault, slow]), expected);
-        assert_eq!(format_faults(&[]), "all links are healed");
+        assert_eq!(format_faults(&[]), "no active link faults");
         assert_eq!(NetworkLinkFault::none(NodeId(4)).to_string(), "link to node 4: no fault");
     }
 

@@ -223,7 +223,7 @@ pub enum HandshakeRejection {
         caller: NodeId,
     },
     /// The dialer was removed from the cluster. It shuts down on receiving this rejection.
-    #[error("node {} was removed from the cluster ({caller}), and its data directory cannot rejoin", .caller.node)]
+    #[error("node {} was removed from the cluster ({caller}), and cannot rejoin with this data directory", .caller.node)]
     Removed {
         /// The dialing node.
         caller: MemberId,

@@ -147,7 +147,7 @@ pub fn resolve_recipient(name_or_id: &str, found_user: Option<User>) -> Result<U
     let escaped = name_or_id.escape_debug();
     match found_user {
         Some(user) if user.is_expelled => Err(format!(
-            "{} was expelled from the cluster and cannot open images; hint: choose a different recipient",
+            "{} is banned from the cluster and cannot open images; hint: choose a different recipient",
             user.name.escape_debug()
         )),
         Some(user) => Ok(user),
@@ -197,10 +197,7 @@ mod tests {
         let bob = User { id: keys.user(), name: "bob".to_owned(), keys, is_expelled: false, reset: None };
         assert_eq!(resolve_recipient("Bob", Some(bob.clone())), Ok(bob.clone()));
         let expelled_error = resolve_recipient("bob", Some(User { is_expelled: true, ..bob })).unwrap_err();
-        assert!(
-            expelled_error.contains("bob was expelled") && !expelled_error.contains("register"),
-            "{expelled_error}"
-        );
+        assert!(expelled_error.contains("bob is banned") && !expelled_error.contains("register"), "{expelled_error}");
         assert!(resolve_recipient("eve", None).unwrap_err().contains("`client register eve`"));
         let unknown_id_error = resolve_recipient(&"0".repeat(64), None).unwrap_err();
         assert!(

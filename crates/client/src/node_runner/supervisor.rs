@@ -238,7 +238,7 @@ impl NodeRunner {
             let reports = self.client.status().await;
             let mut statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
             let standby_note = match statuses.any(|status| status.node == node && status.stands_by) {
-                true => format!(" but is on standby: run `client restart {node}` to reactivate it"),
+                true => format!(" but is on standby; hint: run `client restart {node}` to reactivate it"),
                 false => String::new(),
             };
             return Ok(Some(format!("node {node} is already running (pid {pid}){standby_note}")));
@@ -357,7 +357,7 @@ impl NodeRunner {
                 let Some(supervised) = state.nodes.get_mut(&node) else {
                     success = false;
                     lines.push(format_error(format!(
-                        "node {node} is not managed by this runner; hint: stop it where it was started"
+                        "node {node} is not managed by this runner; hint: stop it from the terminal or service that started it"
                     )));
                     continue;
                 };

@@ -36,9 +36,9 @@ pub fn describe_election(result: &ElectionResult) -> String {
     };
     let votes = match result.votes.len() {
         0 => String::new(),
-        votes => format!("{votes} of {} voted for node {}, and ", result.voters, result.coordinator.node),
+        votes => format!("{votes} of {} nodes voted for node {}, and ", result.voters, result.coordinator.node),
     };
-    format!("{initiator}; {votes}it took {}.", format_micros(result.took_micros))
+    format!("{initiator}; {votes}the election took {}.", format_micros(result.took_micros))
 }
 
 /// Formats a duration, e.g. `144 ms` or `1.3 s`.
@@ -83,7 +83,7 @@ pub fn describe_win(result: &ElectionResult) -> Option<String> {
     let compare_loads = |min_load: NodeLoad| format!("{} vs. {min_load}", winner.load);
     Some(match winner.load.cmp(&min_load) {
         std::cmp::Ordering::Less => format!("had the lowest load ({})", compare_loads(min_load)),
-        std::cmp::Ordering::Equal => format!("won the tie for the lowest load ({min_load})"),
+        std::cmp::Ordering::Equal => format!("tied for the lowest load ({min_load}) and won the tiebreak"),
         std::cmp::Ordering::Greater => {
             let is_behind =
                 |standing: &CandidateStatus| standing.load < winner.load && standing.last_log < winner.last_log;
@@ -105,7 +105,7 @@ pub fn describe_event(event: &NodeEvent) -> Option<String> {
         NodeEventKind::Elected(result) => Some(describe_coordinator(result)),
         NodeEventKind::StateChanged { from, to, why: reason } => match (from, to) {
             (_, NodeState::Failed) => Some(format!("Node {node} failed: {reason}.")),
-            (NodeState::Failed, NodeState::Recovering) => Some(format!("Node {node} is back and catching up.")),
+            (NodeState::Failed, NodeState::Recovering) => Some(format!("Node {node} is back online and catching up.")),
             (_, NodeState::Recovering) => None,
             (_, NodeState::Active) => Some(format!("Node {node} is active.")),
             (_, NodeState::Stopping) => Some(format!("Node {node} is stopping: {reason}.")),
@@ -181,7 +181,7 @@ mod tests {
         for (standings, suffix) in [
             (vec![standing(3, 12, 5), standing(1, 50, 5)], "had the lowest load (0.12 vs. 0.50)."),
             (vec![standing(3, 12, 5)], "was the only eligible candidate."),
-            (vec![standing(3, 0, 5), standing(4, 0, 5)], "won the tie for the lowest load (0.00)."),
+            (vec![standing(3, 0, 5), standing(4, 0, 5)], "tied for the lowest load (0.00) and won the tiebreak."),
             (vec![standing(3, 12, 5), standing(1, 3, 4)], "had a more up-to-date log than a less loaded node."),
             (vec![standing(3, 12, 5), standing(1, 3, 5)], "was the preferred node (load 0.12 vs. 0.03)."),
             (vec![standing(1, 3, 5), standing(3, 12, 5)], "won the vote over a less loaded node."),
@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(describe(vec![]), "Node 3 became coordinator in term 4 because node 2 stopped responding.");
         assert_eq!(
             describe_election(&election_result(vec![])),
-            "Node 1 started the election; 2 of 3 voted for node 3, and it took 144 ms."
+            "Node 1 started the election; 2 of 3 nodes voted for node 3, and the election took 144 ms."
         );
     }
 

@@ -79,7 +79,7 @@ impl ClusterOverview {
         }
         let standby_advice = statuses().filter(|status| status.stands_by && self.coordinator.is_none());
         let standby_advice = standby_advice.map(|NodeStatus { node, .. }| {
-            format!("node {node} is on standby: run `client restart {node}` to reactivate it")
+            format!("node {node} is on standby; hint: run `client restart {node}` to reactivate it")
         });
         let clock_warnings = statuses().flat_map(|status| &status.wrong_clocks).map(ToString::to_string);
         // A new cluster reports the oldest cluster version until its first election, which is not an upgrade.
@@ -150,8 +150,8 @@ impl ClusterOverview {
             let (coordinator, no_quorum_ms) = (self.coordinator?.node, status.without_quorum_ms?);
             let problem = status.peers.iter().find(|peer| peer.node == coordinator)?.problem.as_ref();
             let reason = problem.map(|problem| format!("it cannot reach node {coordinator}: {problem}"));
-            let reason =
-                reason.unwrap_or_else(|| format!("it receives no heartbeats from the coordinator, node {coordinator}"));
+            let reason = reason
+                .unwrap_or_else(|| format!("it is not receiving heartbeats from the coordinator, node {coordinator}"));
             (status.node != coordinator).then(|| {
                 format!("node {} has had no coordinator for {} s because {reason}", status.node, no_quorum_ms / 1000)
             })
@@ -169,7 +169,7 @@ impl ClusterOverview {
         let reachable_addresses = reachable_addresses.collect::<Vec<_>>().join(",");
         unreachable.filter(|node| !self.is_member(*node)).map(move |node| {
             format!(
-                "node {node} is unreachable and not a member: if it was removed, delete its address from the \
+                "node {node} is unreachable and not a member; hint: if it was removed, delete its address from the \
                  configuration or run `export CLOUD_NODES={reachable_addresses}`"
             )
         })
@@ -239,17 +239,17 @@ impl ClusterOverview {
             Some(stale_data) => stale_data.recovery_message(*node, address),
             None if *role == RaftRole::Learner => {
                 format!(
-                    "node {node} is catching up on the log: if it remains a learner, rerun the command that added it"
+                    "node {node} is catching up on the log; hint: if it remains a learner, rerun the command that added it"
                 )
             }
             None if all_outsiders => {
-                format!("node {node} has not joined the cluster: check again when another node is reachable")
+                format!("node {node} has not joined the cluster; hint: check again when another node is reachable")
             }
             None if self.is_member(*node) => format!(
-                "node {node} has not joined: its data does not match that of the existing member {node}. Run `client \
+                "node {node} has not joined: its data does not match that of the existing member {node}; hint: run `client \
                  members replace {node} {address}` to replace that member"
             ),
-            None => format!("node {node} is new and waiting to join: run `client members add {node} {address}`"),
+            None => format!("node {node} is new and waiting to join; hint: run `client members add {node} {address}`"),
         })
     }
 

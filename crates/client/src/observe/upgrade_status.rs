@@ -122,7 +122,7 @@ impl ClusterUpgradeStatus {
         let (incompatible, outdated, releases) = (self.older_than(*version), self.older_than(*newest), self.releases());
         if let Some(node) = incompatible.first() {
             return Some(format!(
-                "node {node} is incompatible: {releases}, and the cluster version is {version}. Install {version} on \
+                "node {node} is incompatible: {releases}, and the cluster version is {version}; hint: install {version} on \
                  node {node}"
             ));
         }
@@ -189,7 +189,7 @@ mod tests {
                 8,
                 [new, new, old],
                 "node 3 is incompatible: nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0, and the cluster \
-                 version is 0.2.0. Install 0.2.0 on node 3",
+                 version is 0.2.0; hint: install 0.2.0 on node 3",
             ),
             (8, [new, new, ("0.2.1", 8)], "node 3 runs release 0.2.1, nodes 1 and 2 run release 0.2.0"),
         ] {

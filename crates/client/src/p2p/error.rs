@@ -16,7 +16,7 @@ pub enum P2pTransferError {
     People(#[from] SharingError),
     #[error(transparent)]
     Sink(#[from] OutputWriteError),
-    #[error("inbox item {number} is not an offer to you; hint: run `client inbox` to list your offers")]
+    #[error("inbox item {number} is not an offer addressed to you; hint: run `client inbox` to list your offers")]
     NoOffer { number: u64 },
     #[error("offer {number} is closed: {why}")]
     Over { number: u64, why: String },

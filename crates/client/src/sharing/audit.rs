@@ -45,7 +45,7 @@ pub enum AuditError {
     NotAllowed { number: u64, why: &'static str },
     #[error("entry {number} records permissions that do not match the preceding entries")]
     WrongRight { number: u64 },
-    #[error("view counts of user {user} do not add up: granted != left + spent + revoked + burnt + leased")]
+    #[error("view counts for user {user} do not add up: granted != left + spent + revoked + burnt + leased")]
     NotConserved { user: UserId },
     #[error("the permissions reported by the cluster do not match the chain{}", .user.map_or(String::new(), |user| format!(": user {user}")))]
     WrongEnd { user: Option<UserId> },
@@ -177,7 +177,7 @@ impl AuditedImageRights {
     }
 
     fn right_mut(&mut self, user: UserId) -> Result<&mut ViewBalance, &'static str> {
-        self.rights.get_mut(&user).ok_or("the user has no permission")
+        self.rights.get_mut(&user).ok_or("the user has no permissions for this image")
     }
 
     fn spend(

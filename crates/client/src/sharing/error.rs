@@ -31,7 +31,7 @@ pub enum SharingError {
     #[error(transparent)]
     Sink(#[from] OutputWriteError),
     /// The image was unsealed but could not be saved. Retrying the same request does not spend another view.
-    #[error("{0}; hint: run the command again, which will not use another view")]
+    #[error("{0}; hint: run the command again (retrying does not use another view)")]
     NotKept(OutputWriteError),
 
     #[error("user {} not found; hint: run `client users` to list users", .name.escape_debug())]
@@ -67,11 +67,11 @@ pub enum SharingError {
     InvitationEnded { name: String, until: UnixMillis },
     #[error(
         "{name} has already joined with this or another invitation; hint: if that was you on another computer, \
-         transfer your keys with `client keys export` and `client keys import`, otherwise ask for an invitation with \
+         transfer your keys with `client keys export` and `client keys import`; otherwise, ask for an invitation with \
          a different name"
     )]
     JoinedAlready { name: String },
-    #[error("{name} was expelled from this cluster; hint: choose a different name")]
+    #[error("{name} is banned from this cluster; hint: choose a different name")]
     Expelled { name: String },
     #[error(
         "{name} is already registered with keys on this machine; hint: use the existing keys, e.g. `client whoami \
@@ -84,12 +84,11 @@ pub enum SharingError {
     #[error("{why}{}", format_cover_suffix(.cover))]
     Denied { why: String, cover: Result<Option<String>, OutputWriteError> },
     #[error(
-        "the response contains no key for this user and image; hint: run the command again, which will not use \
-         another view"
+        "the response contains no key for this user and image; hint: run the command again (retrying does not use another view)"
     )]
     NoKeyInAnswer,
     #[error(
-        "request or offer {number} was not found in your inbox or is closed; hint: run `client inbox --all` to list \
+        "request or offer {number} is closed or is not in your inbox; hint: run `client inbox --all` to list \
          requests and offers"
     )]
     NoSuchLetter { number: u64 },

@@ -7,7 +7,7 @@
 //! # Life cycle of a view
 //!
 //! A view is one opening of a sealed image. All views except the owner's are counted. Leased views are spent without
-//! contacting a node. See `image/mod.rs` for the header and the wrap.
+//! contacting a node. See `crates/image/src/lib.rs` for the header and the wrap.
 //!
 //! ```text
 //! client (bob)                  node 2 (receiver)                 node 1 (leader)           quorum

@@ -119,7 +119,7 @@ impl PageAccessGuard {
         let allowed_hosts = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
         // Prevents DNS rebinding: another site can point its own host name at this machine.
         if !allowed_hosts.iter().any(|host| header_value(header::HOST) == Some(host.as_bytes())) {
-            return Err("unknown host name: open the address that the command printed");
+            return Err("unknown host name; hint: open the URL printed in the terminal");
         }
         let is_allowed = |origin: &[u8]| allowed_hosts.iter().any(|host| origin == format!("http://{host}").as_bytes());
         if !header_value(header::ORIGIN).is_none_or(is_allowed) {
@@ -133,7 +133,7 @@ impl PageAccessGuard {
         if headers.get(ACCESS_CODE_HEADER).map(|code| blake3::hash(code.as_bytes()))
             != Some(blake3::hash(self.code.as_bytes()))
         {
-            return Err("the access code is missing or outdated: open the address that the command printed");
+            return Err("the access code is missing or outdated; hint: open the URL printed in the terminal");
         }
         Ok(())
     }

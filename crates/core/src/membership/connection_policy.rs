@@ -145,7 +145,7 @@ pub enum RaftSenderError {
     #[error("request sender {from} does not match connection peer {caller}")]
     NotTheCaller { from: MemberId, caller: MemberId },
     /// The request names a leader or candidate other than its sender.
-    #[error("{from} sent a vote on behalf of {of}, but members can only send their own")]
+    #[error("{from} sent a vote on behalf of {of}, but members can only cast their own votes")]
     NotItsVote { from: MemberId, of: MemberId },
     #[error("node {0} was removed from the cluster or replaced, and must shut down")]
     Removed(NodeId),

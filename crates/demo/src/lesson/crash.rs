@@ -122,7 +122,7 @@ async fn restart_killed_nodes(
             title: "Restart the killed nodes",
             done: format!(
                 "Nodes {} are restarted, as `cloud-node up` would do automatically. They recover their state from disk \
-             and get the entries they missed from the coordinator.",
+             and receive the entries they missed from the coordinator.",
                 format_list(killed)
             ),
             watch_for: "the restarted nodes have every value, and all nodes have the same state hash",

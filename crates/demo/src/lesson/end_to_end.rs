@@ -146,7 +146,7 @@ async fn shut_down_coordinator(
     write_and_read_key(lab, notes, &mut data.revisions).await?;
     match view_as_bob(lab, data).await? {
         Ok(views) => notes.observe(format!("Bob viewed the image and has {views} of {VIEWS} views left")),
-        Err(denial) => bail!("Bob was denied: {denial}"),
+        Err(denial) => bail!("Bob was denied access: {denial}"),
     }
     let next = lab.wait_for_coordinator(&remaining, Some(leader)).await?;
     notes.pass(format!("Node {} took over from node {} in term {}.", next.node, leader.node, next.term));
@@ -164,14 +164,14 @@ async fn verify_quota_exhausted(
             "Bob has viewed the image {VIEWS} times, under two different coordinators. Both views are in the log, so \
              every later coordinator counts them."
         ),
-        watch_for: "Bob is denied",
+        watch_for: "Bob is denied access",
         by_hand: vec!["client view encrypted.png --user bob -o bob-3.jpg".to_owned()],
         ..LessonStep::default()
     })
     .await;
     match view_as_bob(lab, data).await? {
         Ok(_) => bail!("Bob was able to exceed his quota"),
-        Err(denial) => notes.pass(format!("Bob was denied: {denial}.")),
+        Err(denial) => notes.pass(format!("Bob was denied access: {denial}.")),
     }
     Ok(())
 }

@@ -92,7 +92,7 @@ impl LessonCluster {
     /// Fails if the hashes differ or the nodes do not converge in time.
     pub async fn verify_replicas(&self) -> Result<String> {
         let StateHashResponse { commit, hash } = wait_for_convergence(&self.cluster).await?;
-        Ok(format!("All {NODE_COUNT} nodes have {commit} entries and the state hash {}…", &hash[..16]))
+        Ok(format!("All {NODE_COUNT} nodes have {commit} entries and the same state hash: {}…", &hash[..16]))
     }
 
     /// Returns all events retained by the nodes, in time order.

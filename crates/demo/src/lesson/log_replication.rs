@@ -52,7 +52,7 @@ async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonTranscrip
     let written = write(&lab.cluster.for_node(follower).await?, vec![put(COLOR_KEY, "blue")]).await?;
     notes.observe(format!("node {follower}: committed as log entry {}", written.commit));
     verify_color(lab, notes, &other_nodes, "blue").await?;
-    notes.pass(format!("Written through node {follower} and read from nodes {}.", format_list(&other_nodes)));
+    notes.pass(format!("The value was written via node {follower} and read from nodes {}.", format_list(&other_nodes)));
     Ok(())
 }
 
@@ -96,8 +96,7 @@ async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonTranscrip
     notes.start_step(LessonStep {
         title: "Write to all nodes concurrently",
         done: format!(
-            "Each node receives {INCREMENTS_PER_NODE} requests to increment the same counter, all nodes at the same \
-             time. Without a common order, two nodes could read the same value and both add 1, losing an update. The \
+            "All nodes concurrently receive {INCREMENTS_PER_NODE} requests each to increment the same counter. Without a common order, two nodes could read the same value and both add 1, losing an update. The \
              log serializes the increments."
         ),
         watch_for: "no counter value is repeated or skipped",
@@ -147,7 +146,7 @@ async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript
         done: "Two nodes are asked at the same time to change the color, but only if it is still blue. The write that \
              comes first in the log wins. By the time the second is applied, the color is no longer blue on any node."
             .to_owned(),
-        watch_for: "one write succeeds, the other is rejected, and all nodes have the winner's color",
+        watch_for: "one write succeeds, the other is rejected, and all nodes have the winning color",
         by_hand: vec![
             format!("client cas {COLOR_KEY} blue {} --node {} &", writers[0].1, writers[0].0),
             format!("client cas {COLOR_KEY} blue {} --node {}", writers[1].1, writers[1].0),

@@ -157,7 +157,7 @@ async fn verify_majority_accepts_writes(
             get(&lab.cluster.for_node(*node).await?, MAJORITY_KEY).await?
         ));
     }
-    notes.pass(format!("Written through node {target} and read from nodes {}.", format_list(majority)));
+    notes.pass(format!("The value was written via node {target} and read from nodes {}.", format_list(majority)));
     Ok(())
 }
 
@@ -170,7 +170,7 @@ async fn heal_partition(lab: &LessonCluster, notes: &mut LessonTranscript) -> Re
                  When an entry in AppendEntries conflicts with a follower's log (same index, different term), the \
                  follower deletes its own entry and all later ones, and appends the coordinator's entries."
                     .to_owned(),
-            watch_for: "there is one coordinator, and every node has only the majority's key",
+            watch_for: "there is one coordinator, and every node has only the key written by the majority",
             by_hand: vec![
                 "client log".to_owned(),
                 "client heal".to_owned(),

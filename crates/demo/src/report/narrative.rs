@@ -179,7 +179,7 @@ fn busiest_node_sentence(report: &LoadTestReport) -> Option<String> {
     let max_count = counts().max().filter(|max_count| *max_count > 0 && report.nodes.len() > 1)?;
     let busiest = report.nodes.iter().find(|row| row.answers == max_count)?;
     if counts().all(|count| count == max_count) {
-        return Some(format!("Load was even: {} per node.", format_count(max_count, "response")));
+        return Some(format!("Load was evenly distributed: {} per node.", format_count(max_count, "response")));
     }
     let total = format_count(report.totals.successful, "response");
     Some(format!("Busiest node: node {}, with {} of {total}.", busiest.node, format_thousands(max_count)))

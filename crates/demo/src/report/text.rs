@@ -420,7 +420,7 @@ fn failure(failure: &NodeFailureReport) -> String {
         Some(window) => {
             writeln!(text, "  longest gap between responses: {} ms", format_significant(window))
         }
-        None => writeln!(text, "  the load had already finished, so no requests were in flight"),
+        None => writeln!(text, "  the load test had already finished, so no requests were in flight"),
     };
     let wait = failure
         .longest_wait_ms
@@ -432,7 +432,7 @@ fn failure(failure: &NodeFailureReport) -> String {
             let from = match recovery.from {
                 Some(node) if node == failure.node => "as the new coordinator".to_owned(),
                 Some(node) => format!("via StateSync from node {node}"),
-                None => "without a coordinator, for jobs only".to_owned(),
+                None => "without a coordinator (accepting jobs only)".to_owned(),
             };
             let (entries, took) = (pluralize(recovery.entries, "log entry", "log entries"), recovery.took_ms);
             writeln!(text, "  {}  Active again {from}: {entries} in {took} ms", format_offset(at))

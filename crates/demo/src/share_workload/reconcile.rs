@@ -158,7 +158,7 @@ impl ViewReconciliationTotals {
             self.refused_wrongly += 1;
             self.record_fault(
                 account.number,
-                &format!("recipient {recipient} was denied with {} views left", right.left),
+                &format!("recipient {recipient} was denied access despite having {} views left", right.left),
             );
         }
     }

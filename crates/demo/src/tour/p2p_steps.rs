@@ -67,7 +67,7 @@ impl DemoTourContext<'_> {
     }
 
     pub(super) async fn request_access(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
-        self.narrator.start_step("Mallory requests views, and Alice grants one");
+        self.narrator.start_step("Mallory requests access, and Alice grants one view");
         let request = users.mallory.request_views(&photo.sealed, REQUESTED_VIEWS).await?;
         let item_number = request.number.context("the request has no number")?;
         let item = users.alice.inbox_item(item_number).await?;

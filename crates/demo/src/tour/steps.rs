@@ -151,7 +151,7 @@ impl<'a> DemoTourContext<'a> {
             let session = self.register(&cluster_identity, name).await?;
             let user = session.identity.user().to_string();
             if name != "mallory" {
-                self.narrator.add_paragraph(format!("User {name} has the ID {}…", &user[..16]));
+                self.narrator.add_paragraph(format!("User {name} is registered with ID {}…", &user[..16]));
             }
             sessions.push(Arc::new(session));
         }
@@ -339,7 +339,7 @@ impl<'a> DemoTourContext<'a> {
         let after = self.cluster.coordinator().await?;
         ensure!(after > before, "node {} is still the coordinator in term {}", after.node, after.term);
         self.narrator.add_paragraph(format!(
-            "Node {}, the coordinator in term {}, was killed (kill -9). Bob had the image {elapsed_ms:.0} ms later: \
+            "Node {}, the coordinator in term {}, was killed (kill -9). Bob opened the image {elapsed_ms:.0} ms later: \
              the remaining nodes had elected node {} in term {}. Views left: {} of {}.",
             before.node, before.term, after.node, after.term, right.left, right.granted
         ));
@@ -363,10 +363,10 @@ impl<'a> DemoTourContext<'a> {
     }
 
     async fn view_as_unauthorized_user(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
-        self.narrator.start_step("An unauthorized user is denied");
+        self.narrator.start_step("An unauthorized user is denied access");
         let reason = self.expect_denial(&users.mallory, photo).await?;
         self.narrator.add_paragraph(format!(
-            "Mallory is a registered user, has the file, and sends a validly signed request. The cluster responds: \
+            "Mallory, a registered user who has the file, sends a validly signed request. The cluster responds: \
              {reason}."
         ));
         self.narrator.add_image("mallory-denied.png", &photo.sealed.bytes, "What Mallory's client saves")
@@ -438,7 +438,7 @@ impl<'a> DemoTourContext<'a> {
         audit::verify(&report).context("audit chain verification failed")?;
         let head_hash = report.link.to_string();
         self.narrator.add_paragraph(format!(
-            "{} form a hash chain, each containing the hash of its predecessor. Replaying them yields the hash that \
+            "{} form a hash chain: each contains the hash of the previous entry. Replaying them yields the hash that \
              the cluster reports: {}…",
             pluralize(report.entries, "entry", "entries"),
             &head_hash[..16]

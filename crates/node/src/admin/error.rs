@@ -60,7 +60,7 @@ pub enum NodeError {
     )]
     NotConfirmed { id: NodeId, path: std::path::PathBuf, bytes: u64 },
     #[error(
-        "this would permanently delete {} ({}), including all data of {} and the cluster keys, so encrypted images \
+        "this would permanently delete {} ({}), including all data for {} and the cluster keys, so encrypted images \
          could no longer be opened; hint: add --yes to confirm",
         .data.display(), format_size(*.bytes), pluralize(*.nodes as u64, "node", "nodes")
     )]
@@ -88,7 +88,9 @@ pub enum NodeError {
     SameNode { node: NodeId },
     #[error(transparent)]
     SoleMember(#[from] super::restore_error::DisasterRecoveryError),
-    #[error("{0} (a node added to a running cluster needs --listen with its address, and --join on its first start)")]
+    #[error(
+        "{0} (for a node added to a running cluster, pass --listen with its address, plus --join on its first start)"
+    )]
     NotConfigured(ConfigError),
     #[error("cannot use {path} as the cover: {reason}")]
     Cover { path: std::path::PathBuf, reason: String },
@@ -106,7 +108,7 @@ fn format_lan_addresses(addresses: &[IpAddr]) -> String {
     if addresses.is_empty() {
         String::new()
     } else {
-        format!(", which has {} on the home network", addresses.join(" and "))
+        format!(" (found {} on the home network)", addresses.join(" and "))
     }
 }
 

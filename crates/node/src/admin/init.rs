@@ -32,7 +32,7 @@ pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(format!(
         "Created the bundle for node {id} ({http}), valid for {NODE_VALIDITY_YEARS} years. Copy {} to that node's machine \
-         only, put the cluster's existing cluster.toml next to it, and run there:\n  cloud-node {id} --listen {http} \
+         only, put the cluster's existing cluster.toml next to it, and on that machine run:\n  cloud-node {id} --listen {http} \
          --secrets {name} --join\nThen add the node from this machine:\n  client --ca {operator}/ca.pem \
          --admin-token-file {operator}/admin.token members add {id} {http}\n(use `members replace {id} {http}` if it \
          replaces an existing node {id})\n",
@@ -64,7 +64,7 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
     );
     for ((id, path), node) in bundles.nodes.iter().zip(&config.nodes) {
         line(format!(
-            "  {}  to the machine of node {id} ({}), then run there: cloud-node {id} --secrets {}",
+            "  {}  to node {id}'s machine ({}), then on that machine run: cloud-node {id} --secrets {}",
             path.display(),
             node.http.host(),
             path.file_name().unwrap_or_default().to_string_lossy()
@@ -102,9 +102,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let out = root.path().join("secrets");
         let text = init(&ClusterConfig::default(), &out, BundleAction::Create).unwrap();
-        for expected in
-            ["node-1  to the machine of node 1", "--secrets node-3", "operator private", "5 years", "loopback"]
-        {
+        for expected in ["node-1  to node 1's machine", "--secrets node-3", "operator private", "5 years", "loopback"] {
             assert!(text.contains(expected), "expected {expected:?} in {text}");
         }
         let text = init(&ClusterConfig::default(), &out, BundleAction::Renew).unwrap();

@@ -36,8 +36,9 @@ impl ClusterKeyLocation {
 /// Fails if there is no key to rotate, or on file errors.
 pub fn rotate(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     let key_id = key_ring::rotate(&location.directory()?)?;
-    let mut text =
-        format!("Created cluster key {key_id}, which will be used to encrypt new images. Old images still open.\n");
+    let mut text = format!(
+        "Created cluster key {key_id}, which will be used to encrypt new images. Existing images can still be opened.\n"
+    );
     // See `run_key_sync_loop`. Nodes fetch a new current key, but never a retirement on its own.
     text += &match location {
         ClusterKeyLocation::Directory(path) => apply_locally(path),
@@ -119,7 +120,7 @@ pub fn list(location: &ClusterKeyLocation) -> Result<String, NodeError> {
 /// Waits until the nodes that use the keys in `path` have dropped their cached copy.
 fn apply_locally(path: &Path) -> String {
     std::thread::sleep(KEY_CACHE_TTL);
-    format!("Nodes that use the secrets in {} will pick up the change with the next image.\n", path.display())
+    format!("Nodes that use the secrets in {} will pick up the change on their next image job.\n", path.display())
 }
 
 /// Copies the operator's keys to each bundle in `out`, and returns instructions for deploying them.
@@ -129,7 +130,7 @@ fn update_bundles(out: &Path) -> Result<String, NodeError> {
     for bundle in bundles::distribute_keys(out)? {
         let _ = writeln!(text, "  {}", format_copy_instruction(&bundle));
     }
-    Ok(text + "A node that has the new files will pick up the change with the next image.\n")
+    Ok(text + "A node that has the new files will pick up the change on its next image job.\n")
 }
 
 fn format_copy_instruction(bundle: &Path) -> String {
@@ -155,7 +156,8 @@ mod tests {
         let location = ClusterKeyLocation::Bundles(out.clone());
         let text = rotate(&location).unwrap();
         assert!(
-            text.contains("Old images still open") && text.contains("secrets/node-3  to the directory node-3"),
+            text.contains("Existing images can still be opened")
+                && text.contains("secrets/node-3  to the directory node-3"),
             "{text}"
         );
         assert!(text.contains("fetches the new key"), "{text}");

@@ -244,7 +244,7 @@ impl DisasterRecoveryPlan {
         let (cluster, contents) = (&self.cluster.to_string()[..12], ledger.record_counts().summary());
         let origin = match &self.source {
             DisasterRecoverySource::Backup { created_unix_ms, .. } => {
-                format!("from the backup of {}", format_local(*created_unix_ms))
+                format!("from the backup taken {}", format_local(*created_unix_ms))
             }
             DisasterRecoverySource::Disk(directory) => {
                 let stale_note = if directory.stale_data()?.is_some() { " (stale data)" } else { "" };
@@ -252,7 +252,7 @@ impl DisasterRecoveryPlan {
                 format!("from {path}{stale_note}, with the log ending at {position} on {date}")
             }
         };
-        Ok(format!("cluster {cluster} continues with node {node} as its only member, {origin}: {contents}"))
+        Ok(format!("cluster {cluster} is restored as a single-member cluster (node {node}) {origin}: {contents}"))
     }
 
     /// Creates the data directory from which the node starts as the only member. An existing directory is preserved

@@ -21,7 +21,7 @@ pub enum DisasterRecoveryError {
     MissingKey { path: PathBuf, key: KeyId },
     #[error(
         "{path} is missing cluster key {key}, so its secrets are outdated or belong to another cluster; hint: move \
-         it away, or pass an empty directory with --data"
+         it aside, or pass an empty directory with --data"
     )]
     ForeignSecrets { path: PathBuf, key: KeyId },
     #[error(
@@ -31,14 +31,14 @@ pub enum DisasterRecoveryError {
     )]
     NewerThanBackup { nodes: String },
     #[error(
-        "node {heir} has already continued this cluster without node {id}; hint: start node {heir}, run `cloud-node \
+        "this cluster has already been recovered on node {heir} without node {id}; hint: start node {heir}, run `cloud-node \
          reset {id} --yes`, start node {id}, and run `client members add {id} ADDRESS`"
     )]
     WentOn { heir: NodeId, id: NodeId },
     #[error(
-        "the data of node {nodes} is also on this machine and forms a majority with node {id}; hint: run `cloud-node \
+        "this machine also has data for node {nodes}, which forms a majority with node {id}; hint: run `cloud-node \
          up` to start them without data loss or, if they can no longer reach each other, move the other directories \
-         away first"
+         aside first"
     )]
     MajorityIsHere { nodes: String, id: NodeId },
     #[error("node {id} is already the only member; hint: run `cloud-node up` to start it")]
@@ -49,7 +49,7 @@ pub enum DisasterRecoveryError {
     )]
     NewerHere { newer: NodeId, position: LogPosition, id: NodeId },
     #[error(
-        "{path} already contains data of node {id}; hint: run `cloud-node reset {id}` to see what would be lost, and \
+        "{path} already contains data for node {id}; hint: run `cloud-node reset {id}` to see what would be lost, and \
          add --yes to delete it"
     )]
     HasData { path: PathBuf, id: NodeId },
@@ -67,11 +67,11 @@ pub enum DisasterRecoveryError {
     #[error(
         "the cluster is still running ({nodes}), and a second copy would allow every view to be spent twice; hint: \
          if a majority of its nodes can run, start them and replace the rest with `client members replace`. Otherwise \
-         stop these nodes and run `cloud-node rescue NODE` on one of them, since its disk is more recent than a \
+         stop these nodes and run `cloud-node rescue NODE` on one of them, since its data is more recent than a \
          backup"
     )]
     Lives { nodes: String },
-    #[error("confirmation required. With --yes, {0}; hint: add --yes to confirm")]
+    #[error("confirmation required (planned result: {0}); hint: add --yes to confirm")]
     NotConfirmed(String),
 }
 

@@ -194,8 +194,8 @@ fn describe_action(request: &ServiceRequest) -> String {
             Some(user) => {
                 let user: String = user.trim_start_matches('/').chars().take(12).collect();
                 return match *request.method() {
-                    Method::DELETE => format!("user {user} expelled"),
-                    _ => format!("keys of user {user} reset"),
+                    Method::DELETE => format!("user {user} banned"),
+                    _ => format!("keys reset for user {user}"),
                 };
             }
             None => return format!("{} {path} called", request.method()),

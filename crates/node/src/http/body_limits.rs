@@ -62,7 +62,7 @@ impl BodyMemoryBudget {
     pub fn reserve_response(&self, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
         let bytes = bytes.clamp(1, MAX_BUFFERED_BYTES as usize) as u32;
         self.responses.clone().try_acquire_many_owned(bytes).map_err(|_| {
-            let detail = "too many large responses are pending for slow clients (retry or use another node)";
+            let detail = "too many large responses are pending for slow clients; hint: retry later or use another node";
             ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
         })
     }
@@ -74,7 +74,7 @@ impl BodyMemoryBudget {
         // check.
         let bytes = content_length.unwrap_or(limit as u64).clamp(1, limit as u64) as u32;
         self.requests.clone().try_acquire_many_owned(bytes).map_err(|_| {
-            let detail = "too many concurrent large requests, so this one was not processed; hint: retry later";
+            let detail = "request was not processed: too many concurrent large requests; hint: retry later";
             ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
         })
     }

@@ -75,7 +75,7 @@ pub struct EmbedLabelParams {
 /// original.
 #[utoipa::path(post, path = route::SEAL, operation_id = "images_seal", tag = "images",
     params(
-        ("idempotency-key" = Option<RequestId>, Header, description = "Reuse in retries, so that the job runs only once"),
+        ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries so that the job runs only once"),
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
     responses((status = 200, description = "The encrypted PNG", body = [u8], content_type = "image/png", headers(
@@ -132,7 +132,7 @@ async fn resolve_rights(
 /// PNG, with the names and quota embedded in its least significant bits.
 #[utoipa::path(post, path = route::LABEL, operation_id = "images_label", tag = "images",
     params(
-        ("idempotency-key" = Option<RequestId>, Header, description = "Reuse in retries, so that the job runs only once"),
+        ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries so that the job runs only once"),
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
     responses((status = 200, description = "The labeled PNG", body = [u8], content_type = "image/png", headers(

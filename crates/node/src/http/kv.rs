@@ -213,7 +213,7 @@ pub async fn delete(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
     write(&node, &request, operations, precondition_count).await
 }
 
-/// Add to a numeric value
+/// Increment a numeric value
 ///
 /// Values are decimal integers. A missing key is treated as 0.
 #[utoipa::path(post, path = route::KEY, operation_id = "kv_add", tag = "kv",

@@ -32,7 +32,7 @@ enum ValidatedBulkItem {
 /// Run several independent requests
 ///
 /// For clients with many concurrent requests. The requests run concurrently as if sent separately, so some may fail
-/// while others succeed. The response is sent when the slowest one completes. The writes together are subject to the
+/// while others succeed. The response is sent when the slowest one completes. The combined writes are subject to the
 /// size limit of a single request, and the values read are limited to 2 MiB in total.
 #[utoipa::path(post, path = route::BULK, operation_id = "kv_bulk", tag = "kv", request_body = KvBulkRequest,
     responses((status = 200, description = "The result of each request", body = KvBulkResponse), CommandErrors))]

@@ -26,12 +26,12 @@ pub struct LogTailParams {
     all: bool,
 }
 
-/// Describe the last entries of this node's log
+/// List the most recent entries in this node's log
 ///
 /// Some entries may be uncommitted: `commit` is the number of committed entries. The users and images that an entry
 /// refers to are not shown.
 #[utoipa::path(get, path = route::LOG, operation_id = "cluster_log", tag = "cluster",
-    responses((status = 200, description = "The last entries, oldest first", body = LogTail), QueryErrors))]
+    responses((status = 200, description = "The most recent entries, oldest first", body = LogTail), QueryErrors))]
 pub async fn log(node: web::Data<Node>, query: web::Query<LogTailParams>) -> Result<HttpResponse, ApiError> {
     let last = query.last.unwrap_or(DEFAULT_ENTRY_COUNT);
     if last == 0 || last > MAX_ENTRIES {

@@ -24,7 +24,7 @@ use crate::state::SharedNodeState;
 
 /// Announce image jobs
 ///
-/// Every node responds with its load. The coordinator also names the node assigned to each job. An announcement can
+/// Every node responds with its load. The coordinator also returns the node assigned to each job. An announcement can
 /// contain up to 256 jobs.
 #[utoipa::path(post, path = route::ANNOUNCEMENTS, operation_id = "announce", tag = "images",
     request_body = JobAnnouncementBatch,
@@ -123,7 +123,7 @@ pub async fn elections(node: web::Data<Node>) -> HttpResponse {
 ///
 /// The node ignores all communication for the given duration and then recovers.
 #[utoipa::path(post, path = route::FAIL, operation_id = "node_fail", tag = "node", security(("admin_token" = [])),
-    responses((status = 202, description = "The failure has started", body = SimulateFailureRequest), CommandErrors))]
+    responses((status = 202, description = "The simulated failure has started", body = SimulateFailureRequest), CommandErrors))]
 pub async fn fail(
     node: web::Data<Node>,
     command: SmallJsonBody<SimulateFailureRequest>,
@@ -175,7 +175,7 @@ pub async fn faults(node: web::Data<Node>) -> HttpResponse {
 ///
 /// Replaces the current list. An empty list clears all faults.
 #[utoipa::path(post, path = route::FAULTS, operation_id = "set_faults", tag = "node", security(("admin_token" = [])),
-    responses((status = 200, description = "The link faults now active", body = [NetworkLinkFault]), CommandErrors))]
+    responses((status = 200, description = "The updated list of active link faults", body = [NetworkLinkFault]), CommandErrors))]
 pub async fn set_faults(
     node: web::Data<Node>,
     faults: SmallJsonBody<Vec<NetworkLinkFault>>,

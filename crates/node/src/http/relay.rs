@@ -216,7 +216,7 @@ async fn open_relay(
             && matches!(item.state, InboxItemState::Open | InboxItemState::Fetched)
     });
     let not_found = |detail: String| ApiError::new(ProblemCode::NotFound, detail);
-    let offer = offer.ok_or_else(|| not_found(format!("you have no offer with number {number}")))?;
+    let offer = offer.ok_or_else(|| not_found(format!("offer {number} not found among your offers")))?;
     let owner = offer.from;
     let owner_not_connected = || not_found(format!("{} is not connected to this node", owner.name));
     if offer.presence.and_then(|presence| presence.node) != Some(node.shared.node()) {

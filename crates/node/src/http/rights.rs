@@ -24,10 +24,10 @@ pub struct ListImagesParams {
     after: Option<ImageId>,
 }
 
-/// Use a view or change permissions
+/// Consume a view or change permissions
 ///
 /// For a view or lease, the response contains the image key, encrypted for the caller. As long as the cluster has a
-/// record of the image, repeating a request ID returns the same response without using another view.
+/// record of the image, repeating a request ID returns the same response without consuming another view.
 #[utoipa::path(post, path = route::RIGHTS, operation_id = "images_rights", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
     request_body = ImageRightsActionRequest, security(("signature" = [])),
@@ -44,7 +44,7 @@ pub async fn rights(
 
 /// Get the permissions for an image
 ///
-/// Does not use a view. The owner also sees every user's permissions and the audit chain.
+/// Does not consume a view. The owner also sees every user's permissions and the audit chain.
 #[utoipa::path(post, path = route::RIGHTS_INFO, operation_id = "images_look", tag = "images",
     params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
     request_body = ImageRightsLookupRequest, security(("signature" = [])),

@@ -55,7 +55,7 @@ pub struct ShareLinkParams {
 
 /// Revoke a share link
 ///
-/// A revoked link no longer opens any image, including images for which a view was already used.
+/// A revoked link no longer grants access to any image, even one that was already viewed.
 #[utoipa::path(delete, path = route::SHARE_LINKS, operation_id = "links_close", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries"), ShareLinkParams),
     security(("signature" = [])),

@@ -13,7 +13,7 @@ use crate::services::Node;
 /// Raises the cluster version to the newest release. Older binaries can then no longer join the cluster or read its
 /// data. Fails if any member still runs an older binary.
 #[utoipa::path(post, path = route::UPGRADE, operation_id = "finish_upgrade", tag = "cluster", security(("admin_token" = [])),
-    responses((status = 200, description = "The upgrade is finalized, or already was", body = ClusterUpgradeResponse), UpgradeErrors))]
+    responses((status = 200, description = "Upgrade finalized (or already finalized)", body = ClusterUpgradeResponse), UpgradeErrors))]
 pub async fn finish(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
     Ok(HttpResponse::Ok().json(node.membership.finish_upgrade().await?))
 }

@@ -124,7 +124,7 @@ pub async fn invite(
     let InvitationRequest { for_ms, name } = invitation_request.0;
     if for_ms == 0 || for_ms > MAX_INVITATION_TTL_MS {
         let [max_ttl, requested] = [MAX_INVITATION_TTL_MS, for_ms].map(|ms| format_duration(Duration::from_millis(ms)));
-        let detail = format!("the validity of an invitation must be between 1ms and {max_ttl}, found {requested}");
+        let detail = format!("the invitation lifetime must be between 1ms and {max_ttl}, found {requested}");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let id = request_id(&node, &request)?;
@@ -133,7 +133,7 @@ pub async fn invite(
         check_name(name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
         if nodes.is_empty() {
             let detail = "the nodes have no address that other machines can reach (local users need no invitation); hint: \
-                 start the nodes with `cloud-node up --home` and invite again, or behind a proxy, run `client invite` \
+                 start the nodes with `cloud-node up --home` and retry; if they are behind a proxy, run `client invite` \
                  without a name";
             return Err(ApiError::new(ProblemCode::Conflict, detail));
         }

@@ -250,7 +250,7 @@ struct CachedJobResponse {
 fn busy_error(busy: OverloadRejection) -> ProblemDetails {
     let retry_after_ms = busy.retry_after.as_millis() as u64;
     let detail = format!(
-        "the node is busy: reached the limit on {}; hint: retry in {retry_after_ms} ms or use another node",
+        "the node is busy: limit on {} reached; hint: retry in {retry_after_ms} ms or use another node",
         busy.bound
     );
     ProblemDetails::new(ProblemCode::Busy, detail).retry_after(retry_after_ms)

@@ -72,7 +72,7 @@ pub enum LeadershipTransferError {
 #[derive(Debug, Error)]
 pub enum StateHashError {
     /// Another hash is in progress. Only one runs at a time, because each occupies a CPU core.
-    #[error("another state hash is in progress; hint: retry later")]
+    #[error("a state hash is already being computed; hint: retry later")]
     Busy,
     /// The state could not be encoded, which indicates a bug.
     #[error(transparent)]
@@ -114,7 +114,7 @@ pub enum ProposeError {
     },
     /// The command was forwarded, but the leader failed or was replaced before it responded. The command may still be
     /// committed.
-    #[error("the leader was lost before it responded")]
+    #[error("lost contact with the leader before it responded")]
     LeaderLost,
     /// The command may or may not be committed. Retry it with the same request ID.
     #[error("the outcome is unknown: {0}")]

@@ -26,7 +26,7 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MembershipError {
     /// This node is not the leader. Nothing was changed.
-    #[error("{}", .leader.map_or_else(|| "no leader is currently elected".to_owned(), |leader| format!("node {leader} is the leader")))]
+    #[error("{}", .leader.map_or_else(|| "there is currently no leader".to_owned(), |leader| format!("node {leader} is the leader")))]
     NotLeader { leader: Option<MemberId> },
     #[error(
         "the membership changed concurrently, so nothing was done; hint: check the current membership and try again"

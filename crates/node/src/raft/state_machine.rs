@@ -114,7 +114,7 @@ fn invalid_data(error: CodecError) -> io::Error {
 /// table should prevent this.
 fn snapshot_too_large(error: CodecError) -> io::Error {
     let message = format!(
-        "state is too large for a snapshot (not a disk fault): {error}; lower limits.ledger_mib and delete keys"
+        "state is too large for a snapshot (not a disk fault): {error}; hint: lower limits.ledger_mib and delete keys"
     );
     io::Error::new(io::ErrorKind::FileTooLarge, message)
 }

@@ -377,7 +377,7 @@ impl LedgerService {
 
     fn no_leader_error(&self) -> ProblemDetails {
         self.no_quorum_error().unwrap_or_else(|| {
-            let default_detail = || "no leader is currently confirmed; the request was not applied".to_owned();
+            let default_detail = || "there is currently no confirmed leader; the request was not applied".to_owned();
             let detail = self.bootstrap_wait_reason().unwrap_or_else(default_detail);
             ProblemDetails::new(ProblemCode::NoLeader, detail).retry_after(ELECTION_RETRY_AFTER_MS)
         })

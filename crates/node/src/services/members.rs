@@ -169,7 +169,7 @@ impl MembershipService {
     ) -> Result<MembershipChangeResponse, ProblemDetails> {
         let outcome_unknown = |reason: String| {
             let detail = format!(
-                "the outcome of the change on the leader, node {leader}, is unknown ({reason}); hint: check `client \
+                "the outcome of the change on leader node {leader} is unknown ({reason}); hint: check `client \
                  members`"
             );
             ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)

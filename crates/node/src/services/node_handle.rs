@@ -232,9 +232,7 @@ fn stopping_error(error: actix::MailboxError) -> ProblemDetails {
 
 fn not_active_error(state: NodeState) -> ProblemDetails {
     let advice = match state {
-        NodeState::Stopping => {
-            "is not accepting new jobs while it finishes its current ones; hint: send the request to another node"
-        }
+        NodeState::Stopping => "is not accepting new jobs while it drains; hint: send the request to another node",
         _ => "will accept jobs once it is Active",
     };
     ProblemDetails::new(ProblemCode::NotActive, format!("this node is {state} and {advice}"))

@@ -168,7 +168,7 @@ impl RightsService {
     /// Returns an error if the user can no longer open the image, even by retrying an earlier view.
     fn revocation_error(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<ProblemDetails> {
         if self.user(owner).is_some_and(|owner| owner.is_expelled) {
-            let detail = "this image can no longer be opened because its owner was expelled from the cluster";
+            let detail = "this image can no longer be opened because its owner was banned from the cluster";
             return Some(ProblemDetails::new(ProblemCode::Denied, detail));
         }
         let is_revoked = self.ledger.raft.read(|ledger| ledger.is_revoked(image, user)).1;

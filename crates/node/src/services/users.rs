@@ -310,6 +310,6 @@ fn check_keys(keys: &UserPublicKeys) -> Result<(), ProblemDetails> {
     }
     Err(ProblemDetails::new(
         ProblemCode::BadRequest,
-        "cannot encrypt to this key agreement key; hint: generate new keys",
+        "the key agreement key cannot be used for encryption; hint: generate new keys",
     ))
 }

@@ -21,7 +21,7 @@ pub enum PeerTlsFailure {
     #[error("peer certificate was not signed by this cluster's CA")]
     Stranger,
     #[error(
-        "peer belongs to another cluster ({theirs}, expected {ours}); give it this cluster's secrets, or correct its \
+        "peer belongs to another cluster ({theirs}, expected {ours}); hint: give it this cluster's secrets, or correct its \
          address in config/cluster.toml (before the first start) or with `client members replace N ADDRESS`"
     )]
     OtherCluster { theirs: String, ours: String },
@@ -29,16 +29,16 @@ pub enum PeerTlsFailure {
         "peer certificate has expired; hint: run `cloud-node init --renew --out secrets` and copy the bundle to the peer"
     )]
     Expired,
-    #[error("peer certificate is not valid yet; check the clocks on both machines")]
+    #[error("peer certificate is not valid yet; hint: check the clocks on both machines")]
     NotYetValid,
     #[error(
-        "peer certificate belongs to node {0}; give each node its own bundle, or correct the address in \
+        "peer certificate belongs to node {0}; hint: give each node its own bundle, or correct the address in \
          config/cluster.toml (before the first start) or with `client members replace N ADDRESS`"
     )]
     OtherNode(NodeId),
     #[error("peer certificate does not identify a node")]
     NoNode,
-    #[error("peer rejected this node's certificate ({0}); see the peer's log for details")]
+    #[error("peer rejected this node's certificate ({0}); hint: see the peer's log for details")]
     RefusesUs(String),
     #[error("data was modified in transit or is not TLS ({0})")]
     Altered(String),

@@ -113,7 +113,7 @@ pub struct KvDeleteArguments {
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  client list\n  client list session/ -o json\n\nThe store's clock pauses while there is no \
-     coordinator, which delays EXPIRES. JSON timestamps are Unix time in milliseconds."
+     coordinator, which delays key expiry (EXPIRES). JSON timestamps are Unix time in milliseconds."
 )]
 pub struct KvListArguments {
     /// Key prefix to filter by

@@ -126,7 +126,7 @@ impl CommandError {
         if let Some(message) = &mut self.message
             && !message.contains(&id.to_string())
         {
-            *message += &format!("; hint: the request may have been applied, so repeat it with --request-id {id}");
+            *message += &format!("; hint: the request may have been applied, so retry with --request-id {id}");
         }
         self.request_id = Some(id);
         self
@@ -480,7 +480,7 @@ mod tests {
             .with_unknown_outcome(id);
         assert_eq!(to_json(&error)["request_id"], id.to_string());
         let message = error.render(OutputFormat::Table).unwrap();
-        assert!(message.ends_with(&format!("repeat it with --request-id {id}")), "{message}");
+        assert!(message.ends_with(&format!("retry with --request-id {id}")), "{message}");
         assert_eq!(
             CommandError::new(CliExitCode::Unavailable, message.clone()).with_unknown_outcome(id).message,
             Some(message)

@@ -149,7 +149,7 @@ async fn print_if_slow(cluster: &Cluster) -> Infallible {
         true => format!(" ({}{unreachable_note})", ClusterOverview::from_reports(&reports).heading()),
         false => String::new(),
     };
-    warn(format!("no response yet, waiting until --deadline expires{cluster_state}"));
+    warn(format!("no response yet; waiting until --deadline expires{cluster_state}"));
     std::future::pending().await
 }
 

@@ -100,7 +100,7 @@ pub fn read_sealed_file(entry: CatalogEntry, limits: &ImageSizeLimits) -> Result
     sealed.filter(|file| file.image == entry.image).ok_or_else(|| {
         let location = entry.file.map_or_else(|| "a pipe".to_owned(), |path| path.display().to_string());
         let text = format!(
-            "the encrypted copy of {} was written to {location} and is no longer there; hint: specify the path of the \
+            "the encrypted copy of {} was written to {location} but is no longer there; hint: specify the path of the \
              encrypted file",
             entry.name
         );

@@ -68,7 +68,7 @@ impl KeyUnlockArguments {
             if confirmation.ok().as_ref() != Some(&passphrase) {
                 return Err(CommandError::new(
                     CliExitCode::Usage,
-                    "the passphrases do not match, so no changes were made",
+                    "the passphrases do not match; no changes were made",
                 ));
             }
         }
@@ -121,7 +121,7 @@ pub async fn fetch_cluster_identity(cluster: &Cluster) -> Result<ClusterIdentity
     let skew_ms = cluster_identity.now.0.abs_diff(unix_millis());
     if skew_ms > CLOCK_SKEW_WARNING_MS {
         warn(format!(
-            "the local clock differs from the cluster's by {} s, and signed requests are rejected beyond {} s; hint: \
+            "the local clock differs from the cluster's by {} s, and signed requests are rejected if the skew exceeds {} s; hint: \
              synchronize the clocks",
             skew_ms / 1000,
             MAX_SIGNATURE_SKEW_MS / 1000

@@ -112,7 +112,7 @@ pub enum SecretsError {
     )]
     NoCluster { path: PathBuf },
     #[error(
-        "{path} already exists, and `init` would overwrite its cluster; hint: add --renew to reissue its \
+        "{path} already exists, and `init` would overwrite the cluster's secrets; hint: add --renew to reissue its \
          certificates, or choose a different --out"
     )]
     Exists { path: PathBuf },

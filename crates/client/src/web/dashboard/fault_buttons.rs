@@ -92,7 +92,7 @@ impl DashboardButtonSet {
     ) -> FaultButtonOutcome {
         let DashboardButtonSet::All(kill) = self else {
             return FaultButtonOutcome::Failed(
-                "this page is read-only: run `client dashboard --control` to enable the buttons".to_owned(),
+                "this page is read-only; hint: run `client dashboard --control` to enable the buttons".to_owned(),
             );
         };
         if press.what == ButtonAction::Heal {
@@ -103,7 +103,7 @@ impl DashboardButtonSet {
             press.what != ButtonAction::Slow && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
         if loses_quorum && !press.anyway {
             return FaultButtonOutcome::Ask(format!(
-                "Without node {node}, the cluster loses its majority and cannot accept writes until the node is back."
+                "Without node {node}, the cluster will lose quorum and will not accept writes until the node is back online."
             ));
         }
         match (press.what, kill) {

@@ -237,7 +237,7 @@ async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<Dashb
 async fn get_log(shared: web::Data<DashboardAppState>) -> HttpResponse {
     let source = shared.source();
     let DashboardSource::Running(LiveClusterSource { runtime, cluster, .. }) = &*source else {
-        return HttpResponse::NotFound().body("a recorded run has no log");
+        return HttpResponse::NotFound().body("logs are not available for recorded runs");
     };
     let cluster = cluster.clone();
     let task = runtime.spawn(async move {

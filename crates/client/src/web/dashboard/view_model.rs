@@ -209,7 +209,7 @@ impl DashboardFrame {
             format!("{largest} of {} reachable, {quorum} needed for a majority", format_node_count(total));
         let last = coordinator.or(last);
         let headline = match (leader, last) {
-            _ if nodes.is_empty() || !any_reachable && leader.is_none() => "No node is reachable.".to_owned(),
+            _ if nodes.is_empty() || !any_reachable && leader.is_none() => "No nodes are reachable.".to_owned(),
             (Some(leader), _) => election.as_ref().map_or_else(
                 || format!("Node {} became coordinator in term {}.", leader.node, leader.term),
                 describe_coordinator,
@@ -222,7 +222,7 @@ impl DashboardFrame {
                 let is_live = partitions.iter().any(|partition| partition.contains(&last.node));
                 let condition = if is_live { "is partitioned" } else { "is unreachable" };
                 format!(
-                    "Node {}, the previous coordinator, {condition}: the other nodes are electing a new one.",
+                    "Node {}, the previous coordinator, {condition}. The other nodes are electing a new one.",
                     last.node
                 )
             }
@@ -316,9 +316,11 @@ fn describe_partition(partitions: &[BTreeSet<NodeId>], majority_partition: Optio
     };
     let minority: BTreeSet<NodeId> =
         partitions.iter().filter(|partition| *partition != majority_partition).flatten().copied().collect();
-    let (verb, commit_verb) = if minority.len() == 1 { ("is", "accepts") } else { ("are", "accept") };
+    let verb = if minority.len() == 1 { "is" } else { "are" };
     let (majority_partition, minority) = (format_partition(majority_partition), format_partition(&minority));
-    format!("The majority ({majority_partition}) accepts writes; {minority} {verb} partitioned and {commit_verb} none.")
+    format!(
+        "The majority ({majority_partition}) accepts writes; {minority} {verb} partitioned and cannot accept writes."
+    )
 }
 
 fn appearance(
@@ -402,7 +404,7 @@ mod tests {
         let electing = frame(vec![unreachable_leader(), node(2), node(3)]);
         assert_eq!(
             electing.headline,
-            "Node 1, the previous coordinator, is unreachable: the other nodes are electing a new one."
+            "Node 1, the previous coordinator, is unreachable. The other nodes are electing a new one."
         );
         assert!(!electing.writes.works && electing.jobs.works);
         let seen_by_peers = frame(vec![NodeObservation { is_heard: true, ..unreachable_leader() }, node(2), node(3)]);
@@ -410,7 +412,7 @@ mod tests {
         let no_quorum = frame(vec![unreachable_leader(), NodeObservation { state: None, ..node(2) }, node(3)]);
         assert_eq!(no_quorum.headline, "No coordinator: 1 of 3 nodes reachable, 2 needed for a majority.");
         let all_down = frame(vec![unreachable_leader(), unreachable_leader()]);
-        assert_eq!(all_down.headline, "No node is reachable.");
+        assert_eq!(all_down.headline, "No nodes are reachable.");
         assert!(all_down.details.starts_with("The last coordinator was node 1, in term 4.") && !all_down.jobs.works);
     }
 
@@ -432,7 +434,7 @@ mod tests {
         assert_eq!(split.headline, "Node 1 became coordinator in term 4.");
         assert_eq!(
             split.details,
-            "The majority (nodes 1 and 2) accepts writes; node 3 is partitioned and accepts none."
+            "The majority (nodes 1 and 2) accepts writes; node 3 is partitioned and cannot accept writes."
         );
         assert_eq!(labels(&split), ["coordinator", "active", "partitioned"]);
         assert_eq!(split.nodes[2].note, Some("stale leader, cannot commit"));
@@ -441,7 +443,7 @@ mod tests {
         let before_election = frame(vec![cut(1, &[2, 3]), node(2), node(3)]);
         assert_eq!(
             before_election.headline,
-            "Node 1, the previous coordinator, is partitioned: the other nodes are electing a new one."
+            "Node 1, the previous coordinator, is partitioned. The other nodes are electing a new one."
         );
         let no_majority = frame(vec![cut(1, &[2, 3]), cut(2, &[1, 3]), node(3)]);
         assert!(

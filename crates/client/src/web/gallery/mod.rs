@@ -147,9 +147,9 @@ impl GalleryAppState {
             return Ok(file);
         }
         let scanned = self.sealed_files().await?.into_iter().find(|(_, file)| file.image == image);
-        scanned.map(|(_, file)| file).ok_or_else(|| {
-            ErrorNotFound("this image was encrypted on another machine, and its file was not found here")
-        })
+        scanned
+            .map(|(_, file)| file)
+            .ok_or_else(|| ErrorNotFound("this image was encrypted on another machine, and no local copy was found"))
     }
 
     /// Opens one of the user's own images.

@@ -321,7 +321,7 @@ function picture({ image, name, file: place, owner, right, expires, is_unseen, a
   return element('li', { class: 'card', 'data-words': `${file} ${owner ?? ''} ${albums.join(' ')}` },
     frame(has_preview && `preview?image=${image}`),
     text(element('p', { class: 'name' }, file),
-      is_unseen ? element('p', {}, 'Not displayed last time. Reopening will not use a view.') : null,
+      is_unseen ? element('p', {}, 'This photo was not displayed last time. Reopening will not use a view.') : null,
       element('p', {}, left ? `${views(left)} left` : right ? 'No views left' : 'No access', owner ? ', from ' : '', aside(owner ?? '')), until(expires)),
     left || is_unseen
       ? opener(image, file, left, is_unseen)

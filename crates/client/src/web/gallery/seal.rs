@@ -48,7 +48,7 @@ pub async fn seal_and_offer(
     // Validate the recipients before sealing.
     let recipients = session.resolve_recipients(&quotas).await.map_err(api_error)?;
     let original = (!has_sealed_prefix(&upload)).then(|| OriginalImageHash::from_bytes(&upload));
-    let warning = detect_corruption(&upload).map(|damage| format!("{damage}; it was encrypted unchanged"));
+    let warning = detect_corruption(&upload).map(|damage| format!("{damage}; it was encrypted as is"));
     let metadata = PreviewMetadata { name: Some(name.clone()), ..PreviewMetadata::default() };
     let metadata = match query.preview.filter(|_| original.is_some()) {
         None => metadata,
@@ -94,7 +94,7 @@ pub async fn seal_and_offer(
     });
     let offer_warnings: Vec<String> = offers
         .filter_map(async |error| error)
-        .map(|error| format!("the offer failed ({error}): drop {display_name} here to try again later"))
+        .map(|error| format!("the offer failed ({error}); hint: to retry later, drop {display_name} here"))
         .collect()
         .await;
     let (is_offered, warnings) = (
@@ -118,7 +118,7 @@ async fn seal_or_grant(
         if recipients.is_empty() {
             let directory = gallery.scanner.directory().display();
             let message = format!(
-                "this image is already encrypted. To open it, move it to {directory}. To share it, enter its recipients"
+                "this image is already encrypted; hint: move it to {directory} to open it, or enter recipients to share it"
             );
             return Err(api_error(message));
         }

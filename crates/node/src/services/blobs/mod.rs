@@ -228,7 +228,7 @@ impl BlobService {
                 return Ok(());
             }
         }
-        let detail = "no node has the file that this offer refers to; hint: share the image again";
+        let detail = "the file for this offer was not found on any node; hint: share the image again";
         Err(ProblemDetails::new(ProblemCode::NotFound, detail))
     }
 

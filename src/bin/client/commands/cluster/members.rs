@@ -65,7 +65,7 @@ pub struct NewMemberArguments {
     /// Address for peer traffic [default: same host, port + 1000]
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Option<HostAndPort>,
-    /// Timeout for catching up with the log; after it, the node remains a learner
+    /// Maximum time to wait for the node to catch up; on timeout, it remains a learner
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_wait)]
     pub wait: Duration,
 }

@@ -56,7 +56,7 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionA
     if !arguments.yes && remaining_voters.has_quorum() && cluster.has_lost_quorum_since(&remaining_voters).await {
         cluster.restart(node).await?;
         let text = format!(
-            "node {node} was brought back: another node was shut down concurrently, and losing both would break \
+            "node {node} was reactivated: another node was shut down concurrently, and losing both would break \
              quorum; hint: pass --yes to shut it down anyway"
         );
         return Err(CommandError::new(CliExitCode::Failure, text));

@@ -118,7 +118,7 @@ impl LinkFaultEditor {
                     editor.nodes.insert(status.node, None);
                     editor.standby_nodes.extend(status.stands_by.then_some(status.node));
                     for peer in &status.peers {
-                        let reason = "not found at any reachable address; add it with --nodes".to_owned();
+                        let reason = "not found at any reachable address (specify its address with --nodes)".to_owned();
                         editor.nodes.entry(peer.node).or_insert(Some(reason));
                     }
                 }

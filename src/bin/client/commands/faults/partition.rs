@@ -23,7 +23,7 @@ pub struct PartitionArguments {
     /// Cut only these links and leave unlisted nodes connected
     #[arg(long)]
     pub only: bool,
-    /// Like --only, but drop only messages from the first group to the second
+    /// Like --only, but drop messages in one direction only, from the first group to the second
     #[arg(long)]
     pub one_way: bool,
     /// Output format

@@ -21,7 +21,7 @@ use crate::support::sealed_files;
 #[command(
     after_help = "Examples:\n  client decrypt encrypted_lsb_image.png --cluster-key data/cluster/cluster.key\n  client decrypt \
      locked.png --cluster-key data/cluster/cluster.key -o cat.jpg\n  client decrypt 3f9a1c --cluster-key \
-     data/cluster/cluster.key\n                                  Select an image encrypted here by its ID\n\nWithout \
+     data/cluster/cluster.key\n                                  Select an image by ID (if encrypted on this machine)\n\nWithout \
      -o, the output is decrypted_NAME in the current directory, where NAME is the original file name. A number is \
      appended if that file exists."
 )]

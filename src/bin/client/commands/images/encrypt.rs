@@ -40,11 +40,11 @@ pub struct EncryptArguments {
     /// Owner of the image, who has unlimited views and controls access
     #[arg(long, visible_alias = "user", value_name = "NAME")]
     pub owner: Option<String>,
-    /// Recipients (name or ID) and their views, e.g. bob=3,carol=1 [default: owner only]
+    /// Recipients (name or ID) and their view quotas, e.g. bob=3,carol=1 [default: owner only]
     #[arg(long, value_name = "USER=VIEWS,…", requires = "owner", value_parser = parse_recipients)]
     pub to: Vec<RecipientQuotas>,
-    /// Lifetime of the permissions, e.g. 7d. After that, only the owner can ever open the image, and its history is
-    /// deleted
+    /// Lifetime of the permissions, e.g. 7d. On expiry, access is permanently restricted to the owner and the image's
+    /// history is deleted
     #[arg(long, value_name = "TIME", requires = "owner", value_parser = parse_duration)]
     pub expires: Option<Duration>,
     /// Let recipients return unused leased views (change this later with `client returns`)

@@ -16,8 +16,7 @@ use crate::support::sealed_files;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  client inspect locked.png\n  client inspect 3f9a1c -o json    Select an image encrypted here by \
-     its ID"
+    after_help = "Examples:\n  client inspect locked.png\n  client inspect 3f9a1c -o json    Select an image by ID (if encrypted on this machine)"
 )]
 pub struct InspectImageArguments {
     #[command(flatten)]

@@ -347,7 +347,7 @@ impl AlbumEditor {
             matches_name(&entry.name) || entry.file.as_ref().is_some_and(|file| is_same_file(file, Path::new(name)))
         });
         if entries.is_empty() {
-            let message = format!("{name} is not a recipient or an image of album {}", self.album.name);
+            let message = format!("{name} does not match any recipient or image in album {}", self.album.name);
             return Err(CommandError::new(CliExitCode::NotFound, message));
         }
         for recipient in self.album.readers.keys().cloned().collect::<Vec<_>>() {
@@ -394,7 +394,7 @@ impl AlbumEditor {
             // A rejection must not block other edits: the images no longer open, and the next edit tries again.
             match self.session.erase_link_images_except(link, &retained, &self.limits).await {
                 Err(error) if error.problem_code().is_some_and(|code| !code.is_retryable()) => warn(format!(
-                    "link {} no longer opens removed images, but still lists their names ({}); hint: run `client \
+                    "link {} no longer gives access to the removed images, but still lists their names ({}); hint: run `client \
                      upgrade` to check for outdated nodes; the next edit of this album removes the names",
                     link.number,
                     without_hints(&error.to_string())

@@ -111,7 +111,7 @@ pub async fn request(
             _ => String::new(),
         };
         let message = format!(
-            "request {number} is waiting for the owner's response{replaced_note}; hint: check it with `client inbox`"
+            "request {number} is awaiting the owner's approval{replaced_note}; hint: check its status with `client inbox`"
         );
         Ok((response, message))
     };
@@ -186,7 +186,7 @@ async fn close(
             // Share links use the same number space as inbox items.
             Err(SharingError::NoSuchLetter { .. }) if links.iter().any(|link| link.number == number) => {
                 let response = session.cluster.revoke_share_link(session.signer(), number).await?;
-                return Ok((response, format!("share link {number} is withdrawn and no longer works")));
+                return Ok((response, format!("share link {number} was revoked")));
             }
             item => item?.letter,
         };

@@ -84,7 +84,7 @@ impl InboxItemsArgument {
             let user_id = session.identity.user();
             items.iter().for_each(|item| eprintln!("{:<5} {}", item.letter.number, describe_item(item, user_id)));
             for DecryptedShareLink { number, name, pictures, .. } in &links {
-                eprintln!("{number:<5} share link for {} to {pictures}", name.as_deref().unwrap_or("?"));
+                eprintln!("{number:<5} share link for {}: {pictures}", name.as_deref().unwrap_or("?"));
             }
             confirm(&format!("this {verb} all items listed above"), "Continue?").await?;
         }

@@ -67,7 +67,7 @@ pub struct GrantViewsArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  client quota locked.png bob --views 1 --user alice      leave bob one view\n  client quota *.png \
+    after_help = "Examples:\n  client quota locked.png bob --views 1 --user alice      set bob's quota to one view\n  client quota *.png \
      bob --views 1 --user alice           one view per image"
 )]
 #[command(override_usage = "client quota [OPTIONS] --views <N> <IMAGE>... <USER>")]
@@ -135,7 +135,7 @@ pub struct LeaseReturnPolicyArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Examples:\n  client burn locked.png --user bob     give up bob's remaining views")]
+#[command(after_help = "Examples:\n  client burn locked.png --user bob     forfeit bob's remaining views")]
 pub struct BurnViewsArguments {
     #[command(flatten)]
     pub images: EncryptedImagesArgument,
@@ -197,10 +197,10 @@ pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArgu
     let BurnViewsArguments { images, yes, action } = arguments;
     let (images, session) = (images.paths()?, action.user.open(target, None).await?);
     if images.len() > 1 && !yes {
-        let consequence = format!("this gives up all your remaining views of {} images", images.len());
+        let consequence = format!("you will forfeit all your remaining views of {} images", images.len());
         confirm(&consequence, "Continue?").await?;
     }
-    apply_action(&session, &images, ImageRightsAction::Burn, action, target, "gave up the remaining views").await
+    apply_action(&session, &images, ImageRightsAction::Burn, action, target, "forfeited the remaining views").await
 }
 
 /// Returns the timestamp `delay` from now, by the local clock.

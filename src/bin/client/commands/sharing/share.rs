@@ -58,7 +58,7 @@ pub struct ShareArguments {
     /// Create a share link that opens in any browser without an account, e.g. Grandma=3
     #[arg(long, value_name = "NAME[=VIEWS]")]
     pub link: Vec<LinkRecipientArgument>,
-    /// Serve the original files through the link instead of resized copies without location data
+    /// Serve the original files through the link (by default, images are resized and stripped of location data)
     #[arg(long, requires = "link")]
     pub original: bool,
     /// Show recipients a small preview of unopened images: blurred, or unblurred with =sharp

@@ -83,7 +83,8 @@ pub async fn create_links(
 pub fn link_report(options: &ShareLinkOptions, link: &CreatedShareLink, image_count: usize) -> Report {
     let ShareLinkOptions { name, views, until } = options;
     let view_limit = views.map_or_else(|| "unlimited views".to_owned(), |views| pluralize(views, "view", "views"));
-    let warning = "this link works only on the node's machine; hint: set links.address on the node (see docs/links.md)";
+    let warning =
+        "this link works only on the machine running the node; hint: set links.address on the node (see docs/links.md)";
     let fields = json!({
         "link": link.number, "recipient": name, "url": link.url, "views": views, "expires_unix_ms": until,
         "image_count": image_count
@@ -116,7 +117,7 @@ fn load_rendition(
 /// Returns a warning if a share link sends the original file, because its format cannot be converted.
 pub fn unchanged_warning(name: &str, rendition: &ShareLinkImageCopy) -> Option<String> {
     (!rendition.is_smaller)
-        .then(|| format!("{name} is sent unchanged, including any location data; some browsers can only download it"))
+        .then(|| format!("{name} will be shared unmodified, including any location data; some browsers may download it instead of displaying it"))
 }
 
 #[derive(Clone, Debug, clap::Args)]

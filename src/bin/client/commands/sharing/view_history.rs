@@ -142,13 +142,13 @@ fn describe_action(entry: &ImageAuditEntry, names: &UserNames) -> String {
         ImageRightsAction::Lease { views, .. } => format!("leased {}", pluralize(*views, "view", "views")),
         ImageRightsAction::Return { views, .. } => {
             format!(
-                "returned {} (claimed by {}'s client)",
+                "returned {} (as reported by {}'s client)",
                 pluralize(*views, "view", "views"),
                 names.display_name(entry.by)
             )
         }
         ImageRightsAction::AllowReturns { allowed: true } => "allowed lease returns".to_owned(),
-        ImageRightsAction::AllowReturns { allowed: false } => "forbade lease returns".to_owned(),
+        ImageRightsAction::AllowReturns { allowed: false } => "disallowed lease returns".to_owned(),
     }
 }
 

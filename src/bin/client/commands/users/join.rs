@@ -72,7 +72,7 @@ fn connection_warning(urls: &[String], target: &ClusterConnectionArguments) -> O
     match target.settings() {
         Ok(settings) if settings.nodes.iter().any(|node| urls.contains(&node.url)) => None,
         Ok(_) => Some(format!(
-            "`client` defaults to a different cluster here; hint: pass --nodes {} to use this one",
+            "`client` defaults to a different cluster; hint: pass --nodes {} to use this one",
             urls.first()?
         )),
         Err(error) => error.message,

@@ -70,7 +70,7 @@ pub async fn run(
         UserKeysSubcommand::Export { output, user } => {
             if output.is_file() {
                 let message = format!(
-                    "{} already exists; hint: specify a new file with -o, since key exports never overwrite",
+                    "{} already exists; hint: specify a new file with -o (existing files are never overwritten)",
                     output.display()
                 );
                 return Err(CommandError::new(CliExitCode::Failure, message));
@@ -134,7 +134,7 @@ async fn reset(
          and must be offered again"
     );
     let message = format!(
-        "{name} can register new keys within a week; hint: on the cluster's machine, run `client register {name}`; \
+        "{name} has one week to register new keys; hint: on the cluster host, run `client register {name}`; \
          hint: for another machine, run `client invite {name}` and then `client join` there"
     );
     let report = Report::new("keys_reset", json!({ "name": name, "user": user.id }));

@@ -60,7 +60,7 @@ pub struct InviteArguments {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  client expel mallory\n\nAll further requests from the user are rejected, permanently. Requires the \
+    after_help = "Examples:\n  client expel mallory\n\nPermanently bans the user and rejects all their future requests. Requires the \
      admin token."
 )]
 pub struct ExpelUserArguments {
@@ -85,7 +85,7 @@ pub async fn users(arguments: &ListUsersArguments, target: &ClusterConnectionArg
         table.set_header(["NAME", "USER", "KEY", ""]);
         for user in &users {
             let state = match user.reset {
-                _ if user.is_expelled => "expelled".to_owned(),
+                _ if user.is_expelled => "banned".to_owned(),
                 Some(reset_at) => format!("keys reset {}", date(reset_at)),
                 None => String::new(),
             };
@@ -139,7 +139,7 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
 fn print_read_only_token(arguments: &InviteArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let token = target.credentials()?.token.ok_or_else(|| {
         let text =
-            "admin token not found: the read-only token is derived from it; hint: specify it with --admin-token-file";
+            "admin token not found (required to derive the read-only token); hint: specify it with --admin-token-file";
         CommandError::new(CliExitCode::NotFound, text)
     })?;
     let token = token.to_read_only();
@@ -181,12 +181,12 @@ pub async fn expel(arguments: &ExpelUserArguments, target: &ClusterConnectionArg
             "{} will no longer be able to open any image, and no one will be able to open {0}'s images",
             user.name
         );
-        confirm(&consequence, "Expel this user permanently?").await?;
+        confirm(&consequence, "Permanently ban this user?").await?;
     }
     let expelled = cluster.remove_user(new_request_id(), user.id).await?;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&expelled)?);
     }
-    eprintln!("expelled {} (user {})", user.name, user.id);
+    eprintln!("banned {} (user {})", user.name, user.id);
     Ok(())
 }
