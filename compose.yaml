@@ -11,6 +11,7 @@ x-node: &node
     start_period: 60s
   depends_on:
     secrets: {condition: service_completed_successfully}
+  ports: ["127.0.0.1::8001"] # a free host port, so that several clusters can run; see `docker compose port`
   restart: unless-stopped
   stop_grace_period: 15s # must exceed jobs.finish_s
   logging: {driver: local} # rotates logs
@@ -33,27 +34,22 @@ services:
   node-1:
     <<: *node
     environment: {NODE: 1}
-    ports: ["127.0.0.1:${HOST_PORT_PREFIX:-810}1:8001"]
     volumes: [secrets:/secrets:ro, node-1:/data]
   node-2:
     <<: *node
     environment: {NODE: 2}
-    ports: ["127.0.0.1:${HOST_PORT_PREFIX:-810}2:8001"]
     volumes: [secrets:/secrets:ro, node-2:/data]
   node-3:
     <<: *node
     environment: {NODE: 3}
-    ports: ["127.0.0.1:${HOST_PORT_PREFIX:-810}3:8001"]
     volumes: [secrets:/secrets:ro, node-3:/data]
   node-4:
     <<: *node
     environment: {NODE: 4}
-    ports: ["127.0.0.1:${HOST_PORT_PREFIX:-810}4:8001"]
     volumes: [secrets:/secrets:ro, node-4:/data]
   node-5:
     <<: *node
     environment: {NODE: 5}
-    ports: ["127.0.0.1:${HOST_PORT_PREFIX:-810}5:8001"]
     volumes: [secrets:/secrets:ro, node-5:/data]
 
   controller:

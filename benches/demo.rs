@@ -20,8 +20,8 @@ use actix_web::dev::ServerHandle;
 use actix_web::{App, HttpResponse, HttpServer, web};
 use bytes::{Bytes, BytesMut};
 use image_cloud_base::time::now;
+use image_cloud_demo::input_images::{self, InputImage};
 use image_cloud_demo::request_plan::{LoadTestPlan, OperationMix};
-use image_cloud_demo::test_images::{self, InputImage};
 use image_cloud_image::{
     BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, ImageSizeLimits, SealKeys, SealOptions, seal,
 };
@@ -41,7 +41,7 @@ fn main() {
     }
     let (rounds, clients, requests) = (arg_or("--rounds", 3), arg_or("--clients", 50), arg_or("--requests", 200));
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let images = test_images::generate(SEED).unwrap();
+    let images = input_images::generate(SEED).unwrap();
     let plan = LoadTestPlan {
         seed: SEED,
         run_id: String::new(),
@@ -68,8 +68,8 @@ fn main() {
         let transfer_secs = baseline.transfer_all(&images, &sizes, &jobs, clients as usize);
         let ratio = (seal_secs + transfer_secs) / demo_secs;
         println!(
-            "round {round}: demo {demo_secs:.2} s ({:.0} req/s), seals {seal_secs:.2} s, transfers {transfer_secs:.2} s, ratio \
-             {ratio:.2}",
+            "round {round}: demo {demo_secs:.2} s ({:.0} req/s), seals {seal_secs:.2} s, transfers \
+             {transfer_secs:.2} s, ratio {ratio:.2}",
             jobs.len() as f64 / demo_secs
         );
         demo_times.push(demo_secs);

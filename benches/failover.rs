@@ -29,7 +29,7 @@ use image_cloud_base::protocol::job::{SealedImageEncoding, route};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, NodeAddress};
-use image_cloud_demo::test_images;
+use image_cloud_demo::input_images;
 use rustix::process::Signal;
 use testkit::{TestCluster, wait_for};
 
@@ -107,7 +107,7 @@ impl BackgroundJobClients {
     async fn start(cluster: &TestCluster) -> BackgroundJobClients {
         let nodes = (1..=NODES).map(|id| NodeAddress { node: Some(NodeId(id)), url: cluster.url(id) }).collect();
         let client = Cluster::new(ClientSettings::new(nodes, 1)).unwrap();
-        let images: Arc<[_]> = test_images::generate(1).unwrap().into();
+        let images: Arc<[_]> = input_images::generate(1).unwrap().into();
         let (succeeded, failed) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         let latencies = Arc::<Mutex<Vec<f64>>>::default();
         let mut clients = tokio::task::JoinSet::new();
@@ -259,8 +259,8 @@ async fn run_soak(cluster: &TestCluster, load: &BackgroundJobClients, disk: &Fsy
         }
     }
     println!(
-        "soak {seconds:.0} s, CPU {cpu_percent:.0}%: {succeeded} seals succeeded ({:.0}/s), {failed} failed, {entries} log \
-         entries, term {} -> {}, {suspicions} suspicions, {elections} elections; {}",
+        "soak {seconds:.0} s, CPU {cpu_percent:.0}%: {succeeded} seals succeeded ({:.0}/s), {failed} failed, \
+         {entries} log entries, term {} -> {}, {suspicions} suspicions, {elections} elections; {}",
         succeeded as f64 / seconds,
         before.term,
         after.term,
@@ -317,8 +317,8 @@ async fn run_series(
             // The probe records a sync only on completion, so give a stalled one time to finish.
             tokio::time::sleep(Duration::from_millis(500)).await;
             println!(
-                "{name} trial {trial}: node {victim} at {at_unix_ms}, {elapsed_ms:.1} ms, {before:?} -> {new_leader:?}; max \
-                 fsync {:.1} ms",
+                "{name} trial {trial}: node {victim} at {at_unix_ms}, {elapsed_ms:.1} ms, {before:?} -> \
+                 {new_leader:?}; max fsync {:.1} ms",
                 disk.latency_since(started_at).1
             );
             for (id, length) in &log_offsets {

@@ -329,8 +329,8 @@ async fn run_with_backoff(
     let (succeeded, rejected) = (succeeded.concat(), rejected.concat());
     let goodput = succeeded.len() as f64 / duration.as_secs_f64();
     println!(
-        "\n{}: limit {}, {client_count} clients that honor the retry delay\n  goodput {goodput:.0}/s: {:.2} of capacity, \
-         {}\n  rejected {} (p50 {:.1}, p99 {:.1} ms), {}; time to success p50 {:.0}, p99 {:.0} ms",
+        "\n{}: limit {}, {client_count} clients that honor the retry delay\n  goodput {goodput:.0}/s: {:.2} of \
+         capacity, {}\n  rejected {} (p50 {:.1}, p99 {:.1} ms), {}; time to success p50 {:.0}, p99 {:.0} ms",
         workload.name,
         workload.limit,
         goodput / capacity,

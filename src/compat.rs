@@ -1,6 +1,7 @@
 //! The module paths of earlier releases, as re-exports. `examples/paths.rs` imports every one of them.
 //!
-//! Add to this file only to preserve a released path. Items are listed by name, so that nothing becomes public by accident.
+//! Add to this file only to preserve a released path. Items are listed by name, so that nothing becomes public by
+//! accident.
 
 pub mod client {
     pub use image_cloud_client::{
@@ -235,7 +236,7 @@ pub mod core {
     }
 
     pub mod recovery {
-        pub use image_cloud_core::node_recovery::{
+        pub use image_cloud_core::node_lifecycle::{
             NodeRecovery as Recovery, NodeRecoveryEffect as Effect, NodeRecoveryInput as Input,
             NodeRecoverySettings as Settings,
         };
@@ -345,7 +346,7 @@ pub mod demo {
     }
 
     pub mod pictures {
-        pub use image_cloud_demo::test_images::{
+        pub use image_cloud_demo::input_images::{
             InputImage as Picture, InputImageError as PictureError, LoadedImages as OwnPictures, generate as make, load,
         };
     }
@@ -527,7 +528,7 @@ pub mod id {
 pub mod identity {
     pub use image_cloud_base::identity::{
         AUTH_SCHEME as SCHEME, AuthorizationHeader as Authorization, AuthorizationHeaderError as AuthorizationError,
-        BlobKey as SecondKey, ClusterKeyPair as ClusterReader, HpkeContext as SealedFor, SIGNATURE_BYTES,
+        BlobKey as SecondKey, ClusterKeyPair as ClusterReader, HpkeBinding as SealedFor, SIGNATURE_BYTES,
         ShareLinkSecret as LinkSecret, Signature, SignedRequestFields as SignedRequest, UserPrivateKeys as UserSecret,
         ViewKey as Released, open, seal,
     };
@@ -656,7 +657,7 @@ pub mod node {
     };
     pub use image_cloud_node::state::quorum::{NO_QUORUM_TIMEOUT as NO_QUORUM_AFTER, lost_majority};
     pub use image_cloud_node::state::{
-        ClusterKeyCache as Keys, KEY_CACHE_TTL as LOOK_EVERY, SharedNodeState as Shared,
+        ClusterKeyFileCache as Keys, KEY_CACHE_TTL as LOOK_EVERY, SharedNodeState as Shared,
     };
 
     pub mod backup {

@@ -122,7 +122,8 @@ async fn run_round(binary: &Path, duration: Duration) -> HighLatencyBenchResult 
     let catch_up_secs = now().since(start).as_secs_f64();
     let elections = cluster.wait_until_stable().await.term.0 - before.term.0;
     eprintln!(
-        "1 client: {:.1} ms, {:.0}/s; {CLIENTS} clients: {:.0}/s; catch-up {catch_up_secs:.2} s, plain copy {copy_secs:.2} s",
+        "1 client: {:.1} ms, {:.0}/s; {CLIENTS} clients: {:.0}/s; catch-up {catch_up_secs:.2} s, plain copy \
+         {copy_secs:.2} s",
         quantile(&single, 0.5) * 1000.0,
         throughput(1, &single),
         throughput(CLIENTS, &concurrent),

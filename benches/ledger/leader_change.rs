@@ -59,9 +59,9 @@ pub fn run() {
                     let stats = run_trial(&mut cluster, change, writers).await;
                     failed += stats.failed.get();
                     if writers == 1 {
-                        gaps.push(max_gap_ms(&stats))
+                        gaps.push(max_gap_ms(&stats));
                     } else {
-                        max_latencies.push(stats.max_latency_ms.get())
+                        max_latencies.push(stats.max_latency_ms.get());
                     }
                 }
             }
@@ -126,7 +126,8 @@ pub async fn run_trial(
     stats
 }
 
-/// Writes until told to stop. The probe is open-loop and starts a write every [`PROBE_INTERVAL`]. Other writers are closed-loop.
+/// Writes until told to stop. The probe is open-loop and starts a write every [`PROBE_INTERVAL`]. Other writers are
+/// closed-loop.
 async fn run_writer(client: Cluster, stats: Rc<LeaderChangeTrialStats>, is_probe: bool) {
     let mut next = now();
     let mut in_flight = Vec::new();

@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use futures::future::join_all;
 use image_cloud_base::id::{ClusterId, ImageId};
-use image_cloud_base::identity::{self, HpkeContext, UserPrivateKeys};
+use image_cloud_base::identity::{self, HpkeBinding, UserPrivateKeys};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::time::now;
 use testkit::users::{TestUser, read_header, rights_request, unique_request_id};
@@ -122,7 +122,7 @@ impl KvLoadGenerator {
             KvBenchOperation::Put(_) => {}
             KvBenchOperation::View if matches!(servers, BenchmarkedCluster::Ours { .. }) => {}
             KvBenchOperation::View | KvBenchOperation::Decrement | KvBenchOperation::Add => {
-                load.sessions[0].set_counter(INITIAL_COUNTER).await.unwrap()
+                load.sessions[0].set_counter(INITIAL_COUNTER).await.unwrap();
             }
             KvBenchOperation::Read | KvBenchOperation::StaleRead | KvBenchOperation::Mixed => load.preload().await,
         }
@@ -280,7 +280,7 @@ pub fn view_crypto_cpu() -> f64 {
     let (keys, message) = (secret.public(), [7; 300]);
     let signature = secret.sign(&message);
     let (cluster, image, user, id) = (ClusterId([1; 32]), ImageId([2; 32]), keys.user(), unique_request_id());
-    let purpose = HpkeContext::Release { cluster, image, user, id };
+    let purpose = HpkeBinding::Release { cluster, image, user, id };
     let before = client_cpu_seconds();
     for _ in 0..ITERATIONS {
         assert!(keys.signing.verify(&message, &signature));

@@ -81,7 +81,8 @@ impl BenchResultTable {
     }
 
     /// Prints the CPU cost of a view relative to a plain write plus the view's public-key operations, if both scenarios
-    /// were measured. `crypto_cpu` is the cost of those operations. It is measured only once, so this is a ratio of medians.
+    /// were measured. `crypto_cpu` is the cost of those operations. It is measured only once, so this is a ratio of
+    /// medians.
     pub fn print_view_overhead(&self, crypto_cpu: f64) {
         let cost = |scenario| self.cell(0, scenario, KvBenchMeasurement::cpu_per_10k).map(|(median, _)| median);
         let (Some(view), Some(put)) = (cost("view-64"), cost("alone-put-64")) else { return };

@@ -36,7 +36,10 @@ pub fn run(system: &BenchmarkedSystem) {
             let memory = servers.memory_mib();
             let bytes_per_key = (memory - empty_memory) * f64::from(1 << 20) / keys as f64;
             let measurement =
-                KvLoadGenerator::connect(&servers, KvBenchOperation::Put(VALUE_BYTES), 64, CLIENTS_PER_CONNECTION).await.run(LOAD_DURATION).await;
+                KvLoadGenerator::connect(&servers, KvBenchOperation::Put(VALUE_BYTES), 64, CLIENTS_PER_CONNECTION)
+                    .await
+                    .run(LOAD_DURATION)
+                    .await;
             servers.refresh_leader().await;
             let BenchmarkedCluster::Ours { cluster, leader } = &mut servers else { return };
             let started_at = now();
@@ -47,12 +50,15 @@ pub fn run(system: &BenchmarkedSystem) {
             let started_at = now();
             cluster.spawn(follower);
             let url = format!("{}{}/g{}", cluster.url(follower), route::KV, keys - 1);
-            wait_for("the node serves reads", async || reqwest::get(&url).await.ok().filter(|response| response.status().is_success()))
-                .await;
+            wait_for("the node serves reads", async || {
+                reqwest::get(&url).await.ok().filter(|response| response.status().is_success())
+            })
+            .await;
             let restart_time = now().since(started_at);
             let gap = leader_change::max_gap_ms(&*leader_change::run_trial(cluster, LeaderChangeCause::Kill, 1).await);
             println!(
-                "{keys:>8} {memory:>12.0} {bytes_per_key:>13.0} {:>8.0}, {:>3.0} ms {backup:>7.2} s {:>13.2} s {gap:>21.0} ms",
+                "{keys:>8} {memory:>12.0} {bytes_per_key:>13.0} {:>8.0}, {:>3.0} ms {backup:>7.2} s {:>13.2} s \
+                 {gap:>21.0} ms",
                 measurement.throughput,
                 measurement.p99_ms,
                 restart_time.as_secs_f64()

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::ClusterId;
-use image_cloud_base::identity::{self, HpkeContext, UserPrivateKeys};
+use image_cloud_base::identity::{self, HpkeBinding, UserPrivateKeys};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::protocol::sharing_api::{
@@ -338,7 +338,7 @@ async fn client_cannot_choose_nonce_when_sealing_locally() {
     let AuthorizationFixture { alice, .. } = &fixture;
     let identity = cluster_identity(&fixture.cluster).await;
     let id = unique_request_id();
-    let purpose = HpkeContext::LocalSeal { cluster: alice.cluster, user: alice.user, id };
+    let purpose = HpkeBinding::LocalSeal { cluster: alice.cluster, user: alice.user, id };
     let data_key = identity::seal(&[8; 32], &identity.public_key, &purpose).unwrap();
     let data_key = base64::Engine::encode(&base64::prelude::BASE64_STANDARD, data_key);
     let (media_type, name) = ("image/png".to_owned(), "local.png".to_owned());

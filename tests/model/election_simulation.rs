@@ -1,8 +1,8 @@
 //! End-to-end elections in virtual time, using the production cores and Raft. Leaders are killed, partitioned or paused
 //! while votes are dropped and loads fluctuate. See `sim::stage` for which parts are simulated.
 //!
-//! `ELECTIONS=10000 cargo test --release --test model election_simulation` runs more elections, and `ELECTION_SEED=17` replays
-//! one.
+//! `ELECTIONS=10000 cargo test --release --test model election_simulation` runs more elections, and `ELECTION_SEED=17`
+//! replays one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -120,7 +120,7 @@ fn run_election(seed: u64, fault: LeaderFault) -> Result<Duration, String> {
                 stage.kill(leader);
             }
             LeaderFault::Partitioned => {
-                followers.iter().for_each(|follower| stage.world.set_cut(leader, *follower, true))
+                followers.iter().for_each(|follower| stage.world.set_cut(leader, *follower, true));
             }
             LeaderFault::Paused => stage.set_paused(leader, true),
         }
@@ -138,7 +138,7 @@ fn run_election(seed: u64, fault: LeaderFault) -> Result<Duration, String> {
 
         match fault {
             LeaderFault::Killed | LeaderFault::KilledAndVoteLost | LeaderFault::KilledWithPacketLoss => {
-                stage.start(leader).await
+                stage.start(leader).await;
             }
             LeaderFault::Partitioned => stage.world.heal_network(),
             LeaderFault::Paused => stage.set_paused(leader, false),

@@ -139,7 +139,7 @@ impl LeaderStabilityFixture {
 #[test]
 fn startup_with_equal_loads_elects_one_coordinator() {
     LeaderStabilityFixture::run(15, async |scenario| {
-        assert_eq!(scenario.initial.node.0, 1, "the lowest ID should break the tie")
+        assert_eq!(scenario.initial.node.0, 1, "the lowest ID should break the tie");
     });
 }
 

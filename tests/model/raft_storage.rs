@@ -170,8 +170,8 @@ fn directory_size(directory: &Path) -> u64 {
 
 const MIB: u64 = 1 << 20;
 
-/// Writes `count` values of `size` bytes to eight keys, `concurrency` at a time, and returns the peak directory size. If a
-/// slow snapshot lets the directory grow too large, pauses until it shrinks.
+/// Writes `count` values of `size` bytes to eight keys, `concurrency` at a time, and returns the peak directory size.
+/// If a slow snapshot lets the directory grow too large, pauses until it shrinks.
 async fn write_values(raft: &RaftNode, directory: &Path, count: usize, size: usize, concurrency: usize) -> u64 {
     let (mut peak_size, mut overruns) = (0, 0);
     for first in (0..count).step_by(concurrency) {

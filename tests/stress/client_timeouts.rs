@@ -44,7 +44,8 @@ async fn client_waits_for_bootstrap_and_names_missing_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_waits_for_election_but_fails_fast_without_quorum() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let slow_election_config = "[election]\nstrategy = \"raft\"\nraft_heartbeat_ms = 500\nraft_election_min_ms = 3000\nraft_election_max_ms = 6000\n";
+    let slow_election_config = "[election]\nstrategy = \"raft\"\nraft_heartbeat_ms = 500\nraft_election_min_ms = 3000\nraft_election_max_ms \
+         = 6000\n";
     let mut cluster = TestCluster::start(3, slow_election_config).await;
     let leader = cluster.wait_until_stable().await.node.0;
     cluster.kill(leader);

@@ -19,8 +19,9 @@ use rustix::process::Signal;
 use testkit::{TestCluster, test_png, wait_for};
 
 /// Timeouts of several seconds, so that even on a loaded machine a faster takeover must have been a transfer.
-const LONG_TIMEOUTS: &str = "[election]\ntick_ms = 25\nheartbeat_ms = 100\nsuspicion_ms = 5000\nraft_election_min_ms = 4000\nraft_election_max_ms = 5000\n\
-                       dead_man_ms = 20000\ndisk_stall_ms = 20000\nround_timeout_ms = 500\nnominee_timeout_ms = 2000\n";
+const LONG_TIMEOUTS: &str = "[election]\ntick_ms = 25\nheartbeat_ms = 100\nsuspicion_ms = 5000\nraft_election_min_ms = 4000\n\
+     raft_election_max_ms = 5000\ndead_man_ms = 20000\ndisk_stall_ms = 20000\nround_timeout_ms = 500\n\
+     nominee_timeout_ms = 2000\n";
 
 /// Logged when a transfer times out, e.g. on a loaded machine. The other nodes then hold an election after the leader
 /// exits.

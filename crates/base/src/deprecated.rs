@@ -63,7 +63,7 @@ impl ClusterConfig {
 impl SettingOrigins {
     #[deprecated(note = "renamed to `record`")]
     pub fn note(&mut self, key: &str, origin: impl ToString) {
-        self.record(key, origin)
+        self.record(key, origin);
     }
 
     #[deprecated(note = "renamed to `get`")]
@@ -214,7 +214,7 @@ impl RecordCounts {
 impl BackupVerifier {
     #[deprecated(note = "renamed to `update`")]
     pub fn take(&mut self, chunk: &[u8]) {
-        self.update(chunk)
+        self.update(chunk);
     }
 }
 

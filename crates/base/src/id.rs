@@ -109,7 +109,7 @@ impl fmt::Display for Term {
 pub struct LogPosition {
     /// Term of the last entry; 0 when the log is empty.
     pub term: Term,
-    /// Number of entries ever appended: index of the last entry + 1; 0 when the log is empty.
+    /// The log length, including compacted entries: the last index + 1, or 0 if the log is empty.
     pub length: u64,
 }
 

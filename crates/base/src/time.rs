@@ -52,7 +52,7 @@ pub fn now() -> MonotonicTime {
 /// Returns this machine's wall-clock time in Unix milliseconds, which may be wrong.
 ///
 /// Use it for display, reports, and data that only this machine signs or stores. Elections never depend on it, and
-/// nodes check signatures, expiry and leases against the [`MajorityClock`](image_cloud_core::ledger::MajorityClock).
+/// nodes check signatures, expiry and leases against the ledger's `MajorityClock`.
 #[expect(clippy::disallowed_methods, reason = "only this module may read the clock")]
 pub fn unix_millis() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_millis() as u64)

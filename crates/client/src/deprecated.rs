@@ -335,7 +335,7 @@ impl UserIdentity {
 
     #[deprecated(note = "renamed to `revert_to`")]
     pub fn go_back_to(&mut self, secret: UserPrivateKeys) {
-        self.revert_to(secret)
+        self.revert_to(secret);
     }
 
     #[deprecated(note = "renamed to `save_album`")]
@@ -501,7 +501,7 @@ impl CombinedNodeLog {
 
     #[deprecated(note = "renamed to `write_runner_line`")]
     pub fn say(&self, text: &str) {
-        self.write_runner_line(text)
+        self.write_runner_line(text);
     }
 }
 
@@ -706,7 +706,7 @@ impl OutputDestination {
 
     #[deprecated(note = "renamed to `roll_back`")]
     pub fn take_back(&self) {
-        self.roll_back()
+        self.roll_back();
     }
 }
 
@@ -786,7 +786,7 @@ impl DashboardFrame {
 impl DashboardHistory {
     #[deprecated(note = "renamed to `add_events`")]
     pub fn tell(&mut self, events: impl IntoIterator<Item = TimelineEvent>, capacity: usize) {
-        self.add_events(events, capacity)
+        self.add_events(events, capacity);
     }
 }
 
@@ -817,14 +817,14 @@ impl ClusterMonitor {
 
     #[deprecated(note = "renamed to `add_event`")]
     pub fn tell(&self, text: String) {
-        self.add_event(text)
+        self.add_event(text);
     }
 }
 
 impl SharedRequestStats {
     #[deprecated(note = "renamed to `record`")]
     pub fn note(&self, response: Option<(NodeId, Duration)>) {
-        self.record(response)
+        self.record(response);
     }
 
     #[deprecated(note = "renamed to `metrics`")]
@@ -834,7 +834,7 @@ impl SharedRequestStats {
 
     #[deprecated(note = "renamed to `finish`")]
     pub fn end(&self, summary: Vec<String>) {
-        self.finish(summary)
+        self.finish(summary);
     }
 
     #[deprecated(note = "renamed to `summary`")]

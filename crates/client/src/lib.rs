@@ -1,5 +1,5 @@
-//! The client side of Image Cloud. It returns values and typed errors, never prints or exits, and depends on neither the node nor the
-//! core crate.
+//! The client side of Image Cloud. It returns values and typed errors, never prints or exits, and depends on neither
+//! the node nor the core crate.
 //!
 //! Create one [`Cluster`] and clone it into every task.
 //!

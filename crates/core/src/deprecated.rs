@@ -68,7 +68,7 @@ impl InboxTable {
 impl MajorityClock {
     #[deprecated(note = "renamed to `observe`")]
     pub fn hear(&mut self, member: MemberId, wall_time: UnixMillis, received_at: MonotonicTime) {
-        self.observe(member, wall_time, received_at)
+        self.observe(member, wall_time, received_at);
     }
 
     #[deprecated(note = "renamed to `cluster_time`")]
@@ -222,7 +222,7 @@ impl AdmissionContext<'_> {
 impl LinkFaultTable {
     #[deprecated(note = "renamed to `set_peers`")]
     pub fn know(&mut self, peers: impl IntoIterator<Item = NodeId>) {
-        self.set_peers(peers)
+        self.set_peers(peers);
     }
 
     #[deprecated(note = "renamed to `active_faults`")]

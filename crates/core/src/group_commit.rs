@@ -6,8 +6,8 @@
 //! that were queued when that batch completed. If they all arrive, one entry serves two groups that would otherwise
 //! alternate. If not, the wait ends after twice the latency of the last entry.
 //!
-//! The writes in one [`KvBulkRequest`](image_cloud_base::protocol::kv::KvBulkRequest) message count as a single write, because their
-//! clients get their responses together.
+//! The writes in one [`KvBulkRequest`](image_cloud_base::protocol::kv::KvBulkRequest) message count as a single write,
+//! because their clients get their responses together.
 //!
 //! Only one entry is in flight at a time. Pipelining two half-sized entries is no faster, even with hundreds of
 //! clients.

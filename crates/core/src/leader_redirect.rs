@@ -24,8 +24,8 @@ pub struct KnownLeader {
 }
 
 impl KnownLeader {
-    /// Returns the leader to redirect to, or `None` if it is this node or is not known yet. `leader_hint` is the leader hint
-    /// from the rejection.
+    /// Returns the leader to redirect to, or `None` if it is this node or is not known yet. `leader_hint` is the leader
+    /// hint from the rejection.
     pub fn redirect_target(&self, leader_hint: Option<NodeId>) -> Option<NodeId> {
         // Without a coordinator, Raft's leader may be gone: Raft keeps reporting an unreachable leader until a new one
         // is elected.

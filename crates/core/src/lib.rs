@@ -1,10 +1,10 @@
 //! Pure state machines ("cores") with no clock, I/O or framework dependencies. All randomness comes from a seeded
 //! generator, and no core imports another.
 //!
-//! Time-driven cores expose `step(now, input) -> effects`: `election`, `failure_detector`, `member_presence`, `node_recovery`, `failure_injection`,
-//! `job_placement`, `log_compaction` and `blob_gc`. The others use plain method calls: the replicated state (`ledger`), job
-//! admission (`job_admission`), network fault injection (`network_faults`), membership changes (`membership`), write batching
-//! (`group_commit`) and leader redirects (`leader_redirect`).
+//! Time-driven cores expose `step(now, input) -> effects`: `election`, `failure_detector`, `member_presence`,
+//! `node_lifecycle`, `failure_injection`, `job_placement`, `log_compaction` and `blob_gc`. The others use plain method
+//! calls: the replicated state (`ledger`), job admission (`job_admission`), network fault injection (`network_faults`),
+//! membership changes (`membership`), write batching (`group_commit`) and leader redirects (`leader_redirect`).
 
 pub mod blob_gc;
 mod deprecated;
@@ -20,4 +20,4 @@ pub mod log_compaction;
 pub mod member_presence;
 pub mod membership;
 pub mod network_faults;
-pub mod node_recovery;
+pub mod node_lifecycle;

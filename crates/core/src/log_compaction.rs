@@ -95,8 +95,8 @@ mod tests {
         SnapshotScheduler::new(LIMITS, MonotonicTime(0), stats(0, 0, 0, 0))
     }
 
-    /// One snapshot is taken per [`SnapshotThresholds::bytes`] of log, regardless of how long it takes and how much log is retained
-    /// afterward.
+    /// One snapshot is taken per [`SnapshotThresholds::bytes`] of log, regardless of how long it takes and how much log
+    /// is retained afterward.
     #[test]
     fn byte_limit_requests_one_snapshot() {
         let mut compaction = new_compaction();

@@ -314,8 +314,8 @@ pub fn plan_removal(
     })
 }
 
-/// Plans adding the node at `addresses`, or moving its member there. `introduction` is the introduction received from that
-/// address.
+/// Plans adding the node at `addresses`, or moving its member there. `introduction` is the introduction received from
+/// that address.
 pub fn plan_admission(
     context: MembershipContext<'_>,
     change: MembershipChangeKind,

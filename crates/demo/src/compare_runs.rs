@@ -1,5 +1,5 @@
-//! `demo compare RUN_A RUN_B`: compares two runs and reports whether each difference is significant. [`read_report`] loads the
-//! reports; [`format_comparison`] is pure.
+//! `demo compare RUN_A RUN_B`: compares two runs and reports whether each difference is significant. [`read_report`]
+//! loads the reports; [`format_comparison`] is pure.
 //!
 //! Noise is estimated from the per-second samples of both runs. A change is significant if it exceeds both two standard
 //! errors of the difference of the means and 5%, the run-to-run variation of the same binary on an idle machine.

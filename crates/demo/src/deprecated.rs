@@ -1,5 +1,6 @@
 //! Forwarders that keep the released names of renamed methods working. New code must not call them.
 
+use crate::input_images::InputImage;
 use crate::local_cluster::{LocalCluster, LocalClusterError};
 use crate::observer::{DemoClusterObserver, PolledClusterState};
 use crate::options::DemoRunOptions;
@@ -11,7 +12,6 @@ use crate::share_workload::ShareWorkload;
 use crate::share_workload::plan::ShareWorkloadPlan;
 use crate::share_workload::reconcile::{ImageViewAccounting, ViewReconciliationTotals};
 use crate::statistics::{LoadTestMetrics, RequestStatistics};
-use crate::test_images::InputImage;
 use crate::threshold::MetricThreshold;
 use anyhow::Result;
 use image_cloud_base::id::NodeId;
@@ -22,7 +22,7 @@ use std::time::Duration;
 impl LocalCluster {
     #[deprecated(note = "renamed to `stop_nodes`")]
     pub fn end_nodes(&mut self) {
-        self.stop_nodes()
+        self.stop_nodes();
     }
 }
 
@@ -41,7 +41,7 @@ impl DemoClusterObserver {
 
     #[deprecated(note = "renamed to `record_kill`")]
     pub fn note_killed(&self, node: NodeId, reason: &str) {
-        self.record_kill(node, reason)
+        self.record_kill(node, reason);
     }
 
     #[deprecated(note = "renamed to `wait_until_settled`")]
@@ -55,7 +55,7 @@ impl DemoClusterObserver {
 
     #[deprecated(note = "renamed to `start_measuring`")]
     pub fn begin_load(&self) {
-        self.start_measuring()
+        self.start_measuring();
     }
 }
 
@@ -74,7 +74,7 @@ impl ResponseTimestamps {
 impl ProgressDisplay {
     #[deprecated(note = "renamed to `println`")]
     pub fn say(&self, text: &str) {
-        self.println(text)
+        self.println(text);
     }
 }
 

@@ -80,9 +80,9 @@ fn overlaps((from, until): TimeRangeSecs, start: f64, finished: f64) -> bool {
     start <= until && finished >= from
 }
 
-/// Computes the metrics for one period. `overlaps_period` tests whether a time span overlaps it. A response counts in the
-/// period in which it arrived. A request's latency counts in every failure it overlaps, or in normal operation if it
-/// overlaps none.
+/// Computes the metrics for one period. `overlaps_period` tests whether a time span overlaps it. A response counts in
+/// the period in which it arrived. A request's latency counts in every failure it overlaps, or in normal operation if
+/// it overlaps none.
 fn summarize_period(
     failed: Option<NodeId>,
     spans: &[TimeRangeSecs],

@@ -4,7 +4,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`options`], [`threshold`] | Command line |
-//! | [`request_plan`], [`test_images`] | Requests and test images, derived from the seed |
+//! | [`request_plan`], [`input_images`] | Requests and test images, derived from the seed |
 //! | [`failure_scenario`] | Pure failure schedule, driven by progress and node states |
 //! | [`local_cluster`], [`observer`], [`scenario_driver`] | Start local nodes; poll nodes; inject failures |
 //! | [`load_clients`], [`verification_workers`], [`response_check`] | Client actors; verification workers; verification rules |
@@ -27,6 +27,7 @@ pub mod failure_impact;
 pub mod failure_scenario;
 pub mod host_info;
 pub mod idle_after_report;
+pub mod input_images;
 pub mod interrupt;
 pub mod lesson;
 pub mod load_clients;
@@ -48,7 +49,6 @@ pub mod setup;
 pub mod share_workload;
 pub mod statistics;
 pub mod terminal;
-pub mod test_images;
 pub mod threshold;
 pub mod tour;
 pub mod verification_workers;

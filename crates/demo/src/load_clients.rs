@@ -13,10 +13,10 @@ use image_cloud_client::{Cluster, Job, JobAttempt, JobOutput};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+use crate::input_images::InputImage;
 use crate::request_plan::{LoadTestPlan, PlannedRequest};
 use crate::request_record::{FailedRequestError, LoadRequestOutcome, LoadRequestRecord, RequestAttemptRecord};
 use crate::share_workload::{self, SealedImageCheck, ShareWorkload, WorkloadResponse};
-use crate::test_images::InputImage;
 use crate::verification_workers::{ResponseVerifyMode, VerificationJob, VerificationQueue};
 
 /// The target of the load: the cluster, or a fake in tests.
@@ -223,8 +223,8 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         }
     }
 
-    /// Like [`send`](LoadTestContext::send), for `--op share`. A recipient may have to wait for the first image; that wait
-    /// precedes the recorded send time.
+    /// Like [`send`](LoadTestContext::send), for `--op share`. A recipient may have to wait for the first image; that
+    /// wait precedes the recorded send time.
     async fn send_share_request(
         &self,
         share: &ShareWorkload,

@@ -88,8 +88,8 @@ impl SharedLocalCluster {
         self.0.lock()
     }
 
-    /// Returns a function that kills a node and restarts it after `restart_delay` if the cluster still exists. The function
-    /// holds only a weak reference to the cluster.
+    /// Returns a function that kills a node and restarts it after `restart_delay` if the cluster still exists. The
+    /// function holds only a weak reference to the cluster.
     pub fn killer(
         &self,
         restart_delay: Duration,

@@ -54,8 +54,8 @@ impl LoadTestPlan {
         u64::from(self.clients) * u64::from(self.requests_each)
     }
 
-    /// Returns request number `sequence` of `client` (both zero-based). Consecutive requests belong to different clients,
-    /// so that all clients send at the same rate in the open-loop model.
+    /// Returns request number `sequence` of `client` (both zero-based). Consecutive requests belong to different
+    /// clients, so that all clients send at the same rate in the open-loop model.
     pub fn request(&self, client: u32, sequence: u32) -> PlannedRequest {
         let index = u64::from(sequence) * u64::from(self.clients) + u64::from(client);
         let mut hasher = blake3::Hasher::new();

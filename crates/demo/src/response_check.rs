@@ -4,7 +4,7 @@
 use image_cloud_client::JobSpec;
 use image_cloud_image::{ClusterKey, ImageSizeLimits, read_label, unseal};
 
-use crate::test_images::InputImage;
+use crate::input_images::InputImage;
 use crate::verification_workers::{ResponseChecker, compare_bytes};
 
 pub struct ImageChecker {

@@ -10,6 +10,7 @@ use image_cloud_base::time::unix_millis;
 use image_cloud_base::{config, thread_scheduling};
 use image_cloud_client::web::dashboard::with_report_path;
 
+use crate::input_images::InputImage;
 use crate::load_phase::{LoadTestResult, run_load};
 use crate::local_cluster::{NODE_ARGUMENT, run_as_node};
 use crate::options::{DemoArguments, DemoRunOptions, DemoSubcommand};
@@ -18,7 +19,6 @@ use crate::request_record::LoadRequestRecord;
 use crate::setup::{PreparedLoadTest, SetupError, prepare};
 use crate::share_workload::reconcile::ViewReconciliationTotals;
 use crate::statistics::RequestStatistics;
-use crate::test_images::InputImage;
 use crate::threshold::ThresholdMetric;
 use crate::{
     compare_runs, failure_impact, idle_after_report, interrupt, lesson, outages, run_directory, terminal, tour,

@@ -12,6 +12,7 @@ use image_cloud_client::{ClientSettings, Cluster};
 use thiserror::Error;
 
 use crate::host_info::host_info;
+use crate::input_images::{self, InputImage, InputImageError};
 use crate::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho, SharedLocalCluster};
 use crate::observer::{DemoClusterObserver, format_event};
 use crate::options::{ClusterTarget, DemoRunOptions, FailureInjectionMode};
@@ -20,7 +21,6 @@ use crate::report::{HostMachineSpecs, LoadTestSettings, ToolVersion, text};
 use crate::request_plan::OperationMix;
 use crate::share_workload::ShareWorkload;
 use crate::share_workload::plan::ShareWorkloadPlan;
-use crate::test_images::{self, InputImage, InputImageError};
 use crate::{dashboard, run_directory, terminal};
 
 /// An error that prevents a run from starting. Each variant has its own exit code.
@@ -157,11 +157,11 @@ async fn load_or_generate_images(options: &DemoRunOptions) -> Result<(Vec<InputI
     // Generating the eight images takes about a second of CPU time, so use a blocking thread.
     let task = tokio::task::spawn_blocking(move || match image_dir {
         Some(path) => {
-            let loaded = test_images::load(&path, matches!(mix, OperationMix::Label | OperationMix::Mix))?;
+            let loaded = input_images::load(&path, matches!(mix, OperationMix::Label | OperationMix::Mix))?;
             let is_usable = mix != OperationMix::Label || loaded.pictures.iter().any(|image| image.takes_label);
             if is_usable { Ok((loaded.pictures, loaded.skipped)) } else { Err(InputImageError::NoneToLabel { path }) }
         }
-        None => test_images::generate(seed).map(|generated| (generated, Vec::new())),
+        None => input_images::generate(seed).map(|generated| (generated, Vec::new())),
     });
     let (images, skipped) =
         task.await.context("cannot prepare the images")?.map_err(|error| SetupError::Usage(error.to_string()))?;

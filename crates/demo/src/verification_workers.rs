@@ -16,7 +16,7 @@ use image_cloud_image::{DataKey, ImageSizeLimits, unseal_with_data_key};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use crate::test_images::InputImage;
+use crate::input_images::InputImage;
 
 /// Selects the responses to verify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,7 +196,8 @@ impl VerificationQueue {
 }
 
 impl VerificationWorkers {
-    /// Waits for the queue to drain and merges the workers' results. Blocks until every [`VerificationQueue`] is dropped.
+    /// Waits for the queue to drain and merges the workers' results. Blocks until every [`VerificationQueue`] is
+    /// dropped.
     pub fn finish(self) -> VerificationResults {
         let mut merged = VerificationResults::default();
         for thread in self.threads {

@@ -13,7 +13,7 @@ impl BufferPool {
 
     #[deprecated(note = "renamed to `recycle`")]
     pub fn give_back(&mut self, buffer: Vec<u8>) {
-        self.recycle(buffer)
+        self.recycle(buffer);
     }
 }
 

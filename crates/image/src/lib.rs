@@ -52,8 +52,8 @@
 //! (`state/cluster_keys.rs`).
 //!
 //! **Altered copies.** If an image has no sealed data, the reader checks whether it shows the banner
-//! (`cover/detect_banner.rs`). If so, it reports that the copy was recompressed, scaled or color-reduced. Any other image is
-//! reported as not encrypted.
+//! (`cover/detect_banner.rs`). If so, it reports that the copy was recompressed, scaled or color-reduced. Any other
+//! image is reported as not encrypted.
 
 pub mod buffer_pool;
 mod carrier;

@@ -50,7 +50,7 @@ impl Default for SealOptions {
 }
 
 /// Seals an image, returning a PNG that shows the cover. The original is not decoded, and unseals bit for bit even if
-/// it is [corrupt](crate::damage). Only the last path component of `name` is stored.
+/// it is [corrupt](crate::detect_corruption). Only the last path component of `name` is stored.
 ///
 /// # Errors
 /// [`ImageError::NotAnImage`], [`ImageError::TooLarge`], [`ImageError::TooManyPixels`] (for the sealed image),

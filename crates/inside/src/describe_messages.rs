@@ -165,8 +165,8 @@ fn describe_raft_response(
         (RaftRpcRequest::PreVote(_), RaftRpcResponse::Vote(RequestVoteResponse { is_granted: true, .. })) => {
             MessageKind::PreVoteResponse.describe(
                 "Pre-vote granted",
-                "The voter is not in contact with a leader, and the nominee's log is at least as up to date as its own. \
-                 This is not a binding vote.",
+                "The voter is not in contact with a leader, and the nominee's log is at least as up to date as its \
+                 own. This is not a binding vote.",
             )
         }
         (RaftRpcRequest::Vote(_), RaftRpcResponse::Vote(RequestVoteResponse { is_granted: true, vote, .. })) => {

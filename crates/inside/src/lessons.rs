@@ -108,8 +108,8 @@ fn election_lesson() -> Lesson {
             text: "Node 2 is nominated. Is it the leader now?",
             choices: &["Yes", "No, it needs votes"],
             correct_choice: 1,
-            explanation: "A nomination is only advisory. The nominee becomes a candidate, and a candidate needs a majority \
-                   of the votes: two of these three nodes.",
+            explanation: "A nomination is only advisory. The nominee becomes a candidate, and a candidate needs a majority of \
+                 the votes: two of these three nodes.",
         },
         QuizQuestion {
             at: find_arrival(&run, MessageKind::RequestVote),
@@ -117,7 +117,7 @@ fn election_lesson() -> Lesson {
             choices: &["Yes", "No"],
             correct_choice: 0,
             explanation: "Sending a LoadQuery does not make node 3 a candidate, so it has not voted in term 2. A candidate \
-                   votes for itself and would have to reject the request, because each node has one vote per term.",
+                 votes for itself and would have to reject the request, because each node has one vote per term.",
         },
     ];
     let tries = vec![LessonExperiment {
@@ -163,7 +163,8 @@ fn voting_lesson() -> Lesson {
     Lesson {
         id: "votes",
         title: "Why a nomination is not enough",
-        description: "Voting is disabled here, so a nominee becomes the leader immediately. To allow two nominees, nodes may also report different loads to different callers in the same election.",
+        description: "Voting is disabled here, so a nominee becomes the leader immediately. To allow two nominees, nodes may \
+             also report different loads to different callers in the same election.",
         name: "Nominations only, no voting",
         run: without_votes,
         questions,
@@ -203,7 +204,7 @@ fn log_lesson() -> Lesson {
         id: "log",
         title: "An unreplicated log entry",
         description: "Every node stores a log and applies its committed entries. What if one node has an entry that the \
-                others lack?",
+             others lack?",
         name: "Partitioned with an uncommitted entry",
         run,
         questions,

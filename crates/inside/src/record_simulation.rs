@@ -192,7 +192,8 @@ impl SimulationRecorder {
             {
                 (
                     "starts a pre-vote".to_owned(),
-                    "Before it becomes a candidate and starts a new term, it checks whether a majority would vote for it."
+                    "Before it becomes a candidate and starts a new term, it checks whether a majority would vote \
+                     for it."
                         .to_owned(),
                 )
             }

@@ -1,4 +1,4 @@
-//! Raises the cluster version ([`Level`]) once every member runs a binary that supports it. New clusters do this
+//! Raises the cluster version ([`ClusterVersion`]) once every member runs a binary that supports it. New clusters do this
 //! automatically.
 
 use std::time::Duration;
@@ -73,7 +73,7 @@ pub async fn initialize_cluster_version(raft: RaftNode, peers: PeerPool) {
             }
             // Every member was up during the bootstrap moments ago, so an unreachable one should respond soon.
             Err(UpgradeError::Unreachable { .. } | UpgradeError::NotCommitted(_)) => {
-                tokio::time::sleep(RETRY_DELAY).await
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }

@@ -65,7 +65,8 @@ pub enum DataDirError {
         pid: String,
     },
     #[error(
-        "{path} belongs to node {id}; hint: start node {id} with this directory, or use a separate directory for this node"
+        "{path} belongs to node {id}; hint: start node {id} with this directory, or use a separate directory for \
+         this node"
     )]
     BelongsTo { path: PathBuf, id: NodeId },
     #[error(
@@ -81,8 +82,8 @@ pub enum DataDirError {
     )]
     FormatTooNew { path: PathBuf, found: u32 },
     #[error(
-        "{path} uses format {found}, which this binary no longer supports (oldest supported: {LEGACY_FORMAT}); hint: use \
-         the release that wrote it, or move the directory aside and start with an empty one"
+        "{path} uses format {found}, which this binary no longer supports (oldest supported: {LEGACY_FORMAT}); hint: \
+         use the release that wrote it, or move the directory aside and start with an empty one"
     )]
     FormatTooOld { path: PathBuf, found: u32 },
     #[error(
@@ -118,8 +119,8 @@ impl DataDir {
         let io_error = |error| DataDirError::Io { what: "create", path: path.to_owned(), error };
         if !create_private_directory(path).map_err(io_error)? {
             log::warn!(
-                "node {node}: {} contains the key-value store and is accessible to other users of this machine; hint: run \
-                 `chmod 700 {0}` as its owner, or use a file system that supports permissions",
+                "node {node}: {} contains the key-value store and is accessible to other users of this machine; \
+                 hint: run `chmod 700 {0}` as its owner, or use a file system that supports permissions",
                 path.display()
             );
         }

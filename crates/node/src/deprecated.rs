@@ -83,12 +83,12 @@ impl NodeCore {
 impl KnownPeers {
     #[deprecated(note = "renamed to `set_membership`")]
     pub fn follow(&mut self, membership: Membership) {
-        self.set_membership(membership)
+        self.set_membership(membership);
     }
 
     #[deprecated(note = "renamed to `record_heartbeat`")]
     pub fn hear(&mut self, heartbeat: Heartbeat, received_at: MonotonicTime) {
-        self.record_heartbeat(heartbeat, received_at)
+        self.record_heartbeat(heartbeat, received_at);
     }
 
     #[deprecated(note = "renamed to `has_reachable_peer`")]
@@ -249,7 +249,7 @@ impl RaftNode {
 
     #[deprecated(note = "renamed to `wait_for_pending_writes`")]
     pub async fn writes_answered(&self) {
-        self.wait_for_pending_writes().await
+        self.wait_for_pending_writes().await;
     }
 
     #[deprecated(note = "renamed to `write_or_forward`")]
@@ -264,7 +264,7 @@ impl RaftNode {
 
     #[deprecated(note = "renamed to `record_clock_sample`")]
     pub fn hear_clock(&self, member: MemberId, peer_time: UnixMillis, received_at: MonotonicTime) {
-        self.record_clock_sample(member, peer_time, received_at)
+        self.record_clock_sample(member, peer_time, received_at);
     }
 
     #[deprecated(note = "renamed to `skewed_clocks`")]
@@ -323,17 +323,17 @@ impl ExportedState {
 impl StallTimer {
     #[deprecated(note = "renamed to `start`")]
     pub fn begin(&self, now: MonotonicTime) {
-        self.start(now)
+        self.start(now);
     }
 
     #[deprecated(note = "renamed to `stop`")]
     pub fn end(&self) {
-        self.stop()
+        self.stop();
     }
 
     #[deprecated(note = "renamed to `stop_and_record`")]
     pub fn count(&self, now: MonotonicTime) {
-        self.stop_and_record(now)
+        self.stop_and_record(now);
     }
 
     #[deprecated(note = "renamed to `totals`")]
@@ -350,7 +350,7 @@ impl StallTimer {
 impl ReplicatedState {
     #[deprecated(note = "renamed to `reset_to_sole_member`")]
     pub fn leave_to(&mut self, old_members: &BTreeSet<MemberId>, member: MemberId, unix_ms: u64) {
-        self.reset_to_sole_member(old_members, member, unix_ms)
+        self.reset_to_sole_member(old_members, member, unix_ms);
     }
 
     #[deprecated(note = "renamed to `cluster_version`")]
@@ -387,12 +387,12 @@ impl BlobService {
 
     #[deprecated(note = "renamed to `run_resync_loop`")]
     pub async fn follow_ledger(&self) {
-        self.run_resync_loop().await
+        self.run_resync_loop().await;
     }
 
     #[deprecated(note = "renamed to `run_key_sync_loop`")]
     pub async fn follow_keys(&self) {
-        self.run_key_sync_loop().await
+        self.run_key_sync_loop().await;
     }
 }
 
@@ -509,7 +509,7 @@ impl LedgerService {
 
     #[deprecated(note = "renamed to `wait_for_revision_after`")]
     pub async fn revision_after(&self, revision: u64) {
-        self.wait_for_revision_after(revision).await
+        self.wait_for_revision_after(revision).await;
     }
 
     #[deprecated(note = "renamed to `redirect_to`")]
@@ -547,7 +547,7 @@ impl Node {
 impl SharedNodeState {
     #[deprecated(note = "renamed to `record_heartbeat`")]
     pub fn hear(&self, member: MemberId, received_at: MonotonicTime) {
-        self.record_heartbeat(member, received_at)
+        self.record_heartbeat(member, received_at);
     }
 
     #[deprecated(note = "renamed to `reachable_members`")]
@@ -557,14 +557,14 @@ impl SharedNodeState {
 
     #[deprecated(note = "renamed to `record_auth_failure`")]
     pub fn tell_of_refusal(&self, client_ip: String) {
-        self.record_auth_failure(client_ip)
+        self.record_auth_failure(client_ip);
     }
 }
 
 impl FailureGate {
     #[deprecated(note = "renamed to `close`")]
     pub fn shut(&self) {
-        self.close()
+        self.close();
     }
 
     #[deprecated(note = "renamed to `is_closed`")]
@@ -574,14 +574,14 @@ impl FailureGate {
 
     #[deprecated(note = "renamed to `wait_until_open`")]
     pub async fn opened(&self) {
-        self.wait_until_open().await
+        self.wait_until_open().await;
     }
 }
 
 impl NetworkFaults {
     #[deprecated(note = "renamed to `set_peers`")]
     pub fn know(&self, peers: impl IntoIterator<Item = NodeId>) {
-        self.set_peers(peers)
+        self.set_peers(peers);
     }
 
     #[deprecated(note = "renamed to `active_faults`")]
@@ -601,7 +601,7 @@ impl NetworkFaults {
 
     #[deprecated(note = "renamed to `wait_until_healed`")]
     pub async fn healed(&self, gate: &FailureGate, peer: NodeId) {
-        self.wait_until_healed(gate, peer).await
+        self.wait_until_healed(gate, peer).await;
     }
 }
 
@@ -625,7 +625,7 @@ impl FaultInjector {
 impl PeerPool {
     #[deprecated(note = "renamed to `update_membership`")]
     pub fn follow(&self, membership: &Membership) {
-        self.update_membership(membership)
+        self.update_membership(membership);
     }
 
     #[deprecated(note = "renamed to `identify`")]
@@ -661,12 +661,12 @@ impl PeerPool {
 
     #[deprecated(note = "renamed to `mark_stale`")]
     pub fn has_old_copy(&self, stale_data: StaleData) {
-        self.mark_stale(stale_data)
+        self.mark_stale(stale_data);
     }
 
     #[deprecated(note = "renamed to `set_muted`")]
     pub fn set_silent(&self, is_muted: bool) {
-        self.set_muted(is_muted)
+        self.set_muted(is_muted);
     }
 
     #[deprecated(note = "renamed to `forward_membership_change`")]
@@ -695,7 +695,7 @@ impl OwnMembershipStatus {
 impl FailedTlsConnection {
     #[deprecated(note = "renamed to `close_gracefully`")]
     pub async fn leave(self, timeout: Duration) {
-        self.close_gracefully(timeout).await
+        self.close_gracefully(timeout).await;
     }
 }
 

@@ -28,9 +28,9 @@ pub enum RaftInvariant {
     Linearizability,
     /// The cluster makes progress once the network is healed.
     Progress,
-    /// An election waits at most [`LOCAL_RAFT_TIMEOUT`](image_cloud_node::raft::handle::LOCAL_RAFT_TIMEOUT) for each Raft
-    /// operation, and at most [`ANSWER_WAIT`](image_cloud_node::raft::handle::PEER_RPC_TIMEOUT) for each response from
-    /// another member.
+    /// An election waits at most [`LOCAL_RAFT_TIMEOUT`](image_cloud_node::raft::handle::LOCAL_RAFT_TIMEOUT) for each
+    /// Raft operation, and at most [`PEER_RPC_TIMEOUT`](image_cloud_node::raft::handle::PEER_RPC_TIMEOUT) for each response
+    /// from another member.
     BoundedWaits,
 }
 

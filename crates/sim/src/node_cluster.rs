@@ -10,7 +10,7 @@ use image_cloud_base::protocol::state_sync::StateSyncResponse;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::failure_detector::{self, PortProbeOutcome};
-use image_cloud_core::{election, failure_injection, node_recovery};
+use image_cloud_core::{election, failure_injection, node_lifecycle};
 use image_cloud_node::actor::node_core::{
     NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings, NodeTickMeasurements,
 };
@@ -78,7 +78,7 @@ impl SimCluster {
                 ..election::ElectionSettings::new(local_id, nodes)
             },
             liveness: failure_detector::FailureDetectorSettings::new(peers),
-            recovery: node_recovery::NodeRecoverySettings::new(local_id.node),
+            recovery: node_lifecycle::NodeRecoverySettings::new(local_id.node),
             failures: failure_injection::FailureInjectorSettings {
                 random: false,
                 every: Duration::from_secs(30),
@@ -290,7 +290,7 @@ impl SimCluster {
                     );
                 });
             }
-            NodeCoreEffect::Recovery(node_recovery::NodeRecoveryEffect::AskStateSync { peer, .. }) => {
+            NodeCoreEffect::Recovery(node_lifecycle::NodeRecoveryEffect::AskStateSync { peer, .. }) => {
                 let (cluster, to) = (self.clone(), usize::from(peer.0) - 1);
                 SimRuntime::spawn(async move {
                     if !cluster.world.transmit(index, to, SimMessageBody::StateSync).await {
@@ -306,11 +306,11 @@ impl SimCluster {
                     if let Some(response) = response
                         && cluster.world.transmit(to, index, SimMessageBody::StateSync).await
                     {
-                        cluster.deliver_input(index, epoch, node_recovery::NodeRecoveryInput::Synced(response));
+                        cluster.deliver_input(index, epoch, node_lifecycle::NodeRecoveryInput::Synced(response));
                     }
                 });
             }
-            NodeCoreEffect::Recovery(node_recovery::NodeRecoveryEffect::ProveLeadership) => {
+            NodeCoreEffect::Recovery(node_lifecycle::NodeRecoveryEffect::ProveLeadership) => {
                 let Some((group, _)) = self.world.running_group(index) else { return };
                 SimRuntime::spawn(async move { group.propose(RaftCommand::ProveLeadership).await.is_ok() });
             }
@@ -371,7 +371,7 @@ impl SimCluster {
             ElectionEffect::FallSilent => group.set_silent(true),
             ElectionEffect::SpeakAgain => group.set_silent(false),
             ElectionEffect::NativeElections(native) => {
-                group.set_native_elections(native == election::RaftElectionToggle::On)
+                group.set_native_elections(native == election::RaftElectionToggle::On);
             }
             ElectionEffect::AskFinding { .. }
             | ElectionEffect::CoordinatorConfirmed(_)

@@ -1,5 +1,5 @@
-//! The simulated cluster: real Raft `RaftGroup`s (campaigns, networking, state machine) on a network with delays, loss and
-//! partitions, with crashing nodes. Its invariants must hold at all times.
+//! The simulated cluster: real Raft `RaftGroup`s (campaigns, networking, state machine) on a network with delays, loss
+//! and partitions, with crashing nodes. Its invariants must hold at all times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

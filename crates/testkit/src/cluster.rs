@@ -28,7 +28,7 @@ use crate::wait::{WAIT_TIMEOUT, wait_for};
 /// disk is not skipped, and the long tick and heartbeat intervals keep an idle cluster cheap. More `[election]` keys
 /// can be appended.
 pub const RELAXED_TIMINGS: &str = "[election]\ntick_ms = 50\nheartbeat_ms = 250\nsuspicion_ms = 1500\nraft_election_min_ms = 2000\n\
-    raft_election_max_ms = 3000\nround_timeout_ms = 600\nnominee_timeout_ms = 1500\ndisk_stall_ms = 20000\n";
+     raft_election_max_ms = 3000\nround_timeout_ms = 600\nnominee_timeout_ms = 1500\ndisk_stall_ms = 20000\n";
 
 /// A cluster of node processes.
 pub struct TestCluster {

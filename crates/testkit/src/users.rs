@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
 use image_cloud_base::identity::{
-    self, AuthorizationHeader, HpkeContext, SignedRequestFields, UserPrivateKeys, ViewKey,
+    self, AuthorizationHeader, HpkeBinding, SignedRequestFields, UserPrivateKeys, ViewKey,
 };
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -212,7 +212,7 @@ impl TestUser {
     /// Extracts the image key from a response, if it was released to this user.
     pub fn extract_key(&self, response: &ImageRightsActionResponse, id: RequestId) -> Option<ViewKey> {
         let sealed = BASE64_STANDARD.decode(response.key.as_ref()?).unwrap();
-        let purpose = HpkeContext::Release { cluster: self.cluster, image: response.image, user: self.user, id };
+        let purpose = HpkeBinding::Release { cluster: self.cluster, image: response.image, user: self.user, id };
         codec::decode(&identity::open(&sealed, &self.secret, &purpose)?).ok()
     }
 

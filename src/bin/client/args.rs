@@ -75,7 +75,8 @@ const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 not
 const COMMAND_GROUPS: [(&str, &str); 7] = [
     (
         "Images",
-        "send encrypt view rights grant quota revoke expire returns burn views images audit lease inspect decrypt label read-label capacity",
+        "send encrypt view rights grant quota revoke expire returns burn views images audit lease inspect decrypt \
+         label read-label capacity",
     ),
     ("Sharing", "share album links serve inbox fetch request approve refuse withdraw"),
     ("Users", "join register whoami users invite expel keys"),
@@ -366,7 +367,8 @@ pub fn parse_with(
     let mut matches = root.clone().try_get_matches_from(&arguments)?;
     if let Some(name) = matches.subcommand_name().filter(|name| !ClientSubcommand::has_subcommand(name)) {
         let message = format!(
-            "`{name}` takes no options and is not available in `client shell`; hint: run `client {name} --help` for usage\n"
+            "`{name}` takes no options and is not available in `client shell`; hint: run `client {name} --help` for \
+             usage\n"
         );
         return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, message));
     }

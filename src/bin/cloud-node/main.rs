@@ -130,8 +130,8 @@ Examples:
     #[command(after_help = "\
 Examples:
   cloud-node key list                      show each key's ID, state and date
-  cloud-node key rotate                    add a new key; old images remain readable
-  cloud-node key retire 1a2b3c4d5e6f7081   this key's images can no longer be opened
+  cloud-node key rotate                    add a key; old images remain readable
+  cloud-node key retire 1a2b3c4d5e6f7081   make this key's images unreadable
   cloud-node key rotate --out secrets      update the `cloud-node init` bundles")]
     Key {
         #[command(subcommand)]

@@ -40,8 +40,8 @@ pub struct RestoreBackupArguments {
     /// Validate the backup without restoring it; safe while the cluster is running
     #[arg(long, visible_alias = "dry-run")]
     check: bool,
-    /// Cluster secrets: a backup of data/cluster (restored to that location), or the node's bundle from `cloud-node init`
-    /// [default: data/cluster]
+    /// Cluster secrets: a backup of data/cluster (restored to that location), or the node's bundle from
+    /// `cloud-node init` [default: data/cluster]
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     secrets: Option<PathBuf>,
     #[command(flatten)]

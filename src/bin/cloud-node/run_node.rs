@@ -121,8 +121,8 @@ fn apply_arguments(config: &mut ClusterConfig, args: &ArgsWithEnv) {
     }
 }
 
-/// Returns the address to advertise for a node bound to `listen_address`. A wildcard address (0.0.0.0) has no usable host, so
-/// the configured host is used.
+/// Returns the address to advertise for a node bound to `listen_address`. A wildcard address (0.0.0.0) has no usable
+/// host, so the configured host is used.
 fn reachable_address(listen_address: &HostAndPort, configured: &HostAndPort) -> HostAndPort {
     if listen_address.is_unspecified() { configured.with_port(listen_address.port()) } else { listen_address.clone() }
 }

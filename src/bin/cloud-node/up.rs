@@ -211,8 +211,8 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
             if let Some(home) = &home {
                 if !lan::is_served(&selected, home) {
                     print_error(format!(
-                        "the running nodes are not listening on {}; hint: stop them with `cloud-node down`, then start them \
-                         with --home",
+                        "the running nodes are not listening on {}; hint: stop them with `cloud-node down`, then \
+                         start them with --home",
                         format_addresses(home)
                     ));
                     return Ok(EXIT_FAILED);

@@ -334,7 +334,7 @@ async fn announcements_are_batched_and_reach_every_node() {
     let nodes: [FakeNode; 3] = start_nodes();
     for node in &nodes {
         node.configure(|script| {
-            script.announce_behavior = FakeAnnounceBehavior::RespondAfter(Duration::from_millis(5))
+            script.announce_behavior = FakeAnnounceBehavior::RespondAfter(Duration::from_millis(5));
         });
     }
     let cluster = connect(&nodes);
@@ -471,7 +471,8 @@ async fn start_canned_node(response: Option<String>) -> (NodeAddress, Arc<Atomic
 fn http_response(status: &str, body: &str) -> String {
     let length = body.len();
     format!(
-        "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
+        "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n\
+         {body}"
     )
 }
 

@@ -32,7 +32,8 @@ fn piped_commands_run_in_order() {
     let node = FakeNode::start(1);
     node.configure(|script| script.coordinator = Some((4, 1)));
     // The first line starts with a byte order mark, as written by some editors.
-    let input = "\u{feff}# a comment\n\nclient leader\nnonsense\nset 'a b\nshell\nencrypt 'no cat.jpg'\nhelp leader\nleader -o json\n";
+    let input = "\u{feff}# a comment\n\nclient leader\nnonsense\nset 'a b\nshell\nencrypt 'no cat.jpg'\nhelp leader\nleader \
+         -o json\n";
     let (code, stdout, stderr) = run_shell(&node, directory.path(), input);
     assert_eq!(code, 3, "{stderr}");
     assert!(stdout.starts_with("node 1 in term 4\n") && stdout.ends_with("{\"term\":4,\"node\":1}\n"), "{stdout}");

@@ -203,7 +203,7 @@ impl SimFileSystem {
             }
             FileSystemEvent::Truncate { name, length } => self.push_data_op(name, FileWriteOp::Truncate(*length)),
             FileSystemEvent::Rename(from, to) => {
-                self.push_namespace_op(DirectoryEntryOp::Rename(from.clone(), to.clone()))
+                self.push_namespace_op(DirectoryEntryOp::Rename(from.clone(), to.clone()));
             }
             FileSystemEvent::Remove(name) => self.push_namespace_op(DirectoryEntryOp::Remove(name.clone())),
             FileSystemEvent::Sync(name) => match self.names.get(name) {

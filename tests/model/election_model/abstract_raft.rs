@@ -54,8 +54,8 @@ impl AbstractRaft {
         }
     }
 
-    /// Like [`AbstractRaft::view`], but includes the leader's match indexes. Used only in scenarios with leadership transfers,
-    /// because it greatly enlarges the state space.
+    /// Like [`AbstractRaft::view`], but includes the leader's match indexes. Used only in scenarios with leadership
+    /// transfers, because it greatly enlarges the state space.
     pub fn view_with_match_indexes(&self, node_index: usize) -> RaftView {
         let mut view = self.view(node_index);
         if self.is_leader(node_index) {
@@ -86,8 +86,8 @@ impl AbstractRaft {
         self.nodes[node_index].current_leader = None;
     }
 
-    /// Requests votes for `candidate` from the voters in `reachable`. Voters in `leased_voters` are still in contact with their
-    /// leader and reject pre-votes.
+    /// Requests votes for `candidate` from the voters in `reachable`. Voters in `leased_voters` are still in contact
+    /// with their leader and reject pre-votes.
     pub fn campaign(
         &mut self,
         candidate: usize,

@@ -308,12 +308,12 @@ impl ElectionModelState {
                     self.feed(node_index, ElectionInput::Found { round, node, finding });
                 }
                 ElectionEffect::Campaign { campaign, term, .. } => {
-                    self.pending_campaigns[node_index] = Some(PendingCampaign { kind: campaign, term })
+                    self.pending_campaigns[node_index] = Some(PendingCampaign { kind: campaign, term });
                 }
                 ElectionEffect::FallSilent => self.is_muted[node_index] = true,
                 ElectionEffect::SpeakAgain => self.is_muted[node_index] = false,
                 ElectionEffect::HandOver { to, term, .. } => {
-                    self.pending_transfers[node_index] = Some((index_of(to.node), term))
+                    self.pending_transfers[node_index] = Some((index_of(to.node), term));
                 }
                 _ => {}
             }
@@ -460,7 +460,7 @@ impl Model for ModelCheckScenario {
             CoordinatorLiveness::Alive => {}
             CoordinatorLiveness::Dead => state.crash(0),
             CoordinatorLiveness::Unacknowledged => {
-                state.feed(0, ElectionInput::Entries { unconfirmed: Duration::from_secs(10) })
+                state.feed(0, ElectionInput::Entries { unconfirmed: Duration::from_secs(10) });
             }
             CoordinatorLiveness::SendOnly => {
                 for other in 1..NODES {

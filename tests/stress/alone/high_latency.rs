@@ -74,7 +74,8 @@ fn high_latency_cluster_starts_heals_and_fails_over() {
                 machines.spawn(leader);
             }
             println!(
-                "write latency (s): {write_latencies:.3?}; first write after a leader kill (s): {failover_latencies:.3?}"
+                "write latency (s): {write_latencies:.3?}; first write after a leader kill (s): \
+                 {failover_latencies:.3?}"
             );
             let (median_write, median_failover) = (median(write_latencies), median(failover_latencies));
             assert!(

@@ -131,8 +131,8 @@ impl EnvOverrides {
             return Ok(());
         }
         Err(ConfigError::Variable(format!(
-            "HEARTBEAT_MS ({heartbeat}), ELECTION_MIN_MS ({election_min}) and ELECTION_MAX_MS ({election_max}) must be in \
-             increasing order; hint: set all three, e.g. to 100, 400 and 600"
+            "HEARTBEAT_MS ({heartbeat}), ELECTION_MIN_MS ({election_min}) and ELECTION_MAX_MS ({election_max}) must \
+             be in increasing order; hint: set all three, e.g. to 100, 400 and 600"
         )))
     }
 

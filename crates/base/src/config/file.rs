@@ -15,7 +15,7 @@ use super::sections::{
 };
 use super::setting_origins::{DEFAULT_ORIGIN, SettingOrigins};
 use super::tilde::expand_tilde;
-use super::{legacy_defaults, text_encoding, toml_errors};
+use super::{decode_text_file, legacy_defaults, toml_errors};
 use crate::id::NodeId;
 use crate::protocol::address::HostAndPort;
 use crate::protocol::membership::{self, MemberAddresses};
@@ -159,8 +159,8 @@ fn resolve_config_path(explicit_path: Option<&Path>) -> Option<&Path> {
 }
 
 impl ClusterConfig {
-    /// Loads the configuration from `explicit_path`. Without a path, tries [`DEFAULT_CONFIG`], then `cluster.toml` in the
-    /// working directory, and finally uses the defaults.
+    /// Loads the configuration from `explicit_path`. Without a path, tries [`DEFAULT_CONFIG`], then `cluster.toml` in
+    /// the working directory, and finally uses the defaults.
     ///
     /// # Errors
     /// Fails if the given file is missing, a key is unknown, or the values are inconsistent.
@@ -168,7 +168,7 @@ impl ClusterConfig {
         let Some(path) = resolve_config_path(explicit_path) else { return Ok(ClusterConfig::default()) };
         let file = std::fs::read(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
         let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
-        let text = text_encoding::decode(&file).map_err(|error| invalid(error.to_string()))?;
+        let text = decode_text_file::decode(&file).map_err(|error| invalid(error.to_string()))?;
         let file: toml::Table =
             toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
         let value_error_message = |error| invalid(toml_errors::value_error_message(&text, &error));
@@ -199,7 +199,7 @@ impl ClusterConfig {
             Some(path) => {
                 let file = std::fs::read(path);
                 let file = file.map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
-                let text = text_encoding::decode(&file).unwrap_or_default();
+                let text = decode_text_file::decode(&file).unwrap_or_default();
                 toml::from_str(&text).unwrap_or_default()
             }
         };

@@ -4,6 +4,7 @@
 
 mod build_id;
 mod cluster_version;
+mod decode_text_file;
 mod effective_settings;
 pub mod env;
 mod file;
@@ -12,7 +13,6 @@ mod legacy_defaults;
 pub mod secrets;
 mod sections;
 mod setting_origins;
-mod text_encoding;
 mod tilde;
 mod toml_errors;
 mod validate;

@@ -211,7 +211,7 @@ fn conflicting_values_are_rejected() {
     let error = parse("[election]\nsuspicion_ms = 30\n").unwrap_err().to_string();
     assert!(error.contains("30") && error.contains("20"), "{error}");
     let duplicate_ids = "[[nodes]]\nid = 1\nhttp = \"127.0.0.1:1\"\n[[nodes]]\nid = 1\nhttp = \"127.0.0.1:2\"\n";
-    assert!(parse(duplicate_ids).unwrap_err().to_string().contains("is 0 or a duplicate"));
+    assert!(parse(duplicate_ids).unwrap_err().to_string().contains("must be unique and nonzero"));
 }
 
 /// Covers two nodes sharing an address, one node using the same address for both listeners, and `0.0.0.0` overlapping

@@ -89,7 +89,9 @@ fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
             ));
         }
         if id.0 == 0 || !ids.insert(*id) {
-            return invalid(format!("node ID {id} is 0 or a duplicate; hint: use unique IDs, starting at 1"));
+            return invalid(format!(
+                "invalid node ID {id}: IDs must be unique and nonzero; hint: number the nodes from 1"
+            ));
         }
         let peer = node.peer_address();
         for address in [http, &peer] {
@@ -148,8 +150,8 @@ fn check_timeouts(election: &ElectionConfig) -> Result<(), ConfigError> {
     }
     if min_timeout >= max_timeout {
         return invalid(format!(
-            "election.raft_election_min_ms {min_timeout} must be less than election.raft_election_max_ms {max_timeout}, \
-             because identical timeouts cause repeated split votes"
+            "election.raft_election_min_ms {min_timeout} must be less than election.raft_election_max_ms \
+             {max_timeout}, because identical timeouts cause repeated split votes"
         ));
     }
     Ok(())
@@ -185,7 +187,8 @@ fn check_leadership_transfer(election: &ElectionConfig) -> Result<(), ConfigErro
     check_range("election.hand_over_cooldown_s", election.hand_over_cooldown_s, 0.0..=MAX_SECONDS)?;
     if election.hand_over_margin == 0.0 {
         return invalid(
-            "election.hand_over_margin is 0, so every load change would trigger a leadership transfer; hint: use 0.01 or more",
+            "election.hand_over_margin is 0, so every load change would trigger a leadership transfer; hint: use \
+             0.01 or more",
         );
     }
     Ok(())

@@ -20,7 +20,7 @@ const ENCAPSULATED_BYTES: usize = 32;
 
 /// The context that a ciphertext is bound to. Opening requires the same variant and the same IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HpkeContext {
+pub enum HpkeBinding {
     /// An image's data key, sealed to the user who spent a view.
     Release {
         cluster: ClusterId,
@@ -61,26 +61,26 @@ pub enum HpkeContext {
     LinkNote { cluster: ClusterId, user: UserId },
 }
 
-impl HpkeContext {
+impl HpkeBinding {
     fn info(&self) -> &'static [u8] {
         match self {
-            HpkeContext::Release { .. } => b"image-cloud release v1",
-            HpkeContext::LocalSeal { .. } => b"image-cloud local seal v1",
-            HpkeContext::Lease { .. } => b"image-cloud lease v1",
-            HpkeContext::Letter { .. } => b"image-cloud letter v1",
-            HpkeContext::SecondKey { .. } => b"image-cloud second key v1",
-            HpkeContext::LinkNote { .. } => b"image-cloud link note v1",
+            HpkeBinding::Release { .. } => b"image-cloud release v1",
+            HpkeBinding::LocalSeal { .. } => b"image-cloud local seal v1",
+            HpkeBinding::Lease { .. } => b"image-cloud lease v1",
+            HpkeBinding::Letter { .. } => b"image-cloud letter v1",
+            HpkeBinding::SecondKey { .. } => b"image-cloud second key v1",
+            HpkeBinding::LinkNote { .. } => b"image-cloud link note v1",
         }
     }
 
     fn associated_data(&self) -> Vec<u8> {
         match self {
-            HpkeContext::Release { cluster, image, user, id } => [&cluster.0[..], &image.0, &user.0, &id.0].concat(),
-            HpkeContext::LinkNote { cluster, user } => [&cluster.0[..], &user.0].concat(),
-            HpkeContext::LocalSeal { cluster, user, id } => [&cluster.0[..], &user.0, &id.0].concat(),
-            HpkeContext::Lease { cluster, image, user }
-            | HpkeContext::Letter { cluster, image, user }
-            | HpkeContext::SecondKey { cluster, image, user } => [&cluster.0[..], &image.0, &user.0].concat(),
+            HpkeBinding::Release { cluster, image, user, id } => [&cluster.0[..], &image.0, &user.0, &id.0].concat(),
+            HpkeBinding::LinkNote { cluster, user } => [&cluster.0[..], &user.0].concat(),
+            HpkeBinding::LocalSeal { cluster, user, id } => [&cluster.0[..], &user.0, &id.0].concat(),
+            HpkeBinding::Lease { cluster, image, user }
+            | HpkeBinding::Letter { cluster, image, user }
+            | HpkeBinding::SecondKey { cluster, image, user } => [&cluster.0[..], &image.0, &user.0].concat(),
         }
     }
 }
@@ -103,8 +103,9 @@ impl PublicKey {
     }
 }
 
-/// Seals `plaintext` to the public key `recipient`. Returns `None` if the key is weak (see [`PublicKey::is_valid_recipient`]).
-pub fn seal(plaintext: &[u8], recipient: &PublicKey, context: &HpkeContext) -> Option<Vec<u8>> {
+/// Seals `plaintext` to the public key `recipient`. Returns `None` if the key is weak (see
+/// [`PublicKey::is_valid_recipient`]).
+pub fn seal(plaintext: &[u8], recipient: &PublicKey, context: &HpkeBinding) -> Option<Vec<u8>> {
     let recipient = HpkePublicKey(recipient.0.to_vec());
     let (encapsulated, sealed) = SUITE.seal(context.info(), &context.associated_data(), plaintext, &recipient).ok()?;
     Some([encapsulated.0, sealed].concat())
@@ -112,11 +113,11 @@ pub fn seal(plaintext: &[u8], recipient: &PublicKey, context: &HpkeContext) -> O
 
 /// Opens a ciphertext sealed to this user. Returns `None` if the recipient or context differs, or if the ciphertext was
 /// modified.
-pub fn open(sealed: &[u8], secret: &UserPrivateKeys, context: &HpkeContext) -> Option<Vec<u8>> {
+pub fn open(sealed: &[u8], secret: &UserPrivateKeys, context: &HpkeBinding) -> Option<Vec<u8>> {
     open_with(sealed, secret.agreement_key(), context)
 }
 
-fn open_with(sealed: &[u8], secret: &[u8; 32], context: &HpkeContext) -> Option<Vec<u8>> {
+fn open_with(sealed: &[u8], secret: &[u8; 32], context: &HpkeBinding) -> Option<Vec<u8>> {
     let (encapsulated, sealed) = sealed.split_at_checked(ENCAPSULATED_BYTES)?;
     let encapsulated = EncapsulatedSecret(encapsulated.to_vec());
     let secret = HpkePrivateKey::from(secret.to_vec());
@@ -148,7 +149,7 @@ impl ClusterKeyPair {
 
     /// Opens a ciphertext sealed to the cluster. Returns `None` if the recipient or context differs, or if the
     /// ciphertext was modified.
-    pub fn open(&self, sealed: &[u8], context: &HpkeContext) -> Option<Vec<u8>> {
+    pub fn open(&self, sealed: &[u8], context: &HpkeBinding) -> Option<Vec<u8>> {
         open_with(sealed, &self.secret, context)
     }
 }
@@ -157,7 +158,7 @@ impl ClusterKeyPair {
 mod tests {
     use super::*;
 
-    const RELEASE_CONTEXT: HpkeContext = HpkeContext::Release {
+    const RELEASE_CONTEXT: HpkeBinding = HpkeBinding::Release {
         cluster: ClusterId([1; 32]),
         image: ImageId([2; 32]),
         user: UserId([3; 32]),
@@ -170,14 +171,14 @@ mod tests {
         let sealed = seal(b"key", &alice.public().agreement, &RELEASE_CONTEXT).unwrap();
         assert_eq!(open(&sealed, &alice, &RELEASE_CONTEXT).as_deref(), Some(&b"key"[..]));
         assert_eq!(open(&sealed, &bob, &RELEASE_CONTEXT), None);
-        let HpkeContext::Release { cluster, image, user, id } = RELEASE_CONTEXT else { unreachable!() };
+        let HpkeBinding::Release { cluster, image, user, id } = RELEASE_CONTEXT else { unreachable!() };
         for other_context in [
-            HpkeContext::Release { cluster: ClusterId([5; 32]), image, user, id },
-            HpkeContext::Release { cluster, image: ImageId([5; 32]), user, id },
-            HpkeContext::Release { cluster, image, user: UserId([5; 32]), id },
-            HpkeContext::Release { cluster, image, user, id: RequestId([5; 16]) },
-            HpkeContext::Lease { cluster, image, user },
-            HpkeContext::LocalSeal { cluster, user, id },
+            HpkeBinding::Release { cluster: ClusterId([5; 32]), image, user, id },
+            HpkeBinding::Release { cluster, image: ImageId([5; 32]), user, id },
+            HpkeBinding::Release { cluster, image, user: UserId([5; 32]), id },
+            HpkeBinding::Release { cluster, image, user, id: RequestId([5; 16]) },
+            HpkeBinding::Lease { cluster, image, user },
+            HpkeBinding::LocalSeal { cluster, user, id },
         ] {
             assert_eq!(open(&sealed, &alice, &other_context), None, "{other_context:?}");
         }

@@ -11,7 +11,7 @@ mod tls_signing_key;
 mod user_keys;
 
 pub use blob_key::BlobKey;
-pub use hpke::{ClusterKeyPair, HpkeContext, ViewKey, open, seal};
+pub use hpke::{ClusterKeyPair, HpkeBinding, ViewKey, open, seal};
 pub use request_signing::{AUTH_SCHEME, AuthorizationHeader, AuthorizationHeaderError, SignedRequestFields};
 pub use share_link_secret::ShareLinkSecret;
 pub use user_keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys};

@@ -53,8 +53,8 @@ impl SignedRequestFields<'_> {
     fn canonical_message(&self) -> Vec<u8> {
         let SignedRequestFields { cluster, user, key, method, path, body, at, id } = self;
         format!(
-            "image-cloud request v1\ncluster={cluster}\nuser={user}\nkey={key}\nmethod={method}\npath={path}\nbody={body}\n\
-             time={}\nid={id}\n",
+            "image-cloud request v1\ncluster={cluster}\nuser={user}\nkey={key}\nmethod={method}\npath={path}\n\
+             body={body}\ntime={}\nid={id}\n",
             at.0
         )
         .into_bytes()
@@ -171,8 +171,8 @@ mod tests {
     fn canonical_message_matches_documentation() {
         let SignedRequestFields { cluster, user, key, body, .. } = request();
         let expected = format!(
-            "image-cloud request v1\ncluster={cluster}\nuser={user}\nkey={key}\nmethod=POST\npath=/api/v1/images/rights?a=b\n\
-             body={body}\ntime=1700000000000\nid=03030303030303030303030303030303\n"
+            "image-cloud request v1\ncluster={cluster}\nuser={user}\nkey={key}\nmethod=POST\n\
+             path=/api/v1/images/rights?a=b\nbody={body}\ntime=1700000000000\nid=03030303030303030303030303030303\n"
         );
         assert_eq!(String::from_utf8(request().canonical_message()).unwrap(), expected);
     }

@@ -97,8 +97,8 @@ pub enum BackupError {
     #[error("not a backup file; hint: create one with `client backup`")]
     Foreign,
     #[error(
-        "unsupported backup format version {0} (this binary supports up to {FORMAT_VERSION}); hint: use the release that \
-         created the backup, or a newer one"
+        "unsupported backup format version {0} (this binary supports up to {FORMAT_VERSION}); hint: use the release \
+         that created the backup, or a newer one"
     )]
     Version(u8),
     #[error("backup is corrupt or truncated; hint: use another copy")]

@@ -1,7 +1,7 @@
 //! The binary encoding of the node protocol. This is the only module that uses bincode.
 //!
-//! Serialized types must not be recursive, contain a `Vec` of a zero-sized type, or exceed [`MAX_MESSAGE_BYTES`]. Snapshots
-//! are sent in chunks and are limited to [`MAX_SNAPSHOT_BYTES`] instead.
+//! Serialized types must not be recursive, contain a `Vec` of a zero-sized type, or exceed [`MAX_MESSAGE_BYTES`].
+//! Snapshots are sent in chunks and are limited to [`MAX_SNAPSHOT_BYTES`] instead.
 //!
 //! Encoding and decoding apply the same limit to the encoded bytes, so every encodable value can be decoded.
 //!

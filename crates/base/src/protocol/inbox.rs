@@ -84,7 +84,8 @@ pub enum InboxAction {
         /// The item number.
         number: u64,
     },
-    /// Publishes the caller's addresses for the next [`PRESENCE_TTL_MS`]. An empty [`UserPresence`] marks the caller as offline.
+    /// Publishes the caller's addresses for the next [`PRESENCE_TTL_MS`]. An empty [`UserPresence`] marks the caller as
+    /// offline.
     Appear(UserPresence),
     /// Creates an offer backed by a blob stored in the cluster.
     OfferKept {

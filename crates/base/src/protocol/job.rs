@@ -38,8 +38,8 @@ pub struct EncryptionRequest {
     pub size_bytes: u64,
 }
 
-/// Request body of `POST /api/v1/announcements`: a batch of at most [`JobAnnouncementBatch::MAX_REQUESTS`] pending job requests. The
-/// response is a list of [`EncryptionResponse`] in the same order.
+/// Request body of `POST /api/v1/announcements`: a batch of at most [`JobAnnouncementBatch::MAX_REQUESTS`] pending job
+/// requests. The response is a list of [`EncryptionResponse`] in the same order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Announcement)]
@@ -103,8 +103,8 @@ pub mod route {
     pub const LABEL: &str = "/api/v1/images/label";
     /// `GET`: a [`NodeStatus`](crate::protocol::status::NodeStatus).
     pub const STATUS: &str = "/api/v1/status";
-    /// `GET`: the node's [`NodeEvent`](crate::protocol::event::NodeEvent)s with `seq` ≥ `?since=N`, oldest first, at most
-    /// 1,024.
+    /// `GET`: the node's [`NodeEvent`](crate::protocol::event::NodeEvent)s with `seq` ≥ `?since=N`, oldest first, at
+    /// most 1,024.
     pub const EVENTS: &str = "/api/v1/events";
     /// `GET`: up to 64 [`ElectionResult`](crate::protocol::election::ElectionResult)s recorded in the log, oldest
     /// first.
@@ -114,14 +114,17 @@ pub mod route {
     /// `POST`: raises the cluster version to the newest supported one. Response:
     /// [`ClusterUpgradeResponse`](crate::protocol::status::ClusterUpgradeResponse).
     pub const UPGRADE: &str = "/api/v1/cluster/upgrade";
-    /// `POST`: simulates a failure of this node. Body: a [`SimulateFailureRequest`](crate::protocol::state_sync::SimulateFailureRequest).
+    /// `POST`: simulates a failure of this node. Body: a
+    /// [`SimulateFailureRequest`](crate::protocol::state_sync::SimulateFailureRequest).
     pub const FAIL: &str = "/api/v1/node/fail";
-    /// `POST`: puts the node in standby. Response: a [`NodeControlResponse`](crate::protocol::status::NodeControlResponse).
+    /// `POST`: puts the node in standby. Response: a
+    /// [`NodeControlResponse`](crate::protocol::status::NodeControlResponse).
     pub const SHUTDOWN: &str = "/api/v1/node/shutdown";
-    /// `POST`: takes the node out of standby. Response: a [`NodeControlResponse`](crate::protocol::status::NodeControlResponse).
+    /// `POST`: takes the node out of standby. Response: a
+    /// [`NodeControlResponse`](crate::protocol::status::NodeControlResponse).
     pub const RESTART: &str = "/api/v1/node/restart";
-    /// `GET`, `POST`: the node's [`NetworkLinkFault`](crate::protocol::network_faults::NetworkLinkFault)s. A posted list replaces the
-    /// previous one.
+    /// `GET`, `POST`: the node's [`NetworkLinkFault`](crate::protocol::network_faults::NetworkLinkFault)s. A posted
+    /// list replaces the previous one.
     pub const FAULTS: &str = "/api/v1/faults";
     /// `GET`: the OpenAPI 3.1 specification.
     pub const OPENAPI: &str = "/api/v1/openapi.json";

@@ -1,7 +1,7 @@
 //! The key-value store's HTTP API: JSON request and response bodies, and routes.
 //!
-//! Keys are UTF-8 in this API. Printable values (see [`as_printable_text`]) are sent as text in `value`, and all others as base64
-//! in `value_base64`.
+//! Keys are UTF-8 in this API. Printable values (see [`as_printable_text`]) are sent as text in `value`, and all others
+//! as base64 in `value_base64`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -36,8 +36,8 @@ pub fn as_printable_text(value: &[u8]) -> Option<&str> {
     std::str::from_utf8(value).ok().filter(|text| text.chars().all(is_printable))
 }
 
-/// Returns the `value` and `value_base64` fields. Exactly one is set, depending on whether [`as_printable_text`] accepts the
-/// value.
+/// Returns the `value` and `value_base64` fields. Exactly one is set, depending on whether [`as_printable_text`]
+/// accepts the value.
 pub fn text_or_base64(value: &[u8]) -> (Option<String>, Option<String>) {
     match as_printable_text(value) {
         Some(text) => (Some(text.to_owned()), None),
@@ -318,7 +318,8 @@ pub mod route {
     pub const BULK: &str = "/api/v1/bulk";
     /// `GET`: a [`StateHashResponse`](super::StateHashResponse).
     pub const HASH: &str = "/api/v1/cluster/hash";
-    /// `GET`: a stream of [`KvWatchEvent`](super::KvWatchEvent) values as server-sent events. Query: `prefix=`, `after=REVISION`.
+    /// `GET`: a stream of [`KvWatchEvent`](super::KvWatchEvent) values as server-sent events. Query: `prefix=`,
+    /// `after=REVISION`.
     pub const WATCH: &str = "/api/v1/watch";
     /// Returns the URL path for a key. Returns `None` for `.` and `..`, which URL parsers treat as dot segments even
     /// when percent-encoded.

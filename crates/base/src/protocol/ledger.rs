@@ -239,8 +239,8 @@ impl KvChange {
     }
 }
 
-/// The result of a [`LedgerWriteCommand`]. A retry with the same request ID gets the same result while it remains in the
-/// deduplication table.
+/// The result of a [`LedgerWriteCommand`]. A retry with the same request ID gets the same result while it remains in
+/// the deduplication table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Answer")]
 pub struct CommandResult {

@@ -134,7 +134,8 @@ pub enum LedgerError {
     #[error("you own this image and have unlimited views")]
     ToOneself,
     #[error(
-        "storage quota of {} per user exceeded; hint: free up space with `client withdraw` (fetched offers also count; see `client inbox --all`), or serve the image from your own machine with `client share --no-keep`",
+        "storage quota of {} per user exceeded; hint: free up space with `client withdraw` (fetched offers also \
+         count; see `client inbox --all`), or serve the image from your own machine with `client share --no-keep`",
         format_size(*.most_bytes)
     )]
     TooMuchKept {

@@ -41,14 +41,15 @@ pub const fn majority(voters: usize) -> usize {
 pub fn cluster_size_warning(voters: usize) -> Option<String> {
     match voters {
         1 => Some(
-            "a single voter tolerates no failures: the ledger is unavailable while it is down, and its disk holds the only copy; hint: use 3, 5 or 7 nodes"
+            "a single voter tolerates no failures: the ledger is unavailable while it is down, and its disk holds \
+             the only copy; hint: use 3, 5 or 7 nodes"
                 .to_owned(),
         ),
         even if even > 0 && even.is_multiple_of(2) => {
             let (tolerated, quorum) = (even - majority(even), majority(even));
             Some(format!(
-                "{even} voters have a failure tolerance of {tolerated}, the same as {}, because the quorum is {quorum}; \
-                 hint: use an odd number of voters",
+                "{even} voters have a failure tolerance of {tolerated}, the same as {}, because the quorum is \
+                 {quorum}; hint: use an odd number of voters",
                 even - 1
             ))
         }

@@ -1,9 +1,9 @@
 //! Framing for node-to-node connections, inside TLS.
 //!
 //! Each side first sends the six-byte [`preamble`], followed by frames. A frame is a big-endian `u32` length (at most
-//! [`MAX_MESSAGE_BYTES`](crate::protocol::codec::MAX_MESSAGE_BYTES)) and a payload encoded with [`codec`](crate::protocol::codec).
-//! The dialer's first frame is a [`PeerHandshakeRequest`], the listener's first frame is a [`PeerHandshakeResponse`], and all later frames are
-//! [`PeerWireFrame`]s.
+//! [`MAX_MESSAGE_BYTES`](crate::protocol::codec::MAX_MESSAGE_BYTES)) and a payload encoded with
+//! [`codec`](crate::protocol::codec). The dialer's first frame is a [`PeerHandshakeRequest`], the listener's first
+//! frame is a [`PeerHandshakeResponse`], and all later frames are [`PeerWireFrame`]s.
 
 use std::fmt;
 use std::time::Duration;
@@ -25,8 +25,8 @@ pub const MAGIC: [u8; 4] = *b"ICNP";
 /// Size of the preamble in bytes.
 pub const PREAMBLE_BYTES: usize = 6;
 
-/// Maximum size of a [`PeerHandshakeRequest`] or [`PeerHandshakeResponse`], enough for two long hostnames. Bounds the memory that an unknown peer
-/// can make a node buffer.
+/// Maximum size of a [`PeerHandshakeRequest`] or [`PeerHandshakeResponse`], enough for two long hostnames. Bounds the
+/// memory that an unknown peer can make a node buffer.
 pub const MAX_HANDSHAKE_BYTES: usize = 1024;
 
 /// Minimum supported bandwidth between nodes, in bytes per second.
@@ -286,7 +286,8 @@ pub enum HandshakeRejection {
 pub enum PeerWireFrame {
     /// Sent on [`PeerTrafficClass::Heartbeat`] connections.
     Heartbeat(Heartbeat),
-    /// Sent on [`PeerTrafficClass::Control`] connections. Has no response frame: replies are separate election messages.
+    /// Sent on [`PeerTrafficClass::Control`] connections. Has no response frame: replies are separate election
+    /// messages.
     Election(ElectionMessage),
     /// Sent on [`PeerTrafficClass::Control`] connections.
     StateSync {

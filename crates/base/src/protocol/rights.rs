@@ -267,7 +267,7 @@ impl ImageRightsAction {
             ImageRightsAction::Expire { at: Some(at) } => hash_variant(5, &[&at.0.to_be_bytes()]),
             ImageRightsAction::Burn => hash_variant(6, &[]),
             ImageRightsAction::Lease { views, for_ms } => {
-                hash_variant(7, &[&views.to_be_bytes(), &for_ms.to_be_bytes()])
+                hash_variant(7, &[&views.to_be_bytes(), &for_ms.to_be_bytes()]);
             }
             ImageRightsAction::Return { lease, views } => hash_variant(8, &[&lease.0, &views.to_be_bytes()]),
             ImageRightsAction::AllowReturns { allowed } => hash_variant(9, &[&[u8::from(*allowed)]]),

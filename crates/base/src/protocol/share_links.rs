@@ -196,7 +196,8 @@ pub struct ShareLinkViewResponse {
 
 /// HTTP routes for share links, shared by the client and the server.
 pub mod route {
-    /// `GET`: the caller's [`ShareLinkList`](super::ShareLinkList). `POST`: a [`CreateShareLinkRequest`](super::CreateShareLinkRequest). `DELETE` with
-    /// `number=`: revokes a link. All requests are signed.
+    /// `GET`: the caller's [`ShareLinkList`](super::ShareLinkList). `POST`: a
+    /// [`CreateShareLinkRequest`](super::CreateShareLinkRequest). `DELETE` with `number=`: revokes a link. All requests
+    /// are signed.
     pub const SHARE_LINKS: &str = "/api/v1/links";
 }

@@ -52,7 +52,8 @@ pub struct PlacementLoadEntry {
 #[serde(deny_unknown_fields)]
 #[schema(as = FailCommand)]
 pub struct SimulateFailureRequest {
-    /// How long the node ignores all communication, in milliseconds, from 1 to [`SimulateFailureRequest::MAX_DURATION`].
+    /// How long the node ignores all communication, in milliseconds, from 1 to
+    /// [`SimulateFailureRequest::MAX_DURATION`].
     pub duration_ms: u64,
 }
 

@@ -14,8 +14,8 @@ impl Cluster {
     /// Creates an inbox item or responds to one.
     ///
     /// # Errors
-    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem_details::ProblemCode::Conflict) if the item
-    /// already has a different response.
+    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem_details::ProblemCode::Conflict) if the
+    /// item already has a different response.
     pub async fn send_inbox_request(
         &self,
         signer: &UserRequestSigner,

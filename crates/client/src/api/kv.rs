@@ -142,8 +142,8 @@ impl Cluster {
         }
     }
 
-    /// Looks up a key that cannot be expressed as a URL path ([`route::key_to_path`]) with a prefix scan, in which the key
-    /// itself sorts first.
+    /// Looks up a key that cannot be expressed as a URL path ([`route::key_to_path`]) with a prefix scan, in which the
+    /// key itself sorts first.
     async fn look_up_in_list(&self, key: &str, consistency: ReadConsistency) -> Result<KvLookupResult, ClientError> {
         let KvListResponse { commit, revision, items, .. } = self.list_keys(key, None, 1, consistency).await?;
         let value = match items.into_iter().find(|item| item.key == key) {

@@ -69,8 +69,8 @@ impl KvWatchStream {
     ///
     /// # Errors
     /// Fails if no node responds to the initial request, if the requested revision has been compacted
-    /// ([`Forgotten`](image_cloud_base::protocol::problem_details::ProblemCode::Forgotten)), or if a change is invalid or too
-    /// large, which failing over would not fix.
+    /// ([`Forgotten`](image_cloud_base::protocol::problem_details::ProblemCode::Forgotten)), or if a change is invalid
+    /// or too large, which failing over would not fix.
     pub async fn next(&mut self) -> Result<KvWatchEvent, ClientError> {
         loop {
             if let Some(change) = self.ready.pop_front() {

@@ -1,9 +1,9 @@
 //! The low-level cluster API: node addresses, credentials, leader discovery and errors.
 //!
-//! [`Cluster`] (`cluster_client.rs`) holds the state shared by all calls. `node_calls.rs` has the calls that target a specific
-//! node. `leader.rs` routes requests to the leader for `kv.rs`, `members.rs`, `backup.rs`, `upgrade.rs` and
-//! `sharing.rs`, using the pure discovery logic in `leader_search.rs`. `job_announcer.rs` announces image jobs to one node.
-//! `restore_guard.rs` checks whether a cluster that is presumed lost is still running.
+//! [`Cluster`] (`cluster_client.rs`) holds the state shared by all calls. `node_calls.rs` has the calls that target a
+//! specific node. `leader.rs` routes requests to the leader for `kv.rs`, `members.rs`, `backup.rs`, `upgrade.rs` and
+//! `sharing.rs`, using the pure discovery logic in `leader_search.rs`. `job_announcer.rs` announces image jobs to one
+//! node. `restore_guard.rs` checks whether a cluster that is presumed lost is still running.
 
 mod backup;
 mod blobs;

@@ -326,8 +326,8 @@ impl Cluster {
         Ok(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect())
     }
 
-    /// Returns the best error for a query that no node served: a [non-retryable error](Self::non_retryable_error) if there is one,
-    /// then the response of an inactive node, and otherwise an error that lists all addresses.
+    /// Returns the best error for a query that no node served: a [non-retryable error](Self::non_retryable_error) if
+    /// there is one, then the response of an inactive node, and otherwise an error that lists all addresses.
     pub fn unavailable_error(&self) -> ClientError {
         let is_not_active =
             |(_, error): &(String, NodeRequestError)| error.problem_code() == Some(ProblemCode::NotActive);

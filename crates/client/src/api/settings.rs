@@ -32,8 +32,8 @@ const DEFAULT_PORT: u16 = 8001;
 impl FromStr for NodeAddress {
     type Err = ClientError;
 
-    /// Parses `http://HOST:PORT`, `https://HOST:PORT`, `HOST:PORT`, `HOST` (port 8001) or `DEFAULT_PORT` (on this machine). The
-    /// scheme defaults to `http` for loopback addresses and `https` otherwise.
+    /// Parses `http://HOST:PORT`, `https://HOST:PORT`, `HOST:PORT`, `HOST` (port 8001) or `DEFAULT_PORT` (on this
+    /// machine). The scheme defaults to `http` for loopback addresses and `https` otherwise.
     fn from_str(text: &str) -> Result<Self, ClientError> {
         let text = text.trim();
         let invalid = |reason: String| ClientError::BadAddress { address: text.to_owned(), reason };
@@ -118,7 +118,7 @@ pub struct ClientSettings {
     pub seed: u64,
     pub credentials: ClientCredentials,
     /// Called with the reason when a request has to wait for the cluster: once per client, and once per interruption
-    /// for a [`Watch`](super::Watch).
+    /// for a [`Watch`](super::KvWatchStream).
     pub on_wait: fn(&str),
 }
 

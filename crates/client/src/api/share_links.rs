@@ -28,8 +28,8 @@ impl Cluster {
     /// Revokes a share link.
     ///
     /// # Errors
-    /// Fails with [`ProblemCode::NotFound`](image_cloud_base::protocol::problem_details::ProblemCode::NotFound) if there is no
-    /// link with this number.
+    /// Fails with [`ProblemCode::NotFound`](image_cloud_base::protocol::problem_details::ProblemCode::NotFound) if
+    /// there is no link with this number.
     pub async fn revoke_share_link(
         &self,
         signer: &UserRequestSigner,

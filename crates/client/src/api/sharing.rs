@@ -148,8 +148,8 @@ impl Cluster {
         self.post_signed(signer, id, route::RIGHTS, request).await
     }
 
-    /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried, in order. The last one responded, and the
-    /// earlier ones redirected or failed. Nodes with an unknown ID appear as `None`.
+    /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried, in order.
+    /// The last one responded, and the earlier ones redirected or failed. Nodes with an unknown ID appear as `None`.
     pub async fn apply_rights_action_traced(
         &self,
         signer: &UserRequestSigner,

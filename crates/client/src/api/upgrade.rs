@@ -18,8 +18,8 @@ impl Cluster {
     /// Raises the cluster version to that of the newest release in the cluster.
     ///
     /// # Errors
-    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem_details::ProblemCode::Conflict) while any
-    /// member runs an older binary.
+    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem_details::ProblemCode::Conflict) while
+    /// any member runs an older binary.
     pub async fn finish_upgrade(&self) -> Result<ClusterUpgradeResponse, ClientError> {
         let build = |base: &str| self.unsigned_request(Method::POST, &format!("{base}{}", route::UPGRADE));
         let timeouts = AttemptTimeouts { initial: UPGRADE_TIMEOUT, extended: UPGRADE_TIMEOUT };

@@ -12,11 +12,11 @@
 //! 1. The client announces the request (ID, operation, size) to **all** nodes. Requests that arrive during an
 //!    announcement are batched into the next one (`api/job_announcer.rs`).
 //! 2. Each node responds with its load and its current coordinator. The coordinator's response includes the placement
-//!    ([`core::placement`](image_cloud_core::job_placement)). If no placement arrives within 100 ms, the client picks the
+//!    (`image_cloud_core::job_placement`). If no placement arrives within 100 ms, the client picks the
 //!    least-loaded node (`announce_round.rs`).
 //! 3. The client uploads the image to the chosen node only, with the request ID as `Idempotency-Key` (`upload.rs`).
 //! 4. The node runs admission control before reading the image. If it is overloaded, it returns `Busy` with a retry
-//!    delay ([`core::admission`](image_cloud_core::job_admission)).
+//!    delay (`image_cloud_core::job_admission`).
 //! 5. A low-priority worker thread seals or labels the image ([`image`](image_cloud_image)). A decoder panic fails only
 //!    that request.
 //! 6. The response body is the output PNG. Lost or rejected attempts are retried with the same ID and full jitter until

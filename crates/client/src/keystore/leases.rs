@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError, read_secret};
 use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::identity::{HpkeContext, UserPrivateKeys, ViewKey, open, seal};
+use image_cloud_base::identity::{HpkeBinding, UserPrivateKeys, ViewKey, open, seal};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::user::{PublicKey, UnixMillis};
 use image_cloud_base::time::format_local;
@@ -177,9 +177,9 @@ impl<'a> ViewLeaseStore<'a> {
         Ok(lock)
     }
 
-    fn seal_context(&self, image: ImageId) -> HpkeContext {
+    fn seal_context(&self, image: ImageId) -> HpkeBinding {
         let signer = self.identity.signer();
-        HpkeContext::Lease { cluster: signer.cluster, image, user: signer.user }
+        HpkeBinding::Lease { cluster: signer.cluster, image, user: signer.user }
     }
 
     fn read(&self, image: ImageId) -> Result<Option<StoredViewLeases>, ViewLeaseError> {

@@ -199,8 +199,8 @@ impl NodeRunner {
         self.options.log.follow(node, reader, None)
     }
 
-    /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `progress` and
-    /// returns whether all succeeded.
+    /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `progress`
+    /// and returns whether all succeeded.
     pub async fn start(&self, nodes: &[NodeId], progress: &ProgressSender) -> bool {
         let mut pending = Vec::new();
         let mut success = true;
@@ -357,7 +357,8 @@ impl NodeRunner {
                 let Some(supervised) = state.nodes.get_mut(&node) else {
                     success = false;
                     lines.push(format_error(format!(
-                        "node {node} is not managed by this runner; hint: stop it from the terminal or service that started it"
+                        "node {node} is not managed by this runner; hint: stop it from the terminal or service that \
+                         started it"
                     )));
                     continue;
                 };

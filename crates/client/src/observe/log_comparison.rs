@@ -48,11 +48,18 @@ impl LogEntryStatus {
 impl LogComparisonTable {
     /// Merges the log tails in order and retains the last entries.
     pub fn from_tails(tails: &[LogTail], limit: usize) -> LogComparisonTable {
-        let entries = tails.iter().flat_map(|tail| &tail.entries);
-        let rows: BTreeSet<(u64, Term, &str)> = entries.map(|item| (item.entry, item.term, &*item.does)).collect();
+        let ids: BTreeSet<(u64, Term)> =
+            tails.iter().flat_map(|tail| &tail.entries).map(|item| (item.entry, item.term)).collect();
+        let mut rows = Vec::new();
+        for (entry, term) in ids {
+            // Index and term identify an entry. Releases word its operations differently, so one node describes it.
+            let descriptions = tails.iter().map(|tail| operations(tail, entry, term));
+            let operations = descriptions.max_by_key(BTreeSet::len).unwrap_or_default();
+            rows.extend(operations.into_iter().map(|operation| (entry, term, operation)));
+        }
         let skipped = rows.len().saturating_sub(limit);
         let row = |(entry, term, operation): (u64, Term, &str)| {
-            let nodes = tails.iter().map(|tail| (tail.node, entry_status(tail, entry, term, operation))).collect();
+            let nodes = tails.iter().map(|tail| (tail.node, entry_status(tail, entry, term))).collect();
             LogComparisonRow { entry, term, does: operation.to_owned(), nodes }
         };
         let nodes: BTreeSet<NodeId> = tails.iter().map(|tail| tail.node).collect();
@@ -86,8 +93,13 @@ impl LogComparisonTable {
     }
 }
 
-fn entry_status(tail: &LogTail, entry: u64, term: Term, operation: &str) -> LogEntryStatus {
-    let has_entry = tail.entries.iter().any(|item| (item.entry, item.term, &*item.does) == (entry, term, operation));
+/// Returns the node's descriptions of the operations in one entry.
+fn operations(tail: &LogTail, entry: u64, term: Term) -> BTreeSet<&str> {
+    tail.entries.iter().filter(|item| (item.entry, item.term) == (entry, term)).map(|item| &*item.does).collect()
+}
+
+fn entry_status(tail: &LogTail, entry: u64, term: Term) -> LogEntryStatus {
+    let has_entry = !operations(tail, entry, term).is_empty();
     // Entries before the reported tail are old enough to be identical on all nodes.
     let precedes_tail = entry < tail.from;
     match (has_entry || precedes_tail, entry <= tail.commit) {
@@ -114,6 +126,16 @@ mod tests {
             .collect();
         let length = entries.last().map_or(0, |entry| entry.entry);
         LogTail { node: NodeId(node), commit, from: 6, length, entries }
+    }
+
+    #[test]
+    fn differently_worded_entry_is_not_reported_as_missing() {
+        let old_release = log_tail(1, 8, &[(7, 1, "a leader begins its term"), (8, 1, "set a"), (8, 1, "set b")]);
+        let new_release = log_tail(2, 8, &[(7, 1, "new leader started its term"), (8, 1, "set b")]);
+        let table = LogComparisonTable::from_tails(&[old_release, new_release], 10);
+        assert_eq!(table.entries.iter().map(|row| row.entry).collect::<Vec<_>>(), [7, 8, 8]);
+        let mut statuses = table.entries.iter().flat_map(|row| row.nodes.values());
+        assert!(statuses.all(|status| *status == LogEntryStatus::Committed), "{table:?}");
     }
 
     /// Node 1 was partitioned with an uncommitted entry. The other nodes have a different entry at that index.

@@ -239,15 +239,16 @@ impl ClusterOverview {
             Some(stale_data) => stale_data.recovery_message(*node, address),
             None if *role == RaftRole::Learner => {
                 format!(
-                    "node {node} is catching up on the log; hint: if it remains a learner, rerun the command that added it"
+                    "node {node} is catching up on the log; hint: if it remains a learner, rerun the command that \
+                     added it"
                 )
             }
             None if all_outsiders => {
                 format!("node {node} has not joined the cluster; hint: check again when another node is reachable")
             }
             None if self.is_member(*node) => format!(
-                "node {node} has not joined: its data does not match that of the existing member {node}; hint: run `client \
-                 members replace {node} {address}` to replace that member"
+                "node {node} has not joined: its data does not match that of the existing member {node}; hint: run \
+                 `client members replace {node} {address}` to replace that member"
             ),
             None => format!("node {node} is new and waiting to join; hint: run `client members add {node} {address}`"),
         })

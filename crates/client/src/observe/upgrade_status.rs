@@ -122,8 +122,8 @@ impl ClusterUpgradeStatus {
         let (incompatible, outdated, releases) = (self.older_than(*version), self.older_than(*newest), self.releases());
         if let Some(node) = incompatible.first() {
             return Some(format!(
-                "node {node} is incompatible: {releases}, and the cluster version is {version}; hint: install {version} on \
-                 node {node}"
+                "node {node} is incompatible: {releases}, and the cluster version is {version}; hint: install \
+                 {version} on node {node}"
             ));
         }
         if version == newest {

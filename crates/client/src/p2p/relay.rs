@@ -22,8 +22,8 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before reconnecting after the node closes a relay.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Accepts relayed connections through `node` and forwards them to the local server at `server_address`. Returns when the node
-/// becomes unreachable.
+/// Accepts relayed connections through `node` and forwards them to the local server at `server_address`. Returns when
+/// the node becomes unreachable.
 pub async fn accept_relayed(node: Option<NodeId>, session: &UserSession, server_address: SocketAddr) {
     let Some(node) = node else { return };
     while let Ok(mut relay) = session.cluster.open_relay(session.signer(), node, None).await {

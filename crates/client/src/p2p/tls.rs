@@ -16,8 +16,8 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
 };
 
-/// Builds a client configuration that accepts only a server with the key `expected_key`. The client's key is not revealed to
-/// any other server.
+/// Builds a client configuration that accepts only a server with the key `expected_key`. The client's key is not
+/// revealed to any other server.
 pub fn client_config(secret: &UserPrivateKeys, expected_key: &PublicKey) -> Result<ClientConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier =

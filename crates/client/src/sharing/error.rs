@@ -84,7 +84,8 @@ pub enum SharingError {
     #[error("{why}{}", format_cover_suffix(.cover))]
     Denied { why: String, cover: Result<Option<String>, OutputWriteError> },
     #[error(
-        "the response contains no key for this user and image; hint: run the command again (retrying does not use another view)"
+        "the response contains no key for this user and image; hint: run the command again (retrying does not use \
+         another view)"
     )]
     NoKeyInAnswer,
     #[error(
@@ -106,7 +107,8 @@ pub enum SharingError {
     )]
     KeepsNone,
     #[error(
-        "too many images for one share link: {have} (maximum {MAX_IMAGES_PER_LINK}); hint: split them across several links"
+        "too many images for one share link: {have} (maximum {MAX_IMAGES_PER_LINK}); hint: split them across several \
+         links"
     )]
     LargeLink { have: usize },
     #[error("a share link cannot be valid for more than a year; hint: pass a shorter duration to --expires")]

@@ -4,7 +4,7 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::identity::{BlobKey, HpkeContext, open, seal};
+use image_cloud_base::identity::{BlobKey, HpkeBinding, open, seal};
 use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
 use image_cloud_base::protocol::inbox::{FileHash, InboxItem, InboxRequest, InboxResponse};
 use image_cloud_base::protocol::user::User;
@@ -72,7 +72,7 @@ impl UserSession {
     ) -> Result<InboxResponse, SharingError> {
         let offer_blob = blob.and_then(|UploadedBlob { blob_ref: offer_blob, key }| {
             let context =
-                HpkeContext::SecondKey { cluster: self.about.cluster_id, image: file.image, user: recipient.id };
+                HpkeBinding::SecondKey { cluster: self.about.cluster_id, image: file.image, user: recipient.id };
             // Sealing cannot fail here, because nodes reject invalid public keys at registration.
             let sealed = seal(&key.0, &recipient.keys.agreement, &context)?;
             Some(OfferBlob { file: *offer_blob, key: BASE64_STANDARD.encode(sealed) })
@@ -99,7 +99,7 @@ impl UserSession {
 
     /// Unseals the blob key in an offer. Returns `None` if it was not sealed to any of the user's local keys.
     pub fn unseal_blob_key(&self, image: ImageId, offer_blob: &OfferBlob) -> Option<BlobKey> {
-        let context = HpkeContext::SecondKey { cluster: self.about.cluster_id, image, user: self.signer().user };
+        let context = HpkeBinding::SecondKey { cluster: self.about.cluster_id, image, user: self.signer().user };
         let sealed = BASE64_STANDARD.decode(&offer_blob.key).ok()?;
         let key = self.identity.secrets().find_map(|secret| open(&sealed, secret, &context))?;
         Some(BlobKey(key.try_into().ok()?))
@@ -138,7 +138,7 @@ impl UserSession {
 
     fn decrypt_name(&self, item: &InboxItem) -> Option<String> {
         let context =
-            HpkeContext::Letter { cluster: self.about.cluster_id, image: item.image, user: self.signer().user };
+            HpkeBinding::Letter { cluster: self.about.cluster_id, image: item.image, user: self.signer().user };
         let sealed = BASE64_STANDARD.decode(&item.name).ok()?;
         let name = String::from_utf8(self.identity.secrets().find_map(|secret| open(&sealed, secret, &context))?);
         Some(sanitize_name(&name.ok()?))

@@ -10,7 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use image_cloud_base::config::secrets::random_bytes;
 use image_cloud_base::id::{ClusterId, RequestId, UserId};
-use image_cloud_base::identity::{HpkeContext, seal};
+use image_cloud_base::identity::{HpkeBinding, seal};
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::sharing_api::SealedImageHeaderRequest;
@@ -123,7 +123,7 @@ impl UserSession {
         let id = new_request_id();
         let (cluster, user) = (self.about.cluster_id, self.signer().user);
         let data_key = Zeroizing::new(random_bytes::<32>()?);
-        let context = HpkeContext::LocalSeal { cluster, user, id };
+        let context = HpkeBinding::LocalSeal { cluster, user, id };
         let sealed = seal(&data_key[..], &self.about.public_key, &context).ok_or(SharingError::NoClusterKey)?;
         let payload_bytes = original.len() as u64;
         let request = SealedImageHeaderRequest {

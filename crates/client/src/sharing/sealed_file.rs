@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::identity::{HpkeContext, UserPrivateKeys, ViewKey, open};
+use image_cloud_base::identity::{HpkeBinding, UserPrivateKeys, ViewKey, open};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction};
 use image_cloud_base::protocol::sharing_api::{
@@ -34,7 +34,7 @@ impl SealedImageFile {
     /// Parses the header of a sealed image.
     ///
     /// # Errors
-    /// See [`image::header_of`].
+    /// See [`image_cloud_image::read_header`].
     pub fn parse(bytes: Bytes, limits: ImageSizeLimits) -> Result<SealedImageFile, ImageError> {
         let header = image_cloud_image::read_header(&bytes, &limits)?;
         let image = header.image_id();
@@ -76,7 +76,7 @@ impl SealedImageFile {
         id: RequestId,
         response: &ImageRightsActionResponse,
     ) -> Option<ViewKey> {
-        let context = HpkeContext::Release { cluster: signer.cluster, image: self.image, user: signer.user, id };
+        let context = HpkeBinding::Release { cluster: signer.cluster, image: self.image, user: signer.user, id };
         let sealed = BASE64_STANDARD.decode(response.key.as_ref()?).ok()?;
         codec::decode(&secrets.find_map(|secret| open(&sealed, secret, &context))?).ok()
     }
@@ -84,7 +84,7 @@ impl SealedImageFile {
     /// Runs the integrity checks that do not require the key.
     ///
     /// # Errors
-    /// See [`image::check_whole`].
+    /// See [`image_cloud_image::check_integrity`].
     pub fn check(&self) -> Result<(), ImageError> {
         image_cloud_image::check_integrity(&self.bytes, &self.limits)
     }
@@ -92,7 +92,7 @@ impl SealedImageFile {
     /// Unseals the original image.
     ///
     /// # Errors
-    /// See [`image::unseal_with`].
+    /// See [`image_cloud_image::unseal_with_data_key`].
     pub fn open(&self, view_key: &ViewKey) -> Result<Vec<u8>, ImageError> {
         image_cloud_image::unseal_with_data_key(&self.bytes, &DataKey(view_key.data_key), &self.limits)
     }

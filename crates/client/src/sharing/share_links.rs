@@ -10,7 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use image_cloud_base::config::secrets::random_bytes;
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::identity::{BlobKey, HpkeContext, ShareLinkSecret, open, seal};
+use image_cloud_base::identity::{BlobKey, HpkeBinding, ShareLinkSecret, open, seal};
 use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::share_links::{
@@ -342,8 +342,8 @@ impl UserSession {
         Ok(BASE64_STANDARD.encode(sealed))
     }
 
-    fn note_context(&self) -> HpkeContext {
-        HpkeContext::LinkNote { cluster: self.about.cluster_id, user: self.signer().user }
+    fn note_context(&self) -> HpkeBinding {
+        HpkeBinding::LinkNote { cluster: self.about.cluster_id, user: self.signer().user }
     }
 
     /// Returns the user's active share links, oldest first.

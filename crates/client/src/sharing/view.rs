@@ -275,9 +275,8 @@ impl ViewOutputTarget {
 
     fn sink(&self, extension: &str, sealed: &[u8]) -> Result<OutputDestination, OutputWriteError> {
         let path = self.path(extension);
-        // Overwrite a cover that an earlier denial left under the default name, but never the sealed input.
-        let is_cover =
-            self.naming != OutputFileNaming::Explicit && std::fs::read(&path).is_ok_and(|contents| contents == sealed);
+        // Overwrite a cover that an earlier denial left, but never the sealed input.
+        let is_cover = path.is_file() && std::fs::read(&path).is_ok_and(|contents| contents == sealed);
         if is_cover && !self.is_sealed_input(&path) {
             return OutputDestination::check_binary(&path, OverwritePolicy::Replace);
         }
@@ -322,8 +321,9 @@ impl ViewOutputTarget {
     }
 }
 
-/// Saves a sealed file as the Access Denied image: at `requested` with the extension `.png`, or under a numbered name if
-/// that file exists. Returns the name of the new file, or `None` if `requested` is a pipe or the image is already there.
+/// Saves a sealed file as the Access Denied image: at `requested` with the extension `.png`, or under a numbered name
+/// if that file exists. Returns the name of the new file, or `None` if `requested` is a pipe or the image is already
+/// there.
 pub fn save_cover(requested: &Path, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
     if OutputDestination::check(requested, OverwritePolicy::Replace)?.file().is_none() {
         return Ok(None);

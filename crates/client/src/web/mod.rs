@@ -26,7 +26,7 @@ const MAX_PORT_FALLBACKS: u16 = 20;
 /// The Content Security Policy: resources must come from this server, except that images may also use `blob:` and
 /// `data:` URLs.
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; connect-src 'self'; \
-                      form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
+     form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
 
 /// A page's static assets.
 #[derive(Clone, Copy, Debug)]

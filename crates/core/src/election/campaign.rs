@@ -31,8 +31,8 @@ pub(super) struct Candidacy {
 enum CandidacyStage {
     /// No campaign has been started yet.
     Ready,
-    /// A campaign was started from `term`. A pre-vote is retried at `retry_at`, because voters reject it until the leader
-    /// lease expires.
+    /// A campaign was started from `term`. A pre-vote is retried at `retry_at`, because voters reject it until the
+    /// leader lease expires.
     Requested { term: Term, retry_at: Option<MonotonicTime> },
     /// Raft rejected the campaign from `term`. The node backs off until `until`.
     Rejected { term: Term, until: MonotonicTime },

@@ -34,7 +34,7 @@ impl Election {
         match self.raft.leader {
             // This node's own leadership is recorded when it is announced.
             Some(node) if node != self.local_id() => {
-                self.observe_leadership(ElectedCoordinator { term: self.raft.term, node })
+                self.observe_leadership(ElectedCoordinator { term: self.raft.term, node });
             }
             // A vote is in progress or the cluster was just bootstrapped. A leader may emerge shortly, so back off
             // before starting a round.
@@ -205,7 +205,7 @@ impl Election {
         let published = mem::replace(&mut self.published, coordinator);
         match coordinator {
             Some(leadership) if published != coordinator => {
-                effects.push(ElectionEffect::CoordinatorConfirmed(leadership))
+                effects.push(ElectionEffect::CoordinatorConfirmed(leadership));
             }
             None if published.is_some() => effects.push(ElectionEffect::CoordinatorLost),
             Some(_) | None => {}

@@ -100,16 +100,16 @@ pub enum ElectionInput {
     },
     /// The latest round-trip time to a peer.
     RoundTrip(Duration),
-    /// [`ElectionEffect::HandOver`] was rejected because the target is not ready. The outcome of a transfer that did start
-    /// arrives as [`ElectionInput::Raft`].
+    /// [`ElectionEffect::HandOver`] was rejected because the target is not ready. The outcome of a transfer that did
+    /// start arrives as [`ElectionInput::Raft`].
     HandOverRefused {
         /// The `term` of that effect.
         term: Term,
         /// Human-readable reason.
         why: String,
     },
-    /// [`ElectionEffect::Campaign`] failed: Raft rejected it or did not respond within 100 ms. Success is reported only through
-    /// [`ElectionInput::Raft`].
+    /// [`ElectionEffect::Campaign`] failed: Raft rejected it or did not respond within 100 ms. Success is reported only
+    /// through [`ElectionInput::Raft`].
     CampaignRefused {
         /// The `term` of that effect.
         term: Term,
@@ -137,7 +137,7 @@ pub enum ElectionEffect {
         term: Term,
         /// The leadership that was found vacant.
         vacancy: Option<ElectedCoordinator>,
-        /// The initial members, for [`Campaign::Initialise`].
+        /// The initial members, for [`CampaignKind::Initialise`].
         members: Vec<MemberId>,
     },
     /// Transfer leadership to a caught-up node.

@@ -297,14 +297,14 @@ impl Election {
                 self.clear_verdicts(node);
             }
             ElectionInput::Heartbeat(heartbeat) if self.is_participating() => {
-                self.handle_heartbeat(now, heartbeat, effects)
+                self.handle_heartbeat(now, heartbeat, effects);
             }
             ElectionInput::Learned(leadership) if self.is_participating() => self.observe_leadership(leadership),
             ElectionInput::Found { round, node, finding: verdict } if self.is_participating() => {
                 self.handle_probe_verdict(now, round, node, verdict, effects);
             }
             ElectionInput::Received { from, message } if self.is_participating() => {
-                self.handle_message(now, from, message, effects)
+                self.handle_message(now, from, message, effects);
             }
             ElectionInput::Disk { waits } => self.pending_sync_time = waits,
             ElectionInput::Entries { unconfirmed } => self.unacked_time = unconfirmed,
@@ -313,10 +313,10 @@ impl Election {
             ElectionInput::OldCopy { why: reason } => self.exclude_stale_data(reason, effects),
             ElectionInput::GiveUpLead { until } => self.step_down_until = until,
             ElectionInput::HandOverRefused { term, why: reason } => {
-                self.handle_transfer_rejected(now, term, reason, effects)
+                self.handle_transfer_rejected(now, term, reason, effects);
             }
             ElectionInput::CampaignRefused { term, why: reason } => {
-                self.handle_campaign_rejected(now, term, reason, effects)
+                self.handle_campaign_rejected(now, term, reason, effects);
             }
             ElectionInput::Heartbeat(_)
             | ElectionInput::Learned(_)
@@ -372,7 +372,7 @@ impl Election {
         }
         match message {
             ElectionMessage::LoadQuery { round, vacancy, .. } => {
-                self.handle_load_query(now, from, round, vacancy, effects)
+                self.handle_load_query(now, from, round, vacancy, effects);
             }
             ElectionMessage::LoadResponse { round, standing, latest, voters } => {
                 self.handle_load_response(from, round, standing, latest, voters, effects);
@@ -381,7 +381,7 @@ impl Election {
             ElectionMessage::Ok { round } => self.handle_nomination_ack(from, round),
             ElectionMessage::Coordinator { leadership, .. } => self.handle_announcement(from, leadership),
             ElectionMessage::HandingOver { leadership, cause } => {
-                self.handle_transfer_notice(now, from, leadership, cause)
+                self.handle_transfer_notice(now, from, leadership, cause);
             }
         }
     }

@@ -178,7 +178,7 @@ impl FailureDetector {
             FailureDetectorInput::Heard { node } => self.handle_heartbeat(now, node, &mut effects),
             FailureDetectorInput::Closed { node } => self.handle_close(node, &mut effects),
             FailureDetectorInput::Probed { node, outcome } => {
-                self.handle_probe_outcome(now, node, outcome, &mut effects)
+                self.handle_probe_outcome(now, node, outcome, &mut effects);
             }
             FailureDetectorInput::Resumed => self.handle_resume(now, &mut effects),
             FailureDetectorInput::Asked { round, node } => self.handle_verdict_request(now, round, node, &mut effects),
@@ -286,7 +286,7 @@ impl FailureDetector {
         match self.peers.get_mut(&node) {
             None => effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Alive }),
             Some(_) if is_gone => {
-                effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Gone })
+                effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Gone });
             }
             Some(peer) => {
                 if peer.request_verdict(now, round, attempts) {

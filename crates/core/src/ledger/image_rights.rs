@@ -257,7 +257,8 @@ impl ImageRightsState {
         ImageRightsState { expires, rights, leases_returnable }
     }
 
-    /// Performs the action if the rights permit it. `lease` is the lease that an [`ImageRightsAction::Return`] refers to.
+    /// Performs the action if the rights permit it. `lease` is the lease that an [`ImageRightsAction::Return`] refers
+    /// to.
     fn perform(
         &mut self,
         context: &ImageCommandContext<'_>,
@@ -465,8 +466,8 @@ impl ImageTable {
         self.records.contains_key(&image)
     }
 
-    /// Updates a record in place, first inserting `new_record` if the image has none. Replacing the record with a modified
-    /// clone would copy the tail of its audit chain every time.
+    /// Updates a record in place, first inserting `new_record` if the image has none. Replacing the record with a
+    /// modified clone would copy the tail of its audit chain every time.
     fn update(
         &mut self,
         image: ImageId,

@@ -1,15 +1,14 @@
 //! The leader's clock for timestamping log entries.
 //!
 //! Ledger time measures durations, not calendar time. Regardless of the wall clocks, a key lives for at least 99% of
-//! its TTL and a cached result is retained for at least [`DEDUP_TTL_MS`](super::DEDUP_TTL_MS). Ledger time
-//! therefore never runs more than 1% faster than real time. It follows the current leader's monotonic clock. A new
-//! leader resumes from the ledger's last timestamp, because the age of that timestamp is unknown. The wall clock sets
-//! the time only for an empty ledger; after that, ledger time slews toward the wall clock to correct a wrong initial
-//! value.
+//! its TTL and a cached result is retained for at least [`DEDUP_TTL_MS`](super::DEDUP_TTL_MS). Ledger time therefore
+//! never runs more than 1% faster than real time. It follows the current leader's monotonic clock. A new leader resumes
+//! from the ledger's last timestamp, because the age of that timestamp is unknown. The wall clock sets the time only
+//! for an empty ledger; after that, ledger time slews toward the wall clock to correct a wrong initial value.
 //!
 //! The trade-off is that ledger time can lag. It stops while there is no leader, and a leader change loses the time
-//! since the last entry, which is at most [`IDLE_TICK_INTERVAL_MS`] if any expiry is pending. Keys may outlive their TTL by that much
-//! until ledger time catches up with the wall clock.
+//! since the last entry, which is at most [`IDLE_TICK_INTERVAL_MS`] if any expiry is pending. Keys may outlive their
+//! TTL by that much until ledger time catches up with the wall clock.
 
 use image_cloud_base::id::Term;
 use image_cloud_base::protocol::ledger::LedgerTime;

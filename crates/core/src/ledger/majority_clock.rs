@@ -68,8 +68,8 @@ impl MajorityClock {
     }
 
     /// Returns the current cluster time, or `None` if there have not yet been readings from a majority since startup.
-    /// If the majority is lost later, the time advances with the local monotonic clock. `last_applied_timestamp` is the timestamp of
-    /// the last applied entry.
+    /// If the majority is lost later, the time advances with the local monotonic clock. `last_applied_timestamp` is the
+    /// timestamp of the last applied entry.
     pub fn cluster_time(
         &mut self,
         now: MonotonicTime,

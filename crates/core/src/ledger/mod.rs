@@ -83,8 +83,8 @@ pub struct Ledger {
     /// so an expired image stays expired across leader changes.
     #[serde(rename = "latest_date")]
     latest_timestamp: UnixMillis,
-    /// The wall-clock timestamp of the last entry, used to validate signature timestamps. Earlier than `latest_timestamp`
-    /// only if a majority of clocks was once ahead.
+    /// The wall-clock timestamp of the last entry, used to validate signature timestamps. Earlier than
+    /// `latest_timestamp` only if a majority of clocks was once ahead.
     #[serde(rename = "entry_date")]
     entry_timestamp: UnixMillis,
     #[serde(rename = "table")]
@@ -474,8 +474,8 @@ impl Ledger {
     /// wrap.
     ///
     /// # Errors
-    /// Returns [`LedgerError::NoRight`] if the user has no right to the image, or [`LedgerError::Expired`] if there is no
-    /// record and the wrap has expired.
+    /// Returns [`LedgerError::NoRight`] if the user has no right to the image, or [`LedgerError::Expired`] if there is
+    /// no record and the wrap has expired.
     pub fn effective_rights(
         &self,
         image: ImageId,

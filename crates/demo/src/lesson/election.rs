@@ -84,8 +84,9 @@ async fn fail_coordinator(
             title: "Fail the coordinator",
             done: format!(
                 "Node {} simulates a hang by ignoring all messages. The followers stop receiving its heartbeats \
-                 (periodic messages that show it is alive) and hold an election without it. A single follower that suspects a failure cannot start a new term: a majority must first confirm the failure, or agree in a pre-vote \
-                 that they would vote for the nominee.",
+                 (periodic messages that show it is alive) and hold an election without it. A single follower that \
+                 suspects a failure cannot start a new term: a majority must first confirm the failure, or agree in a \
+                 pre-vote that they would vote for the nominee.",
                 first.node
             ),
             watch_for: "the other nodes report a new coordinator in a later term",

@@ -93,20 +93,22 @@ async fn compare_logs(lab: &LessonCluster, notes: &mut LessonTranscript) -> Resu
 }
 
 async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
-    notes.start_step(LessonStep {
-        title: "Write to all nodes concurrently",
-        done: format!(
-            "All nodes concurrently receive {INCREMENTS_PER_NODE} requests each to increment the same counter. Without a common order, two nodes could read the same value and both add 1, losing an update. The \
-             log serializes the increments."
-        ),
-        watch_for: "no counter value is repeated or skipped",
-        by_hand: vec![
-            "for n in 1 2 3 4 5; do client incr visits --node $n & done; wait".to_owned(),
-            "client get visits".to_owned(),
-        ],
-        ..LessonStep::default()
-    })
-    .await;
+    notes
+        .start_step(LessonStep {
+            title: "Write to all nodes concurrently",
+            done: format!(
+                "All nodes concurrently receive {INCREMENTS_PER_NODE} requests each to increment the same counter. \
+             Without a common order, two nodes could read the same value and both add 1, losing an update. The log \
+             serializes the increments."
+            ),
+            watch_for: "no counter value is repeated or skipped",
+            by_hand: vec![
+                "for n in 1 2 3 4 5; do client incr visits --node $n & done; wait".to_owned(),
+                "client get visits".to_owned(),
+            ],
+            ..LessonStep::default()
+        })
+        .await;
     let start = now();
     let tasks = all_nodes().into_iter().map(async |node| increment_counter(&lab.cluster.for_node(node).await?).await);
     let sums: Vec<i64> = try_join_all(tasks).await?.concat();

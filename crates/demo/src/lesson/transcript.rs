@@ -59,8 +59,8 @@ pub struct LessonTranscript {
 }
 
 impl LessonTranscript {
-    /// Creates empty notes that call `on_update` on each update. With a `board`, the page also shows the lesson and the user
-    /// starts each step there.
+    /// Creates empty notes that call `on_update` on each update. With a `board`, the page also shows the lesson and the
+    /// user starts each step there.
     pub fn new(
         lesson: DemoLesson,
         on_update: fn(&LessonTranscript, LessonStepUpdate),

@@ -94,7 +94,8 @@ impl SvgTimelineChart<'_> {
         let [left, top, right, bottom] = corners;
         let (width, height) = ((right - left).max(0.0), (bottom - top).max(0.0));
         self.add(format_args!(
-            "<rect x=\"{left:.1}\" y=\"{top:.1}\" width=\"{width:.1}\" height=\"{height:.1}\" {attributes}><title>{}</title></rect>",
+            "<rect x=\"{left:.1}\" y=\"{top:.1}\" width=\"{width:.1}\" height=\"{height:.1}\" \
+             {attributes}><title>{}</title></rect>",
             escape(title)
         ));
     }
@@ -120,12 +121,13 @@ impl SvgTimelineChart<'_> {
         let end_s = self.end_s;
         self.add(format_args!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" \
-             aria-label=\"Throughput, latency and node states over {end_s:.0} seconds, with {failures} failures and {elections} elections\">"
+             aria-label=\"Throughput, latency and node states over {end_s:.0} seconds, with {failures} failures and \
+             {elections} elections\">"
         ));
         self.add(format_args!(
-            "<defs><pattern id=\"hatch\" width=\"7\" height=\"7\" patternUnits=\"userSpaceOnUse\" patternTransform=\"rotate(45)\">\
-             <rect width=\"7\" height=\"7\" class=\"failed-ground\"/><line x1=\"0\" y1=\"0\" x2=\"0\" y2=\"7\" class=\"failed-line\"/>\
-             </pattern></defs>"
+            "<defs><pattern id=\"hatch\" width=\"7\" height=\"7\" patternUnits=\"userSpaceOnUse\" \
+             patternTransform=\"rotate(45)\"><rect width=\"7\" height=\"7\" class=\"failed-ground\"/><line x1=\"0\" \
+             y1=\"0\" x2=\"0\" y2=\"7\" class=\"failed-line\"/></pattern></defs>"
         ));
         self.draw_lanes();
         self.draw_legend();

@@ -174,7 +174,7 @@ fn write_results(out: &mut TextReportWriter, report: &LoadTestReport) {
     row("Load-balancing decisions", format_thousands(decisions.total), chosen_by);
 }
 
-/// Summarizes the rights proof in one line.
+/// Formats the view reconciliation totals as one line.
 pub fn format_rights_summary(rights: &ViewReconciliationTotals) -> String {
     let ViewReconciliationTotals { images, granted, spent, overspent, lost, refused, refused_wrongly, .. } = rights;
     let (granted, spent) = (format_count(*granted, "view"), format_thousands(*spent));
@@ -246,7 +246,7 @@ pub fn format_threshold_value(threshold: &ThresholdResult) -> String {
 
 /// Percentiles and the fraction of samples above each. The report shows these sample counts because a percentile with
 /// few samples above it is unreliable.
-const QUANTILES: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.1), ("p95", 0.05), ("p99", 0.01), ("p99.9", 0.001)];
+const TAIL_FRACTIONS: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.1), ("p95", 0.05), ("p99", 0.01), ("p99.9", 0.001)];
 
 fn write_latencies(out: &mut TextReportWriter, report: &LoadTestReport) {
     out.heading("LATENCY (successful requests, ms)");
@@ -271,10 +271,13 @@ fn write_latencies(out: &mut TextReportWriter, report: &LoadTestReport) {
     if all.count > 0 {
         let samples_above = |complement: f64| (all.count as f64 * complement).floor() as u64;
         let counts =
-            QUANTILES.map(|(name, complement)| format!("{name} {}", format_thousands(samples_above(complement))));
+            TAIL_FRACTIONS.map(|(name, complement)| format!("{name} {}", format_thousands(samples_above(complement))));
         out.line(format!("  samples above: {}", counts.join(", ")));
-        let undersampled: Vec<&str> =
-            QUANTILES.iter().filter(|(_, complement)| samples_above(*complement) < 10).map(|(name, _)| *name).collect();
+        let undersampled: Vec<&str> = TAIL_FRACTIONS
+            .iter()
+            .filter(|(_, complement)| samples_above(*complement) < 10)
+            .map(|(name, _)| *name)
+            .collect();
         if !undersampled.is_empty() {
             out.line(format!("  unreliable (fewer than 10 samples above): {}", undersampled.join(", ")));
         }
@@ -403,13 +406,13 @@ pub fn election(election: &Election) -> String {
 fn write_failures(out: &mut TextReportWriter, report: &LoadTestReport) {
     out.heading(&format!("FAILURES AND RECOVERIES ({})", report.failures.len()));
     for entry in &report.failures {
-        for line in failure(entry).lines() {
+        for line in format_failure(entry).lines() {
             out.paragraph(if line.starts_with("  ") { "      " } else { "  " }, line.trim_start());
         }
     }
 }
 
-fn failure(failure: &NodeFailureReport) -> String {
+fn format_failure(failure: &NodeFailureReport) -> String {
     let role = if failure.was_coordinator { " (the coordinator)" } else { "" };
     let mut text = format!("{}  node {}{role} {}", format_offset(failure.from_s), failure.node, failure.loss.verb());
     let _ = match failure.until_s {

@@ -27,9 +27,9 @@ use image_cloud_image::{DataKey, ImageSizeLimits};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
+use crate::input_images::InputImage;
 use crate::request_plan::PlannedRequest;
 use crate::request_record::{FailedRequestError, LoadRequestKind};
-use crate::test_images::InputImage;
 use crate::verification_workers::compare_bytes;
 use plan::{ShareWorkloadPlan, ViewTargetSelector};
 use reconcile::{ImageViewAccounting, ViewOutcomes, ViewReconciliationTotals};

@@ -26,12 +26,12 @@ use image_cloud_image::{ImageError, ImageSizeLimits};
 
 use super::transcript::TourNarrator;
 use super::{NODES, wait_until_stable};
+use crate::input_images::{self, InputImage};
 use crate::local_cluster::LocalCluster;
 use crate::observer::DemoClusterObserver;
 use crate::replica_check::wait_for_convergence;
 use crate::report::text::format_count;
 use crate::terminal::{error_reason, print};
-use crate::test_images::{self, InputImage};
 
 const BOBS_VIEWS: u64 = 3;
 const CAROLS_VIEWS: u64 = 1;
@@ -176,7 +176,7 @@ impl<'a> DemoTourContext<'a> {
 
     async fn seal_photo(&mut self, users: &TourUsers, seed: u64) -> Result<TourPhoto> {
         self.narrator.start_step("Alice encrypts a photo: three views for Bob, one for Carol");
-        let generated = tokio::task::spawn_blocking(move || test_images::generate(seed))
+        let generated = tokio::task::spawn_blocking(move || input_images::generate(seed))
             .await
             .context("cannot generate the photo")?;
         let mut original = generated?.swap_remove(0);

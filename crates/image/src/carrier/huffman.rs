@@ -30,9 +30,9 @@ pub(crate) const BLOCK_HEADER_BITS: HuffmanCode = HuffmanCode { bits: 0b0010, le
 pub(crate) struct HuffmanTables {
     /// Maps a data byte to the combined code of its two samples.
     pub encode_table: [HuffmanCode; 256],
-    /// The inverse of `encode_table`, indexed by the next ten input bits. An entry's low byte is the number of bits consumed,
-    /// and its high byte is the decoded value. Invalid input consumes ten bits and decodes to zero, which later fails
-    /// authentication.
+    /// The inverse of `encode_table`, indexed by the next ten input bits. An entry's low byte is the number of bits
+    /// consumed, and its high byte is the decoded value. Invalid input consumes ten bits and decodes to zero, which
+    /// later fails authentication.
     pub decode_table: [u16; 1 << MAX_PAIR_BITS],
 }
 

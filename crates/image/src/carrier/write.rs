@@ -44,7 +44,7 @@ pub(crate) fn write_carrier(
         let raw_bytes = segment.len() / layout.row_bytes() * layout.raw_row_bytes();
         match form {
             SealedImageEncoding::Stored => {
-                write_stored_block(raw_bytes, &mut writer, &mut checksum, |raw| write_scanlines(segment, layout, raw))
+                write_stored_block(raw_bytes, &mut writer, &mut checksum, |raw| write_scanlines(segment, layout, raw));
             }
             SealedImageEncoding::Compact => {
                 let raw = &mut raw[..raw_bytes];

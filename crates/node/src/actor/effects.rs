@@ -10,7 +10,7 @@ use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::state_sync::StateSync;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_core::{election, failure_detector, failure_injection, node_recovery};
+use image_cloud_core::{election, failure_detector, failure_injection, node_lifecycle};
 use log::Level;
 
 use super::NodeActor;
@@ -29,7 +29,7 @@ impl NodeActor {
                 NodeCoreEffect::Liveness(effect) => self.perform_liveness(effect, previous_coordinator, context),
                 NodeCoreEffect::Recovery(effect) => self.perform_recovery(effect, context),
                 NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Recover) => {
-                    self.components.gate.open()
+                    self.components.gate.open();
                 }
                 NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Fail { .. }) => {}
             }
@@ -187,8 +187,8 @@ impl NodeActor {
         }
     }
 
-    fn perform_recovery(&self, effect: node_recovery::NodeRecoveryEffect, context: &mut Context<Self>) {
-        use node_recovery::NodeRecoveryEffect;
+    fn perform_recovery(&self, effect: node_lifecycle::NodeRecoveryEffect, context: &mut Context<Self>) {
+        use node_lifecycle::NodeRecoveryEffect;
         let shared = self.components.shared.clone();
         match effect {
             NodeRecoveryEffect::StateChanged { from, to, why } => {
@@ -204,7 +204,7 @@ impl NodeActor {
                     match peers.state_sync(peer, request, limit).await {
                         Ok(response) => {
                             let _ = actor
-                                .send(NodeCoreInput::Recovery(node_recovery::NodeRecoveryInput::Synced(response)))
+                                .send(NodeCoreInput::Recovery(node_lifecycle::NodeRecoveryInput::Synced(response)))
                                 .await;
                         }
                         Err(error) => verbose!("StateSync request to node {peer} failed: {error}"),

@@ -14,7 +14,7 @@ use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::election::{self, RaftView};
 use image_cloud_core::membership::Membership;
-use image_cloud_core::node_recovery;
+use image_cloud_core::node_lifecycle;
 use tokio::sync::watch;
 
 use crate::actor::node_core::{NodeCore, NodeCoreInput, NodeTickMeasurements};
@@ -314,7 +314,7 @@ impl Handler<StopNode> for NodeActor {
     fn handle(&mut self, StopNode(reason): StopNode, context: &mut Self::Context) -> bool {
         let now = time::now();
         let node_core = &mut self.components.cores;
-        let mut effects = node_core.step(now, node_recovery::NodeRecoveryInput::Stop { why: reason.to_owned() });
+        let mut effects = node_core.step(now, node_lifecycle::NodeRecoveryInput::Stop { why: reason.to_owned() });
         let (load, _, _) = self.components.desk.load();
         let state = node_core.recovery.state_for_elections();
         effects.extend(node_core.step(now, election::ElectionInput::Own { load, state }));

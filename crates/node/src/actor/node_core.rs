@@ -19,7 +19,7 @@ use image_cloud_core::failure_detector::{self, FailureDetector};
 use image_cloud_core::failure_injection::{self, FailureInjector};
 use image_cloud_core::job_placement::{self, NodeLoadTable};
 use image_cloud_core::membership::Membership;
-use image_cloud_core::node_recovery::{self, NodeRecovery};
+use image_cloud_core::node_lifecycle::{self, NodeRecovery};
 
 pub use peers::KnownPeers;
 
@@ -40,7 +40,7 @@ pub struct NodeCore {
 pub struct NodeCoreSettings {
     pub election: election::ElectionSettings,
     pub liveness: failure_detector::FailureDetectorSettings,
-    pub recovery: node_recovery::NodeRecoverySettings,
+    pub recovery: node_lifecycle::NodeRecoverySettings,
     pub failures: failure_injection::FailureInjectorSettings,
     /// The configured nodes and their HTTP addresses.
     pub configured: BTreeMap<NodeId, HostAndPort>,
@@ -51,7 +51,7 @@ pub struct NodeCoreSettings {
 pub enum NodeCoreInput {
     Election(election::ElectionInput),
     Liveness(failure_detector::FailureDetectorInput),
-    Recovery(node_recovery::NodeRecoveryInput),
+    Recovery(node_lifecycle::NodeRecoveryInput),
     Failure(failure_injection::FailureInjectorInput),
 }
 
@@ -60,7 +60,7 @@ pub enum NodeCoreInput {
 pub enum NodeCoreEffect {
     Election(election::ElectionEffect),
     Liveness(failure_detector::FailureDetectorEffect),
-    Recovery(node_recovery::NodeRecoveryEffect),
+    Recovery(node_lifecycle::NodeRecoveryEffect),
     Failure(failure_injection::FailureInjectorEffect),
 }
 
@@ -148,9 +148,9 @@ impl NodeCore {
         ] {
             self.dispatch(now, input, &mut effects);
         }
-        self.dispatch(now, node_recovery::NodeRecoveryInput::ActivePeers(self.peers.active(now)), &mut effects);
-        self.dispatch(now, node_recovery::NodeRecoveryInput::Outsider(self.election.is_excluded()), &mut effects);
-        self.dispatch(now, node_recovery::NodeRecoveryInput::Tick, &mut effects);
+        self.dispatch(now, node_lifecycle::NodeRecoveryInput::ActivePeers(self.peers.active(now)), &mut effects);
+        self.dispatch(now, node_lifecycle::NodeRecoveryInput::Outsider(self.election.is_excluded()), &mut effects);
+        self.dispatch(now, node_lifecycle::NodeRecoveryInput::Tick, &mut effects);
         effects
     }
 
@@ -159,7 +159,7 @@ impl NodeCore {
         self.raft = view.clone();
         let leader = view.leader.filter(|leader| *leader != self.peers.me());
         let applied =
-            node_recovery::NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
+            node_lifecycle::NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
         let mut effects = self.step(now, failure_detector::FailureDetectorInput::Follows { leader });
         self.dispatch(now, election::ElectionInput::Raft(view), &mut effects);
         self.dispatch(now, applied, &mut effects);
@@ -248,10 +248,10 @@ impl NodeCore {
                 enqueue(failure_detector::FailureDetectorInput::Asked { round: *round, node: *node }.into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorConfirmed(coordinator)) => {
-                enqueue(node_recovery::NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
+                enqueue(node_lifecycle::NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorLost) => {
-                enqueue(node_recovery::NodeRecoveryInput::Coordinator(None).into())
+                enqueue(node_lifecycle::NodeRecoveryInput::Coordinator(None).into());
             }
             NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Found { round, node, finding }) => {
                 enqueue(election::ElectionInput::Found { round: *round, node: *node, finding: *finding }.into());
@@ -263,7 +263,7 @@ impl NodeCore {
             NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Trusted { node }) => {
                 enqueue(election::ElectionInput::Trusted { node: *node }.into());
             }
-            NodeCoreEffect::Recovery(node_recovery::NodeRecoveryEffect::Adopt(response)) => {
+            NodeCoreEffect::Recovery(node_lifecycle::NodeRecoveryEffect::Adopt(response)) => {
                 self.placement.step(now, job_placement::JobPlacementInput::Adopt(response.placements.clone()));
                 if let Some(coordinator) = response.coordinator {
                     enqueue(election::ElectionInput::Learned(coordinator).into());
@@ -271,11 +271,11 @@ impl NodeCore {
             }
             NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Fail { duration }) => {
                 let reason = format!("simulated failure for {:.1} s", duration.as_secs_f64());
-                enqueue(node_recovery::NodeRecoveryInput::Failed { why: reason }.into());
+                enqueue(node_lifecycle::NodeRecoveryInput::Failed { why: reason }.into());
             }
             NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Recover) => {
                 enqueue(failure_detector::FailureDetectorInput::Resumed.into());
-                enqueue(node_recovery::NodeRecoveryInput::FailureOver.into());
+                enqueue(node_lifecycle::NodeRecoveryInput::FailureOver.into());
             }
             NodeCoreEffect::Election(_) | NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) => {}
         }
@@ -294,8 +294,8 @@ impl From<failure_detector::FailureDetectorInput> for NodeCoreInput {
     }
 }
 
-impl From<node_recovery::NodeRecoveryInput> for NodeCoreInput {
-    fn from(input: node_recovery::NodeRecoveryInput) -> NodeCoreInput {
+impl From<node_lifecycle::NodeRecoveryInput> for NodeCoreInput {
+    fn from(input: node_lifecycle::NodeRecoveryInput) -> NodeCoreInput {
         NodeCoreInput::Recovery(input)
     }
 }

@@ -31,11 +31,11 @@ pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
     let path = bundles.nodes.first().map(|(_, path)| path.clone()).unwrap_or_default();
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(format!(
-        "Created the bundle for node {id} ({http}), valid for {NODE_VALIDITY_YEARS} years. Copy {} to that node's machine \
-         only, put the cluster's existing cluster.toml next to it, and on that machine run:\n  cloud-node {id} --listen {http} \
-         --secrets {name} --join\nThen add the node from this machine:\n  client --ca {operator}/ca.pem \
-         --admin-token-file {operator}/admin.token members add {id} {http}\n(use `members replace {id} {http}` if it \
-         replaces an existing node {id})\n",
+        "Created the bundle for node {id} ({http}), valid for {NODE_VALIDITY_YEARS} years. Copy {} to that node's \
+         machine only, put the cluster's existing cluster.toml next to it, and on that machine run:\n  cloud-node \
+         {id} --listen {http} --secrets {name} --join\nThen add the node from this machine:\n  client --ca \
+         {operator}/ca.pem --admin-token-file {operator}/admin.token members add {id} {http}\n(use `members replace \
+         {id} {http}` if it replaces an existing node {id})\n",
         path.display(),
         operator = bundles.operator.display(),
     ))
@@ -55,7 +55,8 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
         )),
     }
     line(format!(
-        "The certificates are valid for {NODE_VALIDITY_YEARS} years. Renew them with: cloud-node init --renew --out DIR\n"
+        "The certificates are valid for {NODE_VALIDITY_YEARS} years. Renew them with: cloud-node init --renew --out \
+         DIR\n"
     ));
     line(
         "Copy each directory to its own machine only, preserving permissions (0700 for the directory, 0600 for its \

@@ -84,7 +84,8 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
         false => format!("Data preserved by `cloud-node rescue` was not deleted: {}\n", format::format_list(leftovers)),
     };
     Ok(format!(
-        "deleted the data for {} ({}) and the cluster secrets; the next start will create a new cluster\n{leftover_note}",
+        "deleted the data for {} ({}) and the cluster secrets; the next start will create a new cluster\n\
+         {leftover_note}",
         format::pluralize(count, "node", "nodes"),
         format_size(bytes)
     ))

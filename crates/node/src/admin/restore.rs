@@ -145,7 +145,7 @@ impl DisasterRecoveryPlan {
         match &self.source {
             DisasterRecoverySource::Backup { .. } => self.check_backup_is_newest(peers)?,
             DisasterRecoverySource::Disk(directory) => {
-                self.check_rescue_is_safe(directory.member(), directory.stale_data()?.is_none(), peers)?
+                self.check_rescue_is_safe(directory.member(), directory.stale_data()?.is_none(), peers)?;
             }
         }
         Ok(())
@@ -197,8 +197,8 @@ impl DisasterRecoveryPlan {
         }
     }
 
-    /// Rejects a rescue if a majority is still available or a local node has a more recent log. `is_current` is false if
-    /// this node's data is stale.
+    /// Rejects a rescue if a majority is still available or a local node has a more recent log. `is_current` is false
+    /// if this node's data is stale.
     fn check_rescue_is_safe(
         &self,
         local_member: MemberId,

@@ -31,8 +31,8 @@ pub enum DisasterRecoveryError {
     )]
     NewerThanBackup { nodes: String },
     #[error(
-        "this cluster has already been recovered on node {heir} without node {id}; hint: start node {heir}, run `cloud-node \
-         reset {id} --yes`, start node {id}, and run `client members add {id} ADDRESS`"
+        "this cluster has already been recovered on node {heir} without node {id}; hint: start node {heir}, run \
+         `cloud-node reset {id} --yes`, start node {id}, and run `client members add {id} ADDRESS`"
     )]
     WentOn { heir: NodeId, id: NodeId },
     #[error(

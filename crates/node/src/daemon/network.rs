@@ -30,8 +30,8 @@ pub struct NodeNetworkStack {
     pub gate: FailureGate,
     pub faults: NetworkFaults,
     pub peers: PeerPool,
-    pub raft_logs: Arc<WeakRaftHandle>,
-    /// Keeps Raft alive: `raft_logs` holds only a weak reference.
+    pub weak_raft: Arc<WeakRaftHandle>,
+    /// Keeps Raft alive: `weak_raft` holds only a weak reference.
     pub raft: Arc<RaftNode>,
 }
 
@@ -49,14 +49,14 @@ impl NodeNetworkStack {
         let other_nodes = configured.iter().filter(|node| node.id != *id);
         let peer_addresses: BTreeMap<NodeId, HostAndPort> =
             other_nodes.map(|node| (node.id, node.peer_address())).collect();
-        let (gate, raft_logs) = (FailureGate::default(), Arc::new(WeakRaftHandle::new(directory.cluster_version())));
+        let (gate, weak_raft) = (FailureGate::default(), Arc::new(WeakRaftHandle::new(directory.cluster_version())));
         let faults = NetworkFaults::new(peer_addresses.keys().copied(), seed.wrapping_add(3));
         let transport_config = TransportConfig {
             me: member,
             peers: peer_addresses,
             connect_timeout: CONNECT_TIMEOUT,
             tls: tls.clone(),
-            logs: raft_logs.clone(),
+            logs: weak_raft.clone(),
         };
         let peers = PeerPool::open(&transport_config, gate.clone(), faults.clone());
         if let Some(stale_data) = directory.stale_data()? {
@@ -64,7 +64,7 @@ impl NodeNetworkStack {
         }
         let transport = Arc::new(PeerRaftTransport(peers.clone()));
         let raft = Arc::new(RaftNode::open(raft_settings(config, member, directory), transport).await?);
-        raft_logs.open(&raft);
+        weak_raft.open(&raft);
         // The membership in the log supersedes the configuration.
         let membership = raft.group().membership();
         peers.update_membership(&membership);
@@ -84,7 +84,7 @@ impl NodeNetworkStack {
                 );
             }
         }
-        Ok(NodeNetworkStack { configured, gate, faults, peers, raft_logs, raft })
+        Ok(NodeNetworkStack { configured, gate, faults, peers, weak_raft, raft })
     }
 }
 

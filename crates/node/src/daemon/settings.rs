@@ -5,7 +5,7 @@ use std::time::Duration;
 use image_cloud_base::config::{ClusterConfig, ElectionConfig, ElectionStrategyName, LimitsConfig};
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_core::election::{self, ElectionStrategy};
-use image_cloud_core::{failure_detector, failure_injection, node_recovery};
+use image_cloud_core::{failure_detector, failure_injection, node_lifecycle};
 use image_cloud_image::ImageSizeLimits;
 
 use super::options::NodeOptions;
@@ -88,11 +88,11 @@ pub fn failure_settings(config: &ClusterConfig) -> failure_injection::FailureInj
     }
 }
 
-pub fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> node_recovery::NodeRecoverySettings {
-    node_recovery::NodeRecoverySettings {
+pub fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> node_lifecycle::NodeRecoverySettings {
+    node_lifecycle::NodeRecoverySettings {
         answer_limit: Duration::from_millis(config.recovery.answer_limit_ms),
         jobs_only_after: Duration::from_millis(config.recovery.jobs_only_after_ms),
-        ..node_recovery::NodeRecoverySettings::new(node_id)
+        ..node_lifecycle::NodeRecoverySettings::new(node_id)
     }
 }
 

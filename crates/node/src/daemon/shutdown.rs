@@ -27,7 +27,8 @@ use crate::services::Node;
 /// after this node exits.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A load balancer is assumed to be present after this many readiness probes, if the last one is within `READINESS_PROBE_WINDOW`.
+/// A load balancer is assumed to be present after this many readiness probes, if the last one is within
+/// `READINESS_PROBE_WINDOW`.
 const MIN_READINESS_PROBES: u64 = 3;
 const READINESS_PROBE_WINDOW: Duration = Duration::from_secs(15);
 
@@ -35,8 +36,8 @@ const READINESS_PROBE_WINDOW: Duration = Duration::from_secs(15);
 /// connected to it.
 const PENDING_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Shuts the node down gracefully. Returns whether the process must exit: either `is_exiting` was set or a signal arrived
-/// during shutdown.
+/// Shuts the node down gracefully. Returns whether the process must exit: either `is_exiting` was set or a signal
+/// arrived during shutdown.
 ///
 /// If the process is already exiting, a further signal aborts the shutdown without finishing the jobs.
 pub async fn shut_down(
@@ -60,7 +61,8 @@ pub async fn shut_down(
     }
 }
 
-/// Keeps serving for `drain_delay` if a load balancer is probing readiness, because it sends requests until a probe fails.
+/// Keeps serving for `drain_delay` if a load balancer is probing readiness, because it sends requests until a probe
+/// fails.
 async fn drain_load_balancer(node: &Node, drain_delay: Duration) {
     let (probe_count, last_probe) = *node.shared.asked_ready.lock();
     if probe_count >= MIN_READINESS_PROBES && now().since(last_probe) < READINESS_PROBE_WINDOW {
@@ -68,7 +70,8 @@ async fn drain_load_balancer(node: &Node, drain_delay: Duration) {
     }
 }
 
-/// Waits up to one second for the leadership transfer, one more for pending writes, and `finish_timeout` for running jobs.
+/// Waits up to one second for the leadership transfer, one more for pending writes, and `finish_timeout` for running
+/// jobs.
 async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Duration) {
     if node.shared.view().state == NodeState::Failed {
         return;

@@ -21,7 +21,7 @@ use crate::admin::NodeError;
 use crate::data_dir::DataDir;
 use crate::http;
 use crate::jobs::WorkerContext;
-use crate::state::ClusterKeyCache;
+use crate::state::ClusterKeyFileCache;
 use crate::transport::NodeTlsConfig;
 
 /// Runs a node until Ctrl-C, SIGTERM or the exit of its parent process.
@@ -47,7 +47,7 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
         let secrets = load_secrets(&options, &lan_addresses)?;
         let worker_context = Arc::new(build_worker_context(
             &options.config,
-            ClusterKeyCache::open(&options.config.secrets_directory())?,
+            ClusterKeyFileCache::open(&options.config.secrets_directory())?,
         )?);
         let tls = NodeTlsConfig::new(&secrets.credentials)?;
         let certificate = Arc::new(http::ServerCertificate::new(&secrets.credentials)?);
@@ -123,7 +123,7 @@ fn http_settings(
     Ok(http::HttpServerSettings { access, tls, connections, connection_time: connection_ttl })
 }
 
-fn build_worker_context(config: &ClusterConfig, keys: ClusterKeyCache) -> Result<WorkerContext, NodeError> {
+fn build_worker_context(config: &ClusterConfig, keys: ClusterKeyFileCache) -> Result<WorkerContext, NodeError> {
     let limits = image_limits(&config.limits);
     let cover = match &config.jobs.cover {
         None => CoverImage::access_denied(),

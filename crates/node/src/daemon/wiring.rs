@@ -234,7 +234,7 @@ fn start_tasks(
     tls: NodeTlsConfig,
 ) -> Result<Vec<JoinHandle<()>>, NodeError> {
     let NodeOptions { config, place, .. } = &process.options;
-    let NodeNetworkStack { configured, gate, faults, peers, raft_logs: logs, raft } = network;
+    let NodeNetworkStack { configured, gate, faults, peers, weak_raft: logs, raft } = network;
     let local_member = process.directory.member();
     let listener_settings = PeerListenerConfig {
         me: local_member,

@@ -56,8 +56,8 @@ impl ResponseError for ApiError {
     }
 }
 
-/// Builds a redirect for a leader-only request, with the target URL in `Location` and in the error detail. `rewrite_url` maps
-/// the leader's URL to one that the client can reach. Returns `None` if the error names no leader.
+/// Builds a redirect for a leader-only request, with the target URL in `Location` and in the error detail.
+/// `rewrite_url` maps the leader's URL to one that the client can reach. Returns `None` if the error names no leader.
 pub fn redirect_to_leader(
     ApiError(problem): &ApiError,
     request: &HttpRequest,

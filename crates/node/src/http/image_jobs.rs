@@ -256,8 +256,8 @@ async fn body_checksum(
     Ok(hasher.finalize())
 }
 
-/// Passes each chunk of the body to `on_chunk`. Enforces the upload timeout, the declared length and, for a signed request,
-/// the signed hash.
+/// Passes each chunk of the body to `on_chunk`. Enforces the upload timeout, the declared length and, for a signed
+/// request, the signed hash.
 async fn for_each_chunk(
     node: &web::Data<Node>,
     mut body: web::Payload,

@@ -46,7 +46,8 @@ pub async fn list(
 /// Send or respond to an offer or request
 ///
 /// Request views from the owner of an encrypted image, offer one of your own images, or approve, reject or withdraw an
-/// item. Resending a pending item does not change its number. A request for a different number of views replaces the pending one.
+/// item. Resending a pending item does not change its number. A request for a different number of views replaces the
+/// pending one.
 #[utoipa::path(post, path = route::INBOX, operation_id = "letters_write", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
     request_body = InboxRequest, security(("signature" = [])),

@@ -130,11 +130,13 @@ fn build_write(
 async fn read_key(node: &Node, key: String, remaining_bytes: &mut usize) -> Result<KvBulkItemResult, ProblemDetails> {
     let result = node.ledger.read(KvQuery::Key(key.into()), true).await?;
     let item = result.items.into_iter().next();
-    *remaining_bytes = remaining_bytes.checked_sub(item.as_ref().map_or(0, |item| item.value.len())).ok_or_else(|| {
-        let detail =
-            format!("the values in one response are limited to {MAX_RESPONSE_VALUE_BYTES} bytes; hint: read this key in a separate \
-                 request");
-        ProblemDetails::new(ProblemCode::TooLarge, detail)
-    })?;
+    *remaining_bytes =
+        remaining_bytes.checked_sub(item.as_ref().map_or(0, |item| item.value.len())).ok_or_else(|| {
+            let detail = format!(
+                "the values in one response are limited to {MAX_RESPONSE_VALUE_BYTES} bytes; hint: read this key in \
+                 a separate request"
+            );
+            ProblemDetails::new(ProblemCode::TooLarge, detail)
+        })?;
     Ok(KvBulkItemResult::Read { commit: result.commit, revision: result.revision, item: item.map(KvItem::from) })
 }

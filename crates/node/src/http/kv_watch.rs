@@ -70,8 +70,9 @@ struct KvWatcher {
 
 /// Watch for changes
 ///
-/// Streams server-sent events. `data` is a `WatchEvent` object in JSON. `id` is the revision up to which all changes have
-/// been delivered; it is sent at the start, with the last change of each revision, and periodically. When idle, the server sends keep-alive comment lines, which start with a colon.
+/// Streams server-sent events. `data` is a `WatchEvent` object in JSON. `id` is the revision up to which all changes
+/// have been delivered; it is sent at the start, with the last change of each revision, and periodically. When idle,
+/// the server sends keep-alive comment lines, which start with a colon.
 #[utoipa::path(get, path = route::WATCH, operation_id = "kv_watch", tag = "kv",
     params(
         ("last-event-id" = Option<u64>, Header, description = "The last `id` received on an interrupted stream. The stream resumes after this ID. Overrides `after`"),

@@ -114,8 +114,8 @@ pub(super) fn check_host_and_origin(
         |name: &str| is_known_name(name) || access.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
     if request.headers().contains_key(HOST) && !is_allowed_host(host, local_addr.ip(), is_known_name) {
         let detail = format!(
-            "unknown host \"{host}\"; hint: connect to {local_addr}, or add \"{}\" to hosts in the [http] section of the \
-             configuration",
+            "unknown host \"{host}\"; hint: connect to {local_addr}, or add \"{}\" to hosts in the [http] section of \
+             the configuration",
             strip_port(host)
         );
         return Err(ApiError::new(ProblemCode::Forbidden, detail));

@@ -251,8 +251,8 @@ async fn forward(mut payload: web::Payload, sender: mpsc::Sender<Bytes>) {
     }
 }
 
-/// Streams the owner's bytes, limited to [`MAX_BYTES_PER_SECOND`]. The stream ends after [`IDLE_TIMEOUT`] without data, or when the
-/// node fails.
+/// Streams the owner's bytes, limited to [`MAX_BYTES_PER_SECOND`]. The stream ends after [`IDLE_TIMEOUT`] without data,
+/// or when the node fails.
 fn throttle(
     from_owner: mpsc::Receiver<Bytes>,
     node: Arc<Node>,

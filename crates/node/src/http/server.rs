@@ -103,8 +103,8 @@ impl RunningHttpServer {
     }
 }
 
-/// References to the connection tracker that belong to no connection: one in [`RunningHttpServer`] and one in the `on_connect`
-/// callback.
+/// References to the connection tracker that belong to no connection: one in [`RunningHttpServer`] and one in the
+/// `on_connect` callback.
 const BASE_REF_COUNT: usize = 2;
 
 /// Enforces the maximum age of a connection.

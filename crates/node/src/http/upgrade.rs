@@ -8,12 +8,12 @@ use super::error::ApiError;
 use super::openapi_errors::UpgradeErrors;
 use crate::services::Node;
 
-/// Finalize an upgrade
+/// Finish an upgrade
 ///
-/// Raises the cluster version to the newest release. Older binaries can then no longer join the cluster or read its
-/// data. Fails if any member still runs an older binary.
+/// Raises the cluster version to the newest release. After this, older binaries can no longer join the cluster or read
+/// its data. Fails if any member still runs an older binary.
 #[utoipa::path(post, path = route::UPGRADE, operation_id = "finish_upgrade", tag = "cluster", security(("admin_token" = [])),
-    responses((status = 200, description = "Upgrade finalized (or already finalized)", body = ClusterUpgradeResponse), UpgradeErrors))]
+    responses((status = 200, description = "Upgrade finished (or already finished)", body = ClusterUpgradeResponse), UpgradeErrors))]
 pub async fn finish(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
     Ok(HttpResponse::Ok().json(node.membership.finish_upgrade().await?))
 }

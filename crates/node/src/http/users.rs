@@ -133,8 +133,8 @@ pub async fn invite(
         check_name(name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
         if nodes.is_empty() {
             let detail = "the nodes have no address that other machines can reach (local users need no invitation); hint: \
-                 start the nodes with `cloud-node up --home` and retry; if they are behind a proxy, run `client invite` \
-                 without a name";
+                 start the nodes with `cloud-node up --home` and retry; if they are behind a proxy, run `client \
+                 invite` without a name";
             return Err(ApiError::new(ProblemCode::Conflict, detail));
         }
     }

@@ -16,12 +16,12 @@ use image_cloud_image::{
 };
 
 use super::queue::QueuedImageJob;
-use crate::state::ClusterKeyCache;
+use crate::state::ClusterKeyFileCache;
 
 /// Keys, limits and settings shared by all workers.
 pub struct WorkerContext {
     /// The cluster keys that wrap headers.
-    pub keys: Arc<ClusterKeyCache>,
+    pub keys: Arc<ClusterKeyFileCache>,
     /// Unset until the node learns the cluster ID. Seal jobs fail until then.
     pub cluster_id: OnceLock<ClusterId>,
     /// The image that a sealed file displays, e.g. *Access Denied*.

@@ -30,8 +30,8 @@ impl ClusterClock {
         self.clocks().observe(member, reading, received_at);
     }
 
-    /// Returns the cluster time, or `None` until a majority has reported its clocks. `last_applied` is the timestamp of the
-    /// last applied entry. See [`MajorityClock::cluster_time`].
+    /// Returns the cluster time, or `None` until a majority has reported its clocks. `last_applied` is the timestamp of
+    /// the last applied entry. See [`MajorityClock::cluster_time`].
     pub fn now(&self, last_applied: UnixMillis) -> Option<UnixMillis> {
         let (now, membership) = (time::now(), self.memberships.borrow());
         let mut clocks = self.clocks();

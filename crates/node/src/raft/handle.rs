@@ -256,9 +256,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Starts a campaign for leadership. `Ok` means only that it has started; the result appears in the views.
     ///
-    /// [`CampaignKind::AgreedDeath`] requires `vacancy`, the leadership that a quorum confirmed as failed. The node then
-    /// campaigns as if that leader had transferred leadership to it, so voters need not wait for the leader lease to
-    /// expire. They still vote at most once per term and compare logs.
+    /// [`CampaignKind::AgreedDeath`] requires `vacancy`, the leadership that a quorum confirmed as failed. The node
+    /// then campaigns as if that leader had transferred leadership to it, so voters need not wait for the leader lease
+    /// to expire. They still vote at most once per term and compare logs.
     pub async fn campaign(
         &self,
         campaign: CampaignKind,

@@ -61,8 +61,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         }
     }
 
-    /// Returns the log positions of the effective, committed and applied memberships. [`RaftGroup::membership`] is derived
-    /// from these three and changes only when one of them does.
+    /// Returns the log positions of the effective, committed and applied memberships. [`RaftGroup::membership`] is
+    /// derived from these three and changes only when one of them does.
     pub(crate) fn membership_positions(&self) -> [u64; 3] {
         let server_metrics = self.raft().server_metrics().borrow_watched().clone();
         let applied = *self.machine().applied().membership.log_id();

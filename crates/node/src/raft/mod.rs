@@ -469,8 +469,8 @@ impl RaftNode {
     /// entries return the same hash. This is slow for a large ledger, so call it only where blocking is allowed.
     ///
     /// # Errors
-    /// Returns [`StateHashError::Busy`] if another hash is in progress. Each one occupies a core and holds a copy of the
-    /// state.
+    /// Returns [`StateHashError::Busy`] if another hash is in progress. Each one occupies a core and holds a copy of
+    /// the state.
     pub fn state_hash(&self) -> Result<(u64, [u8; 32]), StateHashError> {
         let _guard = self.hash_lock.try_lock().ok_or(StateHashError::Busy)?;
         let (length, state) = {
@@ -549,7 +549,8 @@ fn storage_error(node: MemberId, operation: &'static str, path: &Path, error: &i
 /// wakes a thread.
 const PROGRESS_THROTTLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Publishes view and membership changes until Raft stops. Log progress is throttled to once per [`PROGRESS_THROTTLE_INTERVAL`].
+/// Publishes view and membership changes until Raft stops. Log progress is throttled to once per
+/// [`PROGRESS_THROTTLE_INTERVAL`].
 async fn watch_metrics(
     group: RaftGroup<Tokio>,
     views: watch::Sender<RaftView>,

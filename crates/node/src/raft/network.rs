@@ -88,7 +88,7 @@ pub(crate) struct RaftClientFactory {
     pub local_id: MemberId,
     pub transport: Arc<dyn RaftTransport>,
     pub ballot: Arc<VoteTracker>,
-    /// While set, this node sends no appends. See `Group::set_silent`.
+    /// While set, this node sends no appends. See `RaftGroup::set_muted`.
     pub is_muted: Arc<AtomicBool>,
     /// Round-trip time of the latest heartbeat.
     pub round_trip_micros: Arc<AtomicU64>,

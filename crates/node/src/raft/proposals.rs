@@ -346,7 +346,7 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
                 }
             }
             Ok(RaftCommandOutcome::Recorded) => {
-                log::error!("node {}: batch of writes was applied without producing results", self.group.me())
+                log::error!("node {}: batch of writes was applied without producing results", self.group.me());
             }
             Err(error) => {
                 for (waiter, ..) in waiters {

@@ -32,7 +32,8 @@ pub(crate) struct ReadIndexBatcher {
 }
 
 impl ReadIndexBatcher {
-    /// Waits for the result of a round that starts after this call. Calls `confirm` only if no such round is pending yet.
+    /// Waits for the result of a round that starts after this call. Calls `confirm` only if no such round is pending
+    /// yet.
     pub async fn join_round<R: AsyncRuntime, F>(
         &self,
         confirm: impl FnOnce() -> F + Send + 'static,

@@ -28,8 +28,8 @@ pub struct ReplicatedState {
     cluster_id: Option<ClusterId>,
     elections: VecDeque<ElectionResult>,
     ledger: Ledger,
-    /// The last [`MAX_REMOVED_MEMBERS`] incarnations removed from the membership. If one of them connects, it is notified of
-    /// its removal and stops. None of them can rejoin.
+    /// The last [`MAX_REMOVED_MEMBERS`] incarnations removed from the membership. If one of them connects, it is
+    /// notified of its removal and stops. None of them can rejoin.
     removed: VecDeque<MemberId>,
 }
 

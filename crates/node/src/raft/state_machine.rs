@@ -1,4 +1,5 @@
-//! The openraft state machine adapter. Applies log entries to the pure [`ReplicatedState`], and builds and installs snapshots.
+//! The openraft state machine adapter. Applies log entries to the pure [`ReplicatedState`], and builds and installs
+//! snapshots.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -6,7 +6,7 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::UserId;
-use image_cloud_base::identity::{self, HpkeContext};
+use image_cloud_base::identity::{self, HpkeBinding};
 use image_cloud_base::protocol::blobs::OfferBlob;
 use image_cloud_base::protocol::inbox::{
     InboxAction, InboxCommand, InboxItem, InboxItemKind, InboxItemState, InboxPage, InboxRequest, InboxResponse,
@@ -92,7 +92,7 @@ impl RightsService {
         let recipient =
             self.user(to).ok_or_else(|| ProblemDetails::new(ProblemCode::NotFound, format!("user {to} not found")))?;
         let cluster = self.cluster_id()?;
-        let purpose = HpkeContext::Letter { cluster, image, user: to };
+        let purpose = HpkeBinding::Letter { cluster, image, user: to };
         let name = identity::seal(wrap.name.as_bytes(), &recipient.keys.agreement, &purpose);
         let name = name.ok_or_else(|| {
             ProblemDetails::new(ProblemCode::Conflict, "cannot encrypt to the recipient's public key")

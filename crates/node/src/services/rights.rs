@@ -24,7 +24,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
-use image_cloud_base::identity::{self, ClusterKeyPair, HpkeContext, ViewKey};
+use image_cloud_base::identity::{self, ClusterKeyPair, HpkeBinding, ViewKey};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::ledger::{
     CommandCaller, CommandOutput, CommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
@@ -190,7 +190,7 @@ impl RightsService {
         let ImageKeyWrap { data_key, media_type, name, .. } = wrap;
         let view_key = ViewKey { data_key: data_key.0, media_type: media_type.clone(), name: name.clone() };
         let plaintext = codec::encode(&view_key).map_err(|error| internal(&error.to_string()))?;
-        let purpose = HpkeContext::Release { cluster, image, user, id };
+        let purpose = HpkeBinding::Release { cluster, image, user, id };
         let sealed = identity::seal(&plaintext, &keys.agreement, &purpose);
         let sealed =
             sealed.ok_or_else(|| internal("cannot encrypt to the user's public key; hint: generate new keys"))?;
@@ -275,7 +275,7 @@ impl RightsService {
                 .map_err(|detail| ProblemDetails::new(ProblemCode::NotFound, detail))?;
         }
         let cluster = self.cluster_id()?;
-        let purpose = HpkeContext::LocalSeal { cluster, user: signer.user, id: signer.id };
+        let purpose = HpkeBinding::LocalSeal { cluster, user: signer.user, id: signer.id };
         let data_key = BASE64_STANDARD.decode(data_key).map_err(|error| bad_request(format!("data_key: {error}")))?;
         let ring = self.tools.keys.ring();
         // Try all keys: the client may have encrypted the data key just before a rotation.

@@ -89,8 +89,7 @@ impl RightsService {
         action: ShareLinkAction,
     ) -> Result<InboxResponse, ProblemDetails> {
         if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
-            let detail =
-                "share links are unavailable until the upgrade is finalized; hint: run `client upgrade finish`";
+            let detail = "share links are unavailable until the upgrade is finished; hint: run `client upgrade finish`";
             return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
         }
         let AuthenticatedUser { user, signed, id } = signer;

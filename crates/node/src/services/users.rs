@@ -189,8 +189,7 @@ impl RightsService {
     /// Fails if the user does not exist or the cluster upgrade is not finalized.
     pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ProblemDetails> {
         if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
-            let detail =
-                "not all nodes support this command yet; hint: run `client upgrade finish` to finalize the upgrade";
+            let detail = "not all nodes support this command yet; hint: run `client upgrade finish`";
             return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
         }
         let until = UnixMillis(self.date().0.saturating_add(KEY_RESET_WINDOW_MS));

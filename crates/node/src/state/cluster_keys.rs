@@ -25,7 +25,7 @@ pub const KEY_CACHE_TTL: Duration = Duration::from_millis(100);
 /// Checking the files takes a few microseconds. That is negligible for sealing, which always checks. It would be 2.5%
 /// of the cost of a view, so views accept keys checked within [`KEY_CACHE_TTL`].
 #[derive(Debug)]
-pub struct ClusterKeyCache {
+pub struct ClusterKeyFileCache {
     directory: PathBuf,
     cached: Mutex<CachedClusterKeys>,
 }
@@ -65,15 +65,15 @@ impl FileChangeStamp {
     }
 }
 
-impl ClusterKeyCache {
+impl ClusterKeyFileCache {
     /// Loads the keys from `directory`.
     ///
     /// # Errors
     /// Fails if a file is missing, corrupt or has insecure permissions, or if the current key is retired.
-    pub fn open(directory: &Path) -> Result<ClusterKeyCache, SecretsError> {
+    pub fn open(directory: &Path) -> Result<ClusterKeyFileCache, SecretsError> {
         let (checked_at, files) = (time::now(), FileChangeStamp::stat_key_files(directory));
         let cached = CachedClusterKeys { checked_at, files, unreadable: None, ring: Arc::new(read_ring(directory)?) };
-        Ok(ClusterKeyCache { directory: directory.to_owned(), cached: Mutex::new(cached) })
+        Ok(ClusterKeyFileCache { directory: directory.to_owned(), cached: Mutex::new(cached) })
     }
 
     /// Returns the keys currently on disk. If they are unreadable, logs the error once and returns the previous keys.
@@ -81,8 +81,8 @@ impl ClusterKeyCache {
         self.ring_with_max_age(Duration::ZERO)
     }
 
-    /// Opens a header with keys at most [`KEY_CACHE_TTL`] old. On failure, reloads and retries, because another node may
-    /// have sealed the header with a new key.
+    /// Opens a header with keys at most [`KEY_CACHE_TTL`] old. On failure, reloads and retries, because another node
+    /// may have sealed the header with a new key.
     ///
     /// # Errors
     /// Fails if no key opens the header.
@@ -168,7 +168,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().join("cluster");
         secrets::load_or_create(&directory, NodeId(1)).unwrap();
-        let keys = ClusterKeyCache::open(&directory).unwrap();
+        let keys = ClusterKeyFileCache::open(&directory).unwrap();
         let first = keys.current();
         let image = make_header(&first);
         let second = key_ring::rotate(&directory).unwrap();
@@ -184,7 +184,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().join("cluster");
         secrets::load_or_create(&directory, NodeId(1)).unwrap();
-        let [keys, peer_keys] = [(); 2].map(|()| ClusterKeyCache::open(&directory).unwrap());
+        let [keys, peer_keys] = [(); 2].map(|()| ClusterKeyFileCache::open(&directory).unwrap());
         for _ in 0..10 {
             keys.open_header(&make_header(&keys.current())).unwrap();
             key_ring::rotate(&directory).unwrap();
@@ -197,12 +197,12 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().join("cluster");
         secrets::load_or_create(&directory, NodeId(1)).unwrap();
-        let keys = ClusterKeyCache::open(&directory).unwrap();
+        let keys = ClusterKeyFileCache::open(&directory).unwrap();
         let first = keys.current();
         let text = fs::read(directory.join(CLUSTER_KEY_FILE)).unwrap();
         fs::write(directory.join(CLUSTER_KEY_FILE), "half").unwrap();
         assert_eq!(keys.current(), first);
-        assert!(ClusterKeyCache::open(&directory).is_err(), "a node must not start with unreadable keys");
+        assert!(ClusterKeyFileCache::open(&directory).is_err(), "a node must not start with unreadable keys");
         fs::write(directory.join(CLUSTER_KEY_FILE), text).unwrap();
         assert_eq!(keys.current(), first);
     }

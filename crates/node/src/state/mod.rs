@@ -6,5 +6,5 @@ mod shared;
 
 pub mod quorum;
 
-pub use cluster_keys::{ClusterKeyCache, KEY_CACHE_TTL};
+pub use cluster_keys::{ClusterKeyFileCache, KEY_CACHE_TTL};
 pub use shared::{NodeLeadershipView, SharedNodeState};

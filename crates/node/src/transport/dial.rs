@@ -94,7 +94,8 @@ const TCP_USER_TIMEOUT_MS: u32 = 2_000;
 /// Connects and completes the handshake within `timeout`.
 ///
 /// `log_position` resolves to this node's current term and last log position. It must be polled only after the TLS
-/// handshake: see [`Confirmed::check_stale_data`](image_cloud_core::membership::connection_policy::AckedLogPositions::check_stale_data).
+/// handshake: see
+/// [`Confirmed::check_stale_data`](image_cloud_core::membership::connection_policy::AckedLogPositions::check_stale_data).
 pub async fn dial(
     tls: &NodeTlsConfig,
     local_id: MemberId,

@@ -163,8 +163,8 @@ impl FaultInjector {
         FaultInjector { faults, peer, delayed: VecDeque::new(), delayed_bytes: 0 }
     }
 
-    /// Returns the frame if it should be written now. A delayed frame is returned later by [`next_delayed`](Self::next_delayed). A lost
-    /// frame is retransmitted and therefore arrives late.
+    /// Returns the frame if it should be written now. A delayed frame is returned later by
+    /// [`next_delayed`](Self::next_delayed). A lost frame is retransmitted and therefore arrives late.
     pub fn submit(&mut self, frame: Vec<u8>) -> Option<Vec<u8>> {
         self.submit_with_attempts(MAX_TRANSMISSIONS, frame)
     }

@@ -8,8 +8,8 @@ use image_cloud_base::id::{LogPosition, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_core::membership::connection_policy::AckedLogPositions;
 
-/// Provides the handshake with log positions from the local Raft instance. [`confirmed`](LogPositionSource::confirmed) and
-/// [`end`](LogPositionSource::end) wait until Raft has started, so no handshake completes before then.
+/// Provides the handshake with log positions from the local Raft instance. [`confirmed`](LogPositionSource::confirmed)
+/// and [`end`](LogPositionSource::end) wait until Raft has started, so no handshake completes before then.
 pub trait LogPositionSource: Debug + Send + Sync + 'static {
     /// Returns the log positions that members have acknowledged. Empty unless this node is the leader.
     fn confirmed(&self) -> BoxFuture<'_, AckedLogPositions>;

@@ -1,6 +1,6 @@
 //! The node protocol transport. This module manages outbound connections, and `listener.rs` handles inbound ones. A
-//! node has one TLS connection per peer and [`PeerTrafficClass`]. Connections needed by elections or by a new leader are opened
-//! eagerly, and the rest on first use.
+//! node has one TLS connection per peer and [`PeerTrafficClass`]. Connections needed by elections or by a new leader
+//! are opened eagerly, and the rest on first use.
 
 pub mod dial;
 pub mod dns;

@@ -21,12 +21,14 @@ pub enum PeerTlsFailure {
     #[error("peer certificate was not signed by this cluster's CA")]
     Stranger,
     #[error(
-        "peer belongs to another cluster ({theirs}, expected {ours}); hint: give it this cluster's secrets, or correct its \
-         address in config/cluster.toml (before the first start) or with `client members replace N ADDRESS`"
+        "peer belongs to another cluster ({theirs}, expected {ours}); hint: give it this cluster's secrets, or \
+         correct its address in config/cluster.toml (before the first start) or with `client members replace N \
+         ADDRESS`"
     )]
     OtherCluster { theirs: String, ours: String },
     #[error(
-        "peer certificate has expired; hint: run `cloud-node init --renew --out secrets` and copy the bundle to the peer"
+        "peer certificate has expired; hint: run `cloud-node init --renew --out secrets` and copy the bundle to the \
+         peer"
     )]
     Expired,
     #[error("peer certificate is not valid yet; hint: check the clocks on both machines")]

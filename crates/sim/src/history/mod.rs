@@ -1,7 +1,7 @@
 //! Client-observed ledger histories and two linearizability checkers.
 //!
-//! [`check_by_commit_index`] uses, and also validates, each response's commit index and revision. It is fast enough for long
-//! histories. [`check_by_search`] uses only times and values. It is slow and only suits short histories.
+//! [`check_by_commit_index`] uses, and also validates, each response's commit index and revision. It is fast enough for
+//! long histories. [`check_by_search`] uses only times and values. It is slow and only suits short histories.
 
 pub mod check_by_commit_index;
 pub mod check_by_search;

@@ -118,7 +118,8 @@ pub fn address(machine: u16) -> String {
     format!("10.77.0.{machine}")
 }
 
-/// Returns a machine's hostname, which resolves through `/etc/hosts` after [`NetworkNamespaceCluster::set_dns_records`].
+/// Returns a machine's hostname, which resolves through `/etc/hosts` after
+/// [`NetworkNamespaceCluster::set_dns_records`].
 pub fn hostname(machine: u16) -> String {
     format!("node-{machine}.example")
 }
@@ -135,7 +136,8 @@ pub struct NetworkNamespaceCluster {
 }
 
 impl NetworkNamespaceCluster {
-    /// Creates machines with `delay` between them and starts a node on each. `extra_config` is appended to the configuration.
+    /// Creates machines with `delay` between them and starts a node on each. `extra_config` is appended to the
+    /// configuration.
     pub fn start(delay: Duration, binary: &Path, extra_config: &str) -> NetworkNamespaceCluster {
         let mut cluster = NetworkNamespaceCluster::configure(delay, binary, extra_config, address);
         NODES.into_iter().for_each(|node| cluster.spawn(node));

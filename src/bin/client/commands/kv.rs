@@ -65,11 +65,13 @@ impl KvReadArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client set color blue\n  client set color blue --node 3     Send to node 3, which forwards the \
-     write\n  client set session/7 alice --expires 30s\n  client set photo - < cat.jpg       Read the value from \
-     stdin\n  client set lock me --if-absent     Exit with code 1 if the key exists"
-)]
+#[command(after_help = "\
+Examples:
+  client set color blue
+  client set color blue --node 3     Send to node 3, which forwards the write
+  client set session/7 alice --expires 30s
+  client set photo - < cat.jpg       Read the value from stdin
+  client set lock me --if-absent     Exit with code 1 if the key exists")]
 pub struct KvSetArguments {
     /// Key to set
     pub key: String,
@@ -87,10 +89,13 @@ pub struct KvSetArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client get color\n  client get photo --raw > cat.jpg\n  client get color --stale -o json\n\nExits \
-     with code 3 if the key does not exist."
-)]
+#[command(after_help = "\
+Examples:
+  client get color
+  client get photo --raw > cat.jpg
+  client get color --stale -o json
+
+Exits with code 3 if the key does not exist.")]
 pub struct KvGetArguments {
     /// Key to read
     pub key: String,
@@ -102,7 +107,11 @@ pub struct KvGetArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Examples:\n  client delete color\n\nExits with code 3 if the key does not exist.")]
+#[command(after_help = "\
+Examples:
+  client delete color
+
+Exits with code 3 if the key does not exist.")]
 pub struct KvDeleteArguments {
     /// Key to delete
     pub key: String,
@@ -111,10 +120,13 @@ pub struct KvDeleteArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client list\n  client list session/ -o json\n\nThe store's clock pauses while there is no \
-     coordinator, which delays key expiry (EXPIRES). JSON timestamps are Unix time in milliseconds."
-)]
+#[command(after_help = "\
+Examples:
+  client list
+  client list session/ -o json
+
+The store's clock pauses while there is no coordinator, which delays key expiry (EXPIRES). JSON timestamps are Unix \
+time in milliseconds.")]
 pub struct KvListArguments {
     /// Key prefix to filter by
     #[arg(default_value = "")]
@@ -124,10 +136,12 @@ pub struct KvListArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client cas color blue red           Set to red if the value is blue\n  client cas color --revision \
-     7 red   Set to red if last modified in revision 7\n\nExits with code 1 if the comparison fails."
-)]
+#[command(after_help = "\
+Examples:
+  client cas color blue red           Set to red if the value is blue
+  client cas color --revision 7 red   Set to red if last modified in revision 7
+
+Exits with code 1 if the comparison fails.")]
 pub struct KvCasArguments {
     /// Key to update
     pub key: String,
@@ -145,10 +159,10 @@ pub struct KvCasArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client incr visits                 Add 1 (a missing key counts as 0)\n  client incr views -1 \
-     --floor 0     Subtract 1, or exit with code 1 if below 0"
-)]
+#[command(after_help = "\
+Examples:
+  client incr visits                 Add 1 (a missing key counts as 0)
+  client incr views -1 --floor 0     Subtract 1, or exit with code 1 if below 0")]
 pub struct KvIncrementArguments {
     /// Key to update
     pub key: String,
@@ -163,12 +177,14 @@ pub struct KvIncrementArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client watch                    Stream all changes until Ctrl-C\n  client watch session/ -o \
-     json\n  client watch --after 120        Replay from revision 120, then keep streaming\n\nEach node retains its \
-     last 7,000 changes. Requesting an older revision exits with code 1. If a node fails, the watch resumes on \
-     another node."
-)]
+#[command(after_help = "\
+Examples:
+  client watch                    Stream all changes until Ctrl-C
+  client watch session/ -o json
+  client watch --after 120        Replay from revision 120, then keep streaming
+
+Each node retains its last 7,000 changes. Requesting an older revision exits with code 1. If a node fails, the watch \
+resumes on another node.")]
 pub struct KvWatchArguments {
     /// Key prefix to filter by
     #[arg(default_value = "")]

@@ -64,8 +64,9 @@ pub fn print_table(build_table: impl Fn(TableLayout) -> Table, optional_columns:
     print_line(&fit_table(build_table, optional_columns, terminal_width()).to_string())
 }
 
-/// Builds a table at most `width` columns wide. If the full table is too wide, it is rebuilt with [`TableLayout::Compact`],
-/// then `optional_columns` are hidden in order until it fits. As a last resort, cells are wrapped.
+/// Builds a table at most `width` columns wide. If the full table is too wide, it is rebuilt with
+/// [`TableLayout::Compact`], then `optional_columns` are hidden in order until it fits. As a last resort, cells are
+/// wrapped.
 pub fn fit_table(build_table: impl Fn(TableLayout) -> Table, optional_columns: &[usize], width: Option<u16>) -> Table {
     let is_too_wide = |table: &Table, width: u16| {
         // The first line is a border.

@@ -126,8 +126,8 @@ impl Reporter {
     /// Fails if raw bytes written to `destination` would be mixed with JSON on stdout.
     pub fn check_raw_output(self, destination: &Path) -> Result<(), CommandError> {
         if self.is_json && is_stdout(destination) {
-            let message = "cannot use --json when raw data is written to stdout; hint: write the data to a file, or omit \
-                 --json";
+            let message =
+                "cannot use --json when raw data is written to stdout; hint: write the data to a file, or omit --json";
             return Err(CommandError::new(CliExitCode::Usage, message));
         }
         Ok(())

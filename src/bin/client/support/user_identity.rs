@@ -121,8 +121,8 @@ pub async fn fetch_cluster_identity(cluster: &Cluster) -> Result<ClusterIdentity
     let skew_ms = cluster_identity.now.0.abs_diff(unix_millis());
     if skew_ms > CLOCK_SKEW_WARNING_MS {
         warn(format!(
-            "the local clock differs from the cluster's by {} s, and signed requests are rejected if the skew exceeds {} s; hint: \
-             synchronize the clocks",
+            "the local clock differs from the cluster's by {} s, and signed requests are rejected if the skew \
+             exceeds {} s; hint: synchronize the clocks",
             skew_ms / 1000,
             MAX_SIGNATURE_SKEW_MS / 1000
         ));

@@ -59,8 +59,8 @@ impl AdminToken {
         &self.0
     }
 
-    /// Returns whether `candidate` equals this token. Compares BLAKE3 hashes, whose equality is constant-time, to avoid a
-    /// timing side channel.
+    /// Returns whether `candidate` equals this token. Compares BLAKE3 hashes, whose equality is constant-time, to avoid
+    /// a timing side channel.
     pub fn matches(&self, candidate: &str) -> bool {
         blake3::hash(candidate.as_bytes()) == blake3::hash(self.0.as_bytes())
     }

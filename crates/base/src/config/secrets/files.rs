@@ -9,7 +9,7 @@ use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use data_encoding::HEXLOWER;
 
 use super::SecretsError;
-use crate::config::text_encoding;
+use crate::config::decode_text_file;
 use crate::fs::create_directory;
 
 const DIRECTORY_MODE: u32 = 0o700;
@@ -160,7 +160,7 @@ pub fn read(path: &Path) -> Result<String, SecretsError> {
     check_permissions(path, &file.metadata().map_err(io_error(path))?, FILE_MODE)?;
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).map_err(io_error(path))?;
-    text_encoding::decode(&bytes).map_err(|source| SecretsError::NotText { path: path.to_owned(), source })
+    decode_text_file::decode(&bytes).map_err(|source| SecretsError::NotText { path: path.to_owned(), source })
 }
 
 /// Returns `N` cryptographically secure random bytes.

@@ -38,7 +38,7 @@ pub use node_certificate::{
     NodeCertificateError, NodeTlsCredentials, cluster_name_from_ca, node_name, parse_node_name, read_certificates,
 };
 
-use crate::config::text_encoding::TextEncodingError;
+use crate::config::decode_text_file::TextEncodingError;
 use crate::id::{KeyId, NodeId};
 use crate::protocol::address::HostAndPort;
 use crate::time::unix_millis;

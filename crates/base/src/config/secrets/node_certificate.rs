@@ -11,7 +11,7 @@ use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use super::files::{self, SecretDirectory, io_error};
 use super::{CA_CERT_FILE, SecretsError};
-use crate::config::text_encoding;
+use crate::config::decode_text_file;
 use crate::id::NodeId;
 
 pub(super) const SECS_PER_DAY: u64 = 24 * 60 * 60;
@@ -34,8 +34,8 @@ pub enum NodeCertificateError {
     )]
     NotSigned(String),
     #[error(
-        "certificate expired {} days ago; hint: run `cloud-node init --renew --out secrets` on the machine that has ca.key, then \
-         copy the bundle again",
+        "certificate expired {} days ago; hint: run `cloud-node init --renew --out secrets` on the machine that has \
+         ca.key, then copy the bundle again",
         .ago_s / SECS_PER_DAY
     )]
     Expired { ago_s: u64 },
@@ -188,7 +188,7 @@ pub(super) fn key_file(node: NodeId) -> String {
 /// Fails if the file is unreadable or contains no certificates.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, SecretsError> {
     let bytes = std::fs::read(path).map_err(io_error(path))?;
-    let text = text_encoding::decode(&bytes).unwrap_or_default();
+    let text = decode_text_file::decode(&bytes).unwrap_or_default();
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),

@@ -103,7 +103,8 @@ impl DashboardButtonSet {
             press.what != ButtonAction::Slow && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
         if loses_quorum && !press.anyway {
             return FaultButtonOutcome::Ask(format!(
-                "Without node {node}, the cluster will lose quorum and will not accept writes until the node is back online."
+                "Without node {node}, the cluster will lose quorum and will not accept writes until the node is back \
+                 online."
             ));
         }
         match (press.what, kill) {

@@ -8,7 +8,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`view_model`] | Pure conversion of observations to display frames |
-//! | [`poller`], [`stats`] | Polling of a running cluster; the demo's request statistics |
+//! | [`poller`], [`request_stats`] | Polling of a running cluster; the demo's request statistics |
 //! | [`replay`] | Conversion of a run directory to frames |
 //! | [`history`] | The frame and event history sent to the page |
 //! | [`fault_buttons`] | Fault injection: kill, fail, partition, slow, heal |

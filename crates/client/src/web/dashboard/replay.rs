@@ -1,5 +1,5 @@
-//! Converts a recorded run to frames, which the page replays like a live cluster. [`RecordedRun::read`] does the I/O, and
-//! [`build_frames`] is pure.
+//! Converts a recorded run to frames, which the page replays like a live cluster. [`RecordedRun::read`] does the I/O,
+//! and [`build_frames`] is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -30,8 +30,8 @@ const MAX_FRAMES: u64 = 4000;
 #[derive(Debug, thiserror::Error)]
 pub enum RecordedRunError {
     #[error(
-        "no recorded run found in {}; hint: specify a directory that contains {REPORT_FILE} (`demo` creates one in runs/, \
-         but tours and lessons do not)",
+        "no recorded run found in {}; hint: specify a directory that contains {REPORT_FILE} (`demo` creates one in \
+         runs/, but tours and lessons do not)",
         .0.display()
     )]
     NotFound(PathBuf),

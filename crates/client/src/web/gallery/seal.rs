@@ -118,7 +118,8 @@ async fn seal_or_grant(
         if recipients.is_empty() {
             let directory = gallery.scanner.directory().display();
             let message = format!(
-                "this image is already encrypted; hint: move it to {directory} to open it, or enter recipients to share it"
+                "this image is already encrypted; hint: move it to {directory} to open it, or enter recipients to \
+                 share it"
             );
             return Err(api_error(message));
         }

@@ -79,8 +79,8 @@ impl DedupResultStore {
         }
     }
 
-    /// Merges the last group with its predecessors while `should_merge` returns `true`. The predicate receives the number
-    /// of runs merged so far and the number of runs in the preceding group.
+    /// Merges the last group with its predecessors while `should_merge` returns `true`. The predicate receives the
+    /// number of runs merged so far and the number of runs in the preceding group.
     fn merge_groups(&mut self, should_merge: impl Fn(usize, usize) -> bool) {
         let Some(last) = self.groups.pop() else { return };
         let mut runs = last.runs.clone();

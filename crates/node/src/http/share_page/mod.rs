@@ -32,8 +32,8 @@ const SCRIPT: &str = include_str!("script.js");
 const AUTH_SCHEME: &str = "Image-Cloud-Link ";
 
 /// Allows only the page's own resources and the images that it decrypts, and forbids framing.
-const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src blob: data:; base-uri 'none'; \
-    form-action 'none'; frame-ancestors 'none'";
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src blob: data:; base-uri \
+     'none'; form-action 'none'; frame-ancestors 'none'";
 
 const MAX_CONNECTIONS: u32 = 1024;
 const CONNECTION_TTL: Duration = Duration::from_secs(600);

@@ -113,8 +113,8 @@ impl LogFrameAuthKey {
         Some((LogFrameAuthKey(*key), u64::from_be_bytes(*segment_number), codec::decode(checkpoint).ok()?))
     }
 
-    /// Writes the frame header into the first [`FRAME_HEADER_BYTES`] of `frame`. `offset` is the frame's position in its
-    /// segment.
+    /// Writes the frame header into the first [`FRAME_HEADER_BYTES`] of `frame`. `offset` is the frame's position in
+    /// its segment.
     pub fn finish_frame(&self, frame: &mut [u8], offset: usize) {
         let Some((header, body)) = frame.split_first_chunk_mut::<FRAME_HEADER_BYTES>() else { return };
         *header = self.frame_header(body.len() as u32, crc32fast::hash(body), offset);

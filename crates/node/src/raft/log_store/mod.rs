@@ -182,8 +182,8 @@ impl WeakLogStore {
         }
     }
 
-    /// Returns the highest index to purge so that the remaining log takes at most `keep_bytes` bytes. Only whole segments are
-    /// deleted, so this is the last entry of a closed segment. The result never exceeds `max_index`.
+    /// Returns the highest index to purge so that the remaining log takes at most `keep_bytes` bytes. Only whole
+    /// segments are deleted, so this is the last entry of a closed segment. The result never exceeds `max_index`.
     pub fn last_purgeable_index(&self, keep_bytes: u64, max_index: u64) -> Option<u64> {
         let log = self.0.upgrade()?;
         let state = log.shared.state();

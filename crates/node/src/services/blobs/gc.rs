@@ -132,7 +132,8 @@ impl BlobStore {
         }
         if quarantined > 0 {
             log::warn!(
-                "moved {} to {}; quarantined blobs are deleted after {QUARANTINE_DAYS} days of uptime unless referenced again",
+                "moved {} to {}; quarantined blobs are deleted after {QUARANTINE_DAYS} days of uptime unless \
+                 referenced again",
                 pluralize(quarantined, "unreferenced blob", "unreferenced blobs"),
                 self.quarantine_dir().display()
             );

@@ -51,7 +51,7 @@ use self::directory::BlobDirectory;
 use self::gc::BlobGarbageCollector;
 pub(crate) use self::store::BlobStoreError;
 use super::ledger::LedgerService;
-use crate::state::ClusterKeyCache;
+use crate::state::ClusterKeyFileCache;
 use crate::transport::{PeerPool, RpcError};
 
 /// Interval between resyncs with the ledger, and the shorter delay after startup, from which failed attempts back off.
@@ -84,7 +84,7 @@ pub struct BlobService {
     pub links: PeerPool,
     pub ledger: LedgerService,
     /// The cluster keys, which are also synchronized between nodes.
-    pub keys: Arc<ClusterKeyCache>,
+    pub keys: Arc<ClusterKeyFileCache>,
     /// Maximum size of one blob.
     pub most_bytes: u64,
     /// Storage quota per user.
@@ -107,7 +107,7 @@ impl BlobService {
         store: BlobStore,
         peers: PeerPool,
         ledger: LedgerService,
-        keys: Arc<ClusterKeyCache>,
+        keys: Arc<ClusterKeyFileCache>,
         max_blob_bytes: u64,
         max_user_bytes: u64,
     ) -> BlobService {
@@ -137,7 +137,7 @@ impl BlobService {
         if self.is_enabled() {
             return Ok(());
         }
-        let detail = "image storage is disabled on this cluster; hint: run `client upgrade finish` to finalize the upgrade, \
+        let detail = "image storage is disabled on this cluster; hint: run `client upgrade finish`, \
              or set limits.kept_user_mib";
         Err(ProblemDetails::new(ProblemCode::Conflict, detail))
     }
@@ -459,7 +459,7 @@ impl BlobService {
                         self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
                     }
                     Ok(Err(error)) => {
-                        log::error!("node {node}: cannot adopt the newer cluster keys of node {}: {error}", peer.node)
+                        log::error!("node {node}: cannot adopt the newer cluster keys of node {}: {error}", peer.node);
                     }
                     Err(_) => {}
                 }

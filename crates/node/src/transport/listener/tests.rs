@@ -322,8 +322,8 @@ async fn rejected_peer_receives_reason() {
 }
 
 /// A removed node is notified of its removal and its open connection is closed. Connections addressed to another
-/// incarnation are rejected. Raft and `PeerTrafficClass::Admission` connections are accepted from any node of the cluster that
-/// has not been removed.
+/// incarnation are rejected. Raft and `PeerTrafficClass::Admission` connections are accepted from any node of the
+/// cluster that has not been removed.
 #[tokio::test]
 async fn only_members_are_admitted_once_membership_exists() {
     let server = start_server(16).await;

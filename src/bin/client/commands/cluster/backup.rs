@@ -14,13 +14,15 @@ use crate::support::image_job::ForceOverwriteArgument;
 use crate::support::output::{OutputFormat, json_line, print_line};
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client backup cluster.icb\n  client backup cluster.icb --force -o json      Overwrite the previous \
-     backup\n  client backup - | ssh nas 'cat > cluster.icb'\n\nThe backup is a point-in-time snapshot of users, \
-     permissions, view counts and the key-value store, taken while the cluster keeps running. Restore it with \
-     `cloud-node restore`. It does not include the cluster secrets, so also keep a copy of data/cluster or of the \
-     files created by `cloud-node init`. Requires the admin token."
-)]
+#[command(after_help = "\
+Examples:
+  client backup cluster.icb
+  client backup cluster.icb --force -o json      Overwrite the previous backup
+  client backup - | ssh nas 'cat > cluster.icb'
+
+The backup is a point-in-time snapshot of users, permissions, view counts and the key-value store, taken while the \
+cluster keeps running. Restore it with `cloud-node restore`. It does not include the cluster secrets, so also keep a \
+copy of data/cluster or of the files created by `cloud-node init`. Requires the admin token.")]
 pub struct BackupArguments {
     /// Output file, or - for stdout
     #[arg(value_name = "FILE")]

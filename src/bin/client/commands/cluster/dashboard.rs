@@ -16,12 +16,14 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::report::{Report, Reporter};
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client dashboard                 Print a URL to open in a browser\n  client dashboard \
-     --control       Add buttons that inject faults\n  client dashboard runs/latest     Replay the last demo run\n\n\
-     The dashboard runs until Ctrl-C and is accessible only from this machine, through the printed URL. Nodes are \
-     polled only while the page is open. Exits with code 6 if the recorded run is corrupt."
-)]
+#[command(after_help = "\
+Examples:
+  client dashboard                 Print a URL to open in a browser
+  client dashboard --control       Add buttons that inject faults
+  client dashboard runs/latest     Replay the last demo run
+
+The dashboard runs until Ctrl-C and is accessible only from this machine, through the printed URL. Nodes are polled \
+only while the page is open. Exits with code 6 if the recorded run is corrupt.")]
 pub struct DashboardArguments {
     /// Directory of a recorded run to replay instead of showing a running cluster
     #[arg(value_name = "RUN")]

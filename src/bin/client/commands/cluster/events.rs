@@ -15,10 +15,11 @@ use crate::support::output::{OutputFormat, json_line, print_line};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client events                   Show recent events from all nodes\n  client events \
-     --follow          Stream new events until Ctrl-C\n  client events -o json | jq 'select(.kind == \"elected\")'"
-)]
+#[command(after_help = "\
+Examples:
+  client events                   Show recent events from all nodes
+  client events --follow          Stream new events until Ctrl-C
+  client events -o json | jq 'select(.kind == \"elected\")'")]
 pub struct EventsArguments {
     /// Stream new events until Ctrl-C
     #[arg(short, long)]
@@ -32,11 +33,13 @@ pub struct EventsArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client explain-election         Explain the latest election\n  client explain-election \
-     7       Explain the election of term 7\n  client explain-election -o json\n\nThe cluster retains its last 64 \
-     elections. Exits with code 3 if the term is not among them."
-)]
+#[command(after_help = "\
+Examples:
+  client explain-election         Explain the latest election
+  client explain-election 7       Explain the election of term 7
+  client explain-election -o json
+
+The cluster retains its last 64 elections. Exits with code 3 if the term is not among them.")]
 pub struct ExplainElectionArguments {
     /// Election term [default: latest]
     pub term: Option<u64>,

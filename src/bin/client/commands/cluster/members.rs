@@ -20,17 +20,21 @@ use crate::support::report::{notify, warn};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    args_conflicts_with_subcommands = true,
-    after_help = "Examples:\n  client members                                  list the members\n  cloud-node 4 --listen \
-         127.0.0.1:8004 --join     start a new node\n  client members add 4 127.0.0.1:8004             add it to the \
-         cluster\n  cloud-node 2 --listen 127.0.0.1:8012 --data DIR --join\n  client members replace 2 \
-         127.0.0.1:8012         replace the old node 2\n  client members remove 2\n\nA new member joins as a learner \
-         and is promoted to voter once it has caught up with the log. The cluster stays available throughout. A \
-         replaced or removed node is notified and exits with code 5. Membership changes require the admin token.\n\n\
-         Exit codes: 1 if the change is not allowed right now (the reason is printed), 3 if the node does not exist, \
-         4 if there is no quorum."
-)]
+#[command(after_help = "\
+Examples:
+  client members                                  list the members
+  cloud-node 4 --listen 127.0.0.1:8004 --join     start a new node
+  client members add 4 127.0.0.1:8004             add it to the cluster
+  cloud-node 2 --listen 127.0.0.1:8012 --data DIR --join
+  client members replace 2 127.0.0.1:8012         replace the old node 2
+  client members remove 2
+
+A new member joins as a learner and is promoted to voter once it has caught up with the log. The cluster stays \
+available throughout. A replaced or removed node is notified and exits with code 5. Membership changes require the \
+admin token.
+
+Exit codes: 1 if the change is not allowed right now (the reason is printed), 3 if the node does not exist, 4 if \
+there is no quorum.")]
 pub struct MembersArguments {
     #[command(subcommand)]
     pub change: Option<MembersSubcommand>,

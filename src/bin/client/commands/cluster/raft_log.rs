@@ -12,13 +12,16 @@ use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::report::warn;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client log                    the last 20 entries and which nodes have them\n  client log --last \
-     100\n  client log --node 2           only node 2's log\n  client log -o json | jq '.entries[].does'\n\nAll nodes \
-     apply the same log entries in the same order. An entry is committed once a majority has stored it. An entry \
-     stored only by a partitioned node is discarded when the partition heals. The output does not show who viewed or \
-     shared which image. To read the log of a stopped node, run `cloud-node log data/node-1`."
-)]
+#[command(after_help = "\
+Examples:
+  client log                    the last 20 entries and which nodes have them
+  client log --last 100
+  client log --node 2           only node 2's log
+  client log -o json | jq '.entries[].does'
+
+All nodes apply the same log entries in the same order. An entry is committed once a majority has stored it. An \
+entry stored only by a partitioned node is discarded when the partition heals. The output does not show who viewed \
+or shared which image. To read the log of a stopped node, run `cloud-node log data/node-1`.")]
 pub struct ClusterLogArguments {
     /// Number of entries to show
     #[arg(short = 'n', long, value_name = "N", default_value = "20", value_parser = integer_parser(1..=MAX_ENTRIES))]

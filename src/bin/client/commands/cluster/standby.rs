@@ -13,12 +13,14 @@ use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::report::notify;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client shutdown 2\n  client shutdown coordinator        another node takes over\n  client restart \
-     2                   bring node 2 back\n\nThe node transfers leadership if it is the coordinator, finishes its \
-     jobs and goes on standby: its process keeps running but does not participate in the cluster. To stop the \
-     process, run `cloud-node down 2`."
-)]
+#[command(after_help = "\
+Examples:
+  client shutdown 2
+  client shutdown coordinator        another node takes over
+  client restart 2                   bring node 2 back
+
+The node transfers leadership if it is the coordinator, finishes its jobs and goes on standby: its process keeps \
+running but does not participate in the cluster. To stop the process, run `cloud-node down 2`.")]
 pub struct ShutdownArguments {
     /// Node ID, or `coordinator`
     #[arg(value_name = "NODE")]
@@ -32,10 +34,12 @@ pub struct ShutdownArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client restart 2                   after `client shutdown 2`\n\nThe node catches up with the \
-     cluster and then becomes Active. To restart the process itself, run `cloud-node restart 2`."
-)]
+#[command(after_help = "\
+Examples:
+  client restart 2                   after `client shutdown 2`
+
+The node catches up with the cluster and then becomes Active. To restart the process itself, run `cloud-node restart \
+2`.")]
 pub struct RestartArguments {
     /// Node ID
     #[arg(value_name = "NODE")]

@@ -15,12 +15,15 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, TableLayout, json_line, new_table, print_line, print_table, print_values};
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client hash\n  client hash -o json | jq .equal\n\nPolls each node for a hash of its applied state \
-     until all reachable nodes have applied the same entries. A node that is partitioned from the majority receives \
-     no new entries and is given one second to rejoin. Exits with code 0 if the hashes are equal, 6 if they differ, \
-     and 4 if they cannot be compared because fewer than two nodes respond or a node is lagging."
-)]
+#[command(after_help = "\
+Examples:
+  client hash
+  client hash -o json | jq .equal
+
+Polls each node for a hash of its applied state until all reachable nodes have applied the same entries. A node that \
+is partitioned from the majority receives no new entries and is given one second to rejoin. Exits with code 0 if the \
+hashes are equal, 6 if they differ, and 4 if they cannot be compared because fewer than two nodes respond or a node \
+is lagging.")]
 pub struct StateHashArguments {
     /// Maximum time to wait for all nodes to apply the same entries
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]

@@ -19,12 +19,15 @@ use crate::support::output::{OutputFormat, TableLayout, fit_table, json_line, ne
 const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client status\n  client status --watch\n  client status -o json | jq '.nodes[] | \
-     select(.answers)'\n\nLAG is the number of committed entries that a node has not applied yet. For an unreachable \
-     node, STATE, LOAD and LAST SEEN are the last values observed by its peers. Cut, slow and lossy links are listed \
-     below the table. Exits with code 4 if no node responds."
-)]
+#[command(after_help = "\
+Examples:
+  client status
+  client status --watch
+  client status -o json | jq '.nodes[] | select(.answers)'
+
+LAG is the number of committed entries that a node has not applied yet. For an unreachable node, STATE, LOAD and \
+LAST SEEN are the last values observed by its peers. Cut, slow and lossy links are listed below the table. Exits \
+with code 4 if no node responds.")]
 pub struct StatusArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]

@@ -11,14 +11,15 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line};
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    args_conflicts_with_subcommands = true,
-    after_help = "Examples:\n  client upgrade                     show progress and the next step\n  client backup \
-         before.icb\n  client upgrade finish\n\nInstall the new release one machine at a time: restart the node, then \
-         wait for `cloud-node ready`. Until you finish the upgrade, the cluster keeps the old cluster version and any \
-         node can be rolled back to the old binary. New features become available once you finish. Finishing requires \
-         the admin token."
-)]
+#[command(after_help = "\
+Examples:
+  client upgrade                     show progress and the next step
+  client backup before.icb
+  client upgrade finish
+
+Install the new release one machine at a time: restart the node, then wait for `cloud-node ready`. Until you finish \
+the upgrade, the cluster keeps the old cluster version and any node can be rolled back to the old binary. New \
+features become available once you finish. Finishing requires the admin token.")]
 pub struct UpgradeArguments {
     #[command(subcommand)]
     pub step: Option<UpgradeSubcommand>,
@@ -75,7 +76,8 @@ fn not_started_message(upgrade: &ClusterUpgradeStatus) -> Option<String> {
     let (client_version, releases) = (ClusterVersion::NEWEST, upgrade.releases());
     (upgrade.newest < client_version).then(|| {
         format!(
-            "{releases}, but this client is version {client_version}; hint: install {client_version} on one machine at a time"
+            "{releases}, but this client is version {client_version}; hint: install {client_version} on one machine \
+             at a time"
         )
     })
 }

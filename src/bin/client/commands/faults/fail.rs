@@ -13,10 +13,12 @@ use crate::support::exit_codes::CommandError;
 use crate::support::output::{OutputFormat, json_line, print_line};
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client fail coordinator --for 5s\n  client fail 2 --for 500ms\n\nA failed node ignores all \
-     messages but keeps its connections open. It recovers automatically."
-)]
+#[command(after_help = "\
+Examples:
+  client fail coordinator --for 5s
+  client fail 2 --for 500ms
+
+A failed node ignores all messages but keeps its connections open. It recovers automatically.")]
 pub struct FailNodeArguments {
     /// Node ID, or `coordinator`
     #[arg(value_name = "NODE")]

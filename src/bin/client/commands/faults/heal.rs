@@ -6,10 +6,12 @@ use crate::support::exit_codes::CommandError;
 use crate::support::output::OutputFormat;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client heal\n\nClears all partitions, delays and packet loss on every reachable node. Exits with \
-     code 4 if a node could not be updated."
-)]
+#[command(after_help = "\
+Examples:
+  client heal
+
+Clears all partitions, delays and packet loss on every reachable node. Exits with code 4 if a node could not be \
+updated.")]
 pub struct HealNetworkArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]

@@ -6,16 +6,20 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::OutputFormat;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client partition 1,2/3          separate nodes 1 and 2 from node 3\n  client partition \
-     1/2/3          isolate every node\n  client partition --only 1/2     cut the link 1-2; both still reach node \
-     3\n  client partition --one-way 1/2  drop messages from 1 to 2, but not 2 to 1\n  client \
-     heal                     restore all links\n\nA cut link drops traffic silently: existing connections stay open \
-     and new connections get no response. Clients can still reach every node. Every node must be in exactly one \
-     group, except with --only and --one-way, where unlisted nodes keep all their links.\n\nA partition replaces the \
-     previous one; delay and loss set by `client slow` remain. Restarting a node clears its cuts. Exits with code 4 \
-     if a node could not be updated, leaving the partition partially applied."
-)]
+#[command(after_help = "\
+Examples:
+  client partition 1,2/3          separate nodes 1 and 2 from node 3
+  client partition 1/2/3          isolate every node
+  client partition --only 1/2     cut the link 1-2; both still reach node 3
+  client partition --one-way 1/2  drop messages from 1 to 2, but not 2 to 1
+  client heal                     restore all links
+
+A cut link drops traffic silently: existing connections stay open and new connections get no response. Clients can \
+still reach every node. Every node must be in exactly one group, except with --only and --one-way, where unlisted \
+nodes keep all their links.
+
+A partition replaces the previous one; delay and loss set by `client slow` remain. Restarting a node clears its \
+cuts. Exits with code 4 if a node could not be updated, leaving the partition partially applied.")]
 pub struct PartitionArguments {
     /// Node groups: commas separate nodes, slashes separate groups
     #[arg(value_name = "GROUPS")]

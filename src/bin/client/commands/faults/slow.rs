@@ -15,13 +15,16 @@ use crate::support::output::OutputFormat;
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     group = clap::ArgGroup::new("fault").required(true).multiple(true).args(["delay", "loss"]),
-    after_help = "Examples:\n  client slow 1/2 --delay 50ms                     between 1 and 2, both ways\n  client slow \
-         1/2/3 --delay 50ms --jitter 10ms     between all three nodes\n  client slow 1/2,3 --loss \
-         5%                      between 1 and the other two\n  client \
-         heal                                      restore all links\n\nMessages between nodes in different groups \
-         are delayed (plus or minus the jitter) or dropped with the given probability, in both directions. Links \
-         within a group and existing cuts are unchanged. A new `slow` replaces a link's previous settings. Exits with \
-         code 4 if a node could not be updated, leaving some links unchanged."
+    after_help = "\
+Examples:
+  client slow 1/2 --delay 50ms                     between 1 and 2, both ways
+  client slow 1/2/3 --delay 50ms --jitter 10ms     between all three nodes
+  client slow 1/2,3 --loss 5%                      between 1 and the other two
+  client heal                                      restore all links
+
+Messages between nodes in different groups are delayed (plus or minus the jitter) or dropped with the given \
+probability, in both directions. Links within a group and existing cuts are unchanged. A new `slow` replaces a \
+link's previous settings. Exits with code 4 if a node could not be updated, leaving some links unchanged."
 )]
 pub struct SlowNetworkArguments {
     /// Node groups: commas separate nodes, slashes separate groups

@@ -18,13 +18,15 @@ use crate::support::report::{Report, Reporter};
 use crate::support::sealed_files;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client decrypt encrypted_lsb_image.png --cluster-key data/cluster/cluster.key\n  client decrypt \
-     locked.png --cluster-key data/cluster/cluster.key -o cat.jpg\n  client decrypt 3f9a1c --cluster-key \
-     data/cluster/cluster.key\n                                  Select an image by ID (if encrypted on this machine)\n\nWithout \
-     -o, the output is decrypted_NAME in the current directory, where NAME is the original file name. A number is \
-     appended if that file exists."
-)]
+#[command(after_help = "\
+Examples:
+  client decrypt encrypted_lsb_image.png --cluster-key data/cluster/cluster.key
+  client decrypt locked.png --cluster-key data/cluster/cluster.key -o cat.jpg
+  client decrypt 3f9a1c --cluster-key data/cluster/cluster.key
+    selects an image by ID, if it was encrypted on this machine
+
+Without -o, the output is decrypted_NAME in the current directory, where NAME is the original file name. A number is \
+appended if that file exists.")]
 pub struct DecryptArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,

@@ -25,15 +25,20 @@ use crate::support::user_identity::KeyUnlockArguments;
 const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Examples:\n  client encrypt --input cat.jpg --owner alice --to \
-     bob=3,carol=1\n                                  3 views for bob, 1 for carol, any for alice\n  client encrypt \
-     --input cat.jpg --owner alice --to bob=3 --expires 7d --local\n                                  Encrypt without \
-     uploading the image\n  client encrypt --input cat.jpg  Encrypt with the cluster key only\n  client encrypt *.jpg \
-     --owner alice --to bob=3 -o locked/\n                                  Write each image to \
-     locked/locked_NAME.png\n  client encrypt --input - -o - < cat.jpg > locked.png\n\nSupported formats: PNG, JPEG, \
-     WebP, HEIC, AVIF, GIF, TIFF, BMP, JPEG XL and most camera raw formats. Without -o, the output is \
-     encrypted_lsb_image.png for one image and locked_NAME.png for several. A number is appended if the file exists. \
-     --input is optional: `client encrypt cat.jpg` also works.")]
+#[command(after_help = "\
+Examples:
+  client encrypt --input cat.jpg --owner alice --to bob=3,carol=1
+                                  3 views for bob, 1 for carol, any for alice
+  client encrypt --input cat.jpg --owner alice --to bob=3 --expires 7d --local
+                                  Encrypt without uploading the image
+  client encrypt --input cat.jpg  Encrypt with the cluster key only
+  client encrypt *.jpg --owner alice --to bob=3 -o locked/
+                                  Write each image to locked/locked_NAME.png
+  client encrypt --input - -o - < cat.jpg > locked.png
+
+Supported formats: PNG, JPEG, WebP, HEIC, AVIF, GIF, TIFF, BMP, JPEG XL and most camera raw formats. Without -o, the \
+output is encrypted_lsb_image.png for one image and locked_NAME.png for several. A number is appended if the file \
+exists. --input is optional: `client encrypt cat.jpg` also works.")]
 pub struct EncryptArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,

@@ -15,9 +15,10 @@ use crate::support::output::OutputFormat;
 use crate::support::sealed_files;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client inspect locked.png\n  client inspect 3f9a1c -o json    Select an image by ID (if encrypted on this machine)"
-)]
+#[command(after_help = "\
+Examples:
+  client inspect locked.png
+  client inspect 3f9a1c -o json    Select an image by ID (if encrypted on this machine)")]
 pub struct InspectImageArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,

@@ -18,10 +18,12 @@ use crate::support::user_identity::UserIdentityArguments;
 const DEFAULT_OUTPUT: &str = "labelled_image.png";
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client label cat.jpg --to alice,bob --quota 5   writes labelled_image.png\n  client read-label \
-     labelled_image.png\n\nSupported formats: PNG, JPEG and WebP."
-)]
+#[command(after_help = "\
+Examples:
+  client label cat.jpg --to alice,bob --quota 5   writes labelled_image.png
+  client read-label labelled_image.png
+
+Supported formats: PNG, JPEG and WebP.")]
 pub struct EmbedLabelArguments {
     #[command(flatten)]
     pub image: InputImageArgument,

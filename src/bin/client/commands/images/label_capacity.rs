@@ -9,7 +9,11 @@ use crate::support::input_files::{self, InputImagesArgument};
 use crate::support::output::OutputFormat;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Examples:\n  client capacity cat.jpg\n\nSupported formats: PNG, JPEG and WebP.")]
+#[command(after_help = "\
+Examples:
+  client capacity cat.jpg
+
+Supported formats: PNG, JPEG and WebP.")]
 pub struct LabelCapacityArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,

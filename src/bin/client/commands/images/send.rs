@@ -14,16 +14,18 @@ use serde_json::json;
 
 use crate::commands::images::test_images;
 use crate::support::cluster_selection::ClusterConnectionArguments;
-use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
 use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument, image_id};
 use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client 1 5               send 5 requests as client 1, into results/client-1/\n  client send 2 100 \
-     --out /tmp/sealed --form stored\n\nResults from an earlier run with the same client number are overwritten."
-)]
+#[command(after_help = "\
+Examples:
+  client 1 5               send 5 requests as client 1, into results/client-1/
+  client send 2 100 --out /tmp/sealed --form stored
+
+Results from an earlier run with the same client number are overwritten.")]
 pub struct SendTestImagesArguments {
     /// Client number
     #[arg(value_name = "CLIENT", value_parser = clap::value_parser!(u32).range(1..))]
@@ -70,7 +72,8 @@ pub async fn run(
             }
             Err(failure) => {
                 let failure = CommandError::from(failure);
-                let message = failure.message.as_deref().unwrap_or_default();
+                // One line per request; the final error has the hints.
+                let message = without_hints(failure.message.as_deref().unwrap_or_default());
                 let report = Report::new("failed", json!({ "error": failure.to_json() }))
                     .output(format!("request {number}/{requests}: failed: {message}"));
                 last_failure = Some(failure);
@@ -133,7 +136,8 @@ async fn send_one(
     let failures: Vec<&str> = attempts.iter().filter_map(|attempt| attempt.failure.as_deref()).collect();
     let retries = if failures.is_empty() { String::new() } else { format!(" after {}", failures.join(", ")) };
     let line = format!(
-        "request {number}/{requests}: {input} ({}) -> {} ({}), node {node}, placed by the {placed_by}{retries}, {:.1} ms",
+        "request {number}/{requests}: {input} ({}) -> {} ({}), node {node}, placed by the {placed_by}{retries}, \
+         {:.1} ms",
         format_size(input_bytes),
         path.display(),
         format_size(image.len()),

@@ -41,14 +41,16 @@ use crate::support::sealed_files::read_sealed_file;
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client album Holiday *.jpg --to bob=3    Give bob three views of each image\n  client album \
-     Holiday more.jpg            Add an image for all recipients\n  client album Holiday --link Grandma      Link to \
-     all current and future images\n  client album Holiday --remove bob        Revoke bob's remaining views\n  client \
-     album Holiday --remove rain.jpg   Remove an image\n  client album                             List your \
-     albums\n\nRecipients can see the album name, but nodes cannot. Albums are stored only on the computer where you \
-     create them."
-)]
+#[command(after_help = "\
+Examples:
+  client album Holiday *.jpg --to bob=3    Give bob three views of each image
+  client album Holiday more.jpg            Add an image for all recipients
+  client album Holiday --link Grandma      Link to all current and future images
+  client album Holiday --remove bob        Revoke bob's remaining views
+  client album Holiday --remove rain.jpg   Remove an image
+  client album                             List your albums
+
+Recipients can see the album name, but nodes cannot. Albums are stored only on the computer where you create them.")]
 pub struct AlbumArguments {
     /// Album name (omit to list all albums)
     #[arg(value_name = "ALBUM", value_parser = parse_display_name)]
@@ -394,8 +396,8 @@ impl AlbumEditor {
             // A rejection must not block other edits: the images no longer open, and the next edit tries again.
             match self.session.erase_link_images_except(link, &retained, &self.limits).await {
                 Err(error) if error.problem_code().is_some_and(|code| !code.is_retryable()) => warn(format!(
-                    "link {} no longer gives access to the removed images, but still lists their names ({}); hint: run `client \
-                     upgrade` to check for outdated nodes; the next edit of this album removes the names",
+                    "link {} no longer gives access to the removed images, but still lists their names ({}); hint: \
+                     run `client upgrade` to check for outdated nodes; the next edit of this album removes the names",
                     link.number,
                     without_hints(&error.to_string())
                 )),

@@ -20,11 +20,12 @@ use crate::support::report::{Report, Reporter};
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client fetch 8 --user bob             Download offer 8 from `client inbox`\n  client fetch all \
-     --user bob -o photos/\n\nRun the same command again to resume an interrupted download. Open the downloaded image \
-     with `client view`."
-)]
+#[command(after_help = "\
+Examples:
+  client fetch 8 --user bob             Download offer 8 from `client inbox`
+  client fetch all --user bob -o photos/
+
+Run the same command again to resume an interrupted download. Open the downloaded image with `client view`.")]
 pub struct FetchImagesArguments {
     /// Offer numbers from `client inbox`, or `all`
     #[arg(value_name = "NUMBER", required = true)]

@@ -30,11 +30,13 @@ pub struct CommonInboxArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client request beach.png --views 5 --user carol\n  client request received/ --user \
-     carol         Request one view of each image\n\nAnyone who has an encrypted file can request views. The owner \
-     does not need to be online: requests stay open for 30 days. Repeating a request does not create a duplicate."
-)]
+#[command(after_help = "\
+Examples:
+  client request beach.png --views 5 --user carol
+  client request received/ --user carol         Request one view of each image
+
+Anyone who has an encrypted file can request views. The owner does not need to be online: requests stay open for 30 \
+days. Repeating a request does not create a duplicate.")]
 pub struct RequestViewsArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
@@ -46,10 +48,10 @@ pub struct RequestViewsArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client inbox --user alice             List pending requests and offers\n  client inbox --all \
-     --user alice       Include closed requests and offers"
-)]
+#[command(after_help = "\
+Examples:
+  client inbox --user alice             List pending requests and offers
+  client inbox --all --user alice       Include closed requests and offers")]
 pub struct InboxArguments {
     /// Include closed requests and offers (retained for 30 days)
     #[arg(short, long)]
@@ -59,10 +61,11 @@ pub struct InboxArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client approve 7 --user alice             Grant the requested views\n  client approve 7 --views 3 \
-     --user alice\n  client approve 7 9 12-20 --user alice     List the range, then confirm"
-)]
+#[command(after_help = "\
+Examples:
+  client approve 7 --user alice             Grant the requested views
+  client approve 7 --views 3 --user alice
+  client approve 7 9 12-20 --user alice     List the range, then confirm")]
 pub struct ApproveViewsArguments {
     #[command(flatten)]
     pub numbers: InboxItemsArgument,
@@ -111,7 +114,8 @@ pub async fn request(
             _ => String::new(),
         };
         let message = format!(
-            "request {number} is awaiting the owner's approval{replaced_note}; hint: check its status with `client inbox`"
+            "request {number} is awaiting the owner's approval{replaced_note}; hint: check its status with `client \
+             inbox`"
         );
         Ok((response, message))
     };

@@ -47,9 +47,9 @@ impl FromStr for InboxItemSelector {
 }
 
 impl InboxItemsArgument {
-    /// Returns the selected item numbers without duplicates. A range expands to the items in it that match `is_applicable`;
-    /// these are listed for confirmation because the user did not name them individually. `verb` is the verb for the
-    /// prompt, e.g. "withdraws". `links` are the share links that the command can close.
+    /// Returns the selected item numbers without duplicates. A range expands to the items in it that match
+    /// `is_applicable`; these are listed for confirmation because the user did not name them individually. `verb` is
+    /// the verb for the prompt, e.g. "withdraws". `links` are the share links that the command can close.
     pub async fn resolve(
         &self,
         session: &UserSession,

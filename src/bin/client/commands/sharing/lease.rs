@@ -21,13 +21,16 @@ use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-#[command(
-    after_help = "Examples:\n  client lease locked.png --views 2 --for 24h --user bob\n  client lease received/ --views 1 --for \
-     7d --user bob    one view per image\n  client view --input locked.png --user bob --offline     use a leased \
-     view\n  client lease return locked.png --views 1 --user bob     if the owner allows it\n\nThe cluster counts \
-     leased views as spent immediately and does not refund them when the lease expires. Offline views are counted on \
-     this machine, which protects against accidents and theft, but not against the recipient, who has the key."
-)]
+#[command(after_help = "\
+Examples:
+  client lease locked.png --views 2 --for 24h --user bob
+  client lease received/ --views 1 --for 7d --user bob    one view per image
+  client view --input locked.png --user bob --offline     use a leased view
+  client lease return locked.png --views 1 --user bob     if the owner allows it
+
+The cluster counts leased views as spent immediately and does not refund them when the lease expires. Offline views \
+are counted on this machine, which protects against accidents and theft, but not against the recipient, who has the \
+key.")]
 pub struct ViewLeaseArguments {
     #[command(subcommand)]
     pub command: Option<ViewLeaseSubcommand>,

@@ -39,21 +39,24 @@ pub struct PermissionChangeArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client rights locked.png --user bob       bob's remaining views\n  client rights locked.png --user \
-     alice     as the owner: all recipients' views\n  client rights received/ --user bob        all images in a \
-     directory\n\nThis command does not use up a view."
-)]
+#[command(after_help = "\
+Examples:
+  client rights locked.png --user bob       bob's remaining views
+  client rights locked.png --user alice     as the owner: all recipients' views
+  client rights received/ --user bob        all images in a directory
+
+This command does not use up a view.")]
 pub struct ListRightsArguments {
     #[command(flatten)]
     pub query: ImageQueryArguments,
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client grant locked.png bob --views 2 --user alice\n  client grant *.png bob --views 2 --user \
-     alice     the user comes last\n  client grant photo.jpg Grandma --views 2          add views to a share link"
-)]
+#[command(after_help = "\
+Examples:
+  client grant locked.png bob --views 2 --user alice
+  client grant *.png bob --views 2 --user alice     the user comes last
+  client grant photo.jpg Grandma --views 2          add views to a share link")]
 #[command(override_usage = "client grant [OPTIONS] --views <N> <IMAGE>... <USER>")]
 pub struct GrantViewsArguments {
     #[command(flatten)]
@@ -66,10 +69,10 @@ pub struct GrantViewsArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client quota locked.png bob --views 1 --user alice      set bob's quota to one view\n  client quota *.png \
-     bob --views 1 --user alice           one view per image"
-)]
+#[command(after_help = "\
+Examples:
+  client quota locked.png bob --views 1 --user alice      set bob's quota to one view
+  client quota *.png bob --views 1 --user alice           one view per image")]
 #[command(override_usage = "client quota [OPTIONS] --views <N> <IMAGE>... <USER>")]
 pub struct ViewQuotaArguments {
     #[command(flatten)]
@@ -82,11 +85,12 @@ pub struct ViewQuotaArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client revoke locked.png carol --user alice\n  client revoke *.png carol --user alice     the user \
-     comes last\n\nRevocation applies to all future views. The recipient may have saved images that they already \
-     opened."
-)]
+#[command(after_help = "\
+Examples:
+  client revoke locked.png carol --user alice
+  client revoke *.png carol --user alice     the user comes last
+
+Revocation applies to all future views. The recipient may have saved images that they already opened.")]
 #[command(override_usage = "client revoke [OPTIONS] <IMAGE>... <USER>")]
 pub struct RevokeArguments {
     #[command(flatten)]
@@ -96,10 +100,11 @@ pub struct RevokeArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client expire locked.png --in 7d --user alice\n  client expire locked.png --in 0s --user \
-     alice     only the owner can open it\n  client expire locked.png --never --user alice"
-)]
+#[command(after_help = "\
+Examples:
+  client expire locked.png --in 7d --user alice
+  client expire locked.png --in 0s --user alice     only the owner can open it
+  client expire locked.png --never --user alice")]
 #[command(group(clap::ArgGroup::new("when").required(true).args(["within", "never"])))]
 pub struct ImageExpiryArguments {
     #[command(flatten)]
@@ -115,11 +120,13 @@ pub struct ImageExpiryArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client returns locked.png --allow --user alice\n  client returns locked.png --forbid --user \
-     alice\n\nControls whether recipients can return leased views. The cluster trusts the recipient's client to \
-     report that they are unused."
-)]
+#[command(after_help = "\
+Examples:
+  client returns locked.png --allow --user alice
+  client returns locked.png --forbid --user alice
+
+Controls whether recipients can return leased views. The cluster trusts the recipient's client to report that they \
+are unused.")]
 #[command(group(clap::ArgGroup::new("whether").required(true).args(["allow", "forbid"])))]
 pub struct LeaseReturnPolicyArguments {
     #[command(flatten)]
@@ -135,7 +142,9 @@ pub struct LeaseReturnPolicyArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Examples:\n  client burn locked.png --user bob     forfeit bob's remaining views")]
+#[command(after_help = "\
+Examples:
+  client burn locked.png --user bob     forfeit bob's remaining views")]
 pub struct BurnViewsArguments {
     #[command(flatten)]
     pub images: EncryptedImagesArgument,

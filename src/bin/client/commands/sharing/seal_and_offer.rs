@@ -227,8 +227,8 @@ impl ImageSharer {
         Ok(metadata)
     }
 
-    /// Builds the error for an image that was sealed but not offered to the recipients in `remaining`. The message includes
-    /// the command that completes the offer using the sealed file.
+    /// Builds the error for an image that was sealed but not offered to the recipients in `remaining`. The message
+    /// includes the command that completes the offer using the sealed file.
     fn offer_error(&self, location: &str, remaining: &[(String, u64)], error: CommandError) -> CommandError {
         let remaining: Vec<String> = remaining.iter().map(|(name, views)| format!("{name}={views}")).collect();
         let user = self.sealer.session.identity.name();

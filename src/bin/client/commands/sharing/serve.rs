@@ -17,12 +17,15 @@ use crate::support::signals::{IS_SERVING, listen_for_signal};
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client serve --user alice             run until Ctrl-C\n  client serve --user bob --pictures \
-     ~/received\n\nPrints the URL of a gallery for a browser on this machine. The gallery shows view requests, \
-     incoming offers, the encrypted images you can open, and who opened your images and when. Anyone who has the URL \
-     can act as you.\n\nAlso serves the images you offered with `client share` to their recipients."
-)]
+#[command(after_help = "\
+Examples:
+  client serve --user alice             run until Ctrl-C
+  client serve --user bob --pictures ~/received
+
+Prints the URL of a gallery for a browser on this machine. The gallery shows view requests, incoming offers, the \
+encrypted images you can open, and who opened your images and when. Anyone who has the URL can act as you.
+
+Also serves the images you offered with `client share` to their recipients.")]
 pub struct ServeImagesArguments {
     /// Port for serving images to recipients [default: any free port]
     #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]

@@ -42,13 +42,15 @@ impl From<PreviewSharpnessArgument> for PreviewKind {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client share photo.jpg --to bob=3 --user alice\n  client share *.jpg --to bob=3,carol=1 --user \
-     alice\n  client share holiday.jpg --link Grandma=3 --expires 5d\n\nEncrypts each image on this machine, saves it \
-     next to the original as locked_NAME.png, and offers it for 30 days. The cluster stores a copy that only the \
-     recipients can open, so this machine can be offline when they fetch it. An image that you have already encrypted \
-     is offered as is, even if you specify its original."
-)]
+#[command(after_help = "\
+Examples:
+  client share photo.jpg --to bob=3 --user alice
+  client share *.jpg --to bob=3,carol=1 --user alice
+  client share holiday.jpg --link Grandma=3 --expires 5d
+
+Encrypts each image on this machine, saves it next to the original as locked_NAME.png, and offers it for 30 days. \
+The cluster stores a copy that only the recipients can open, so this machine can be offline when they fetch it. An \
+image that you have already encrypted is offered as is, even if you specify its original.")]
 pub struct ShareArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,

@@ -116,15 +116,21 @@ fn load_rendition(
 
 /// Returns a warning if a share link sends the original file, because its format cannot be converted.
 pub fn unchanged_warning(name: &str, rendition: &ShareLinkImageCopy) -> Option<String> {
-    (!rendition.is_smaller)
-        .then(|| format!("{name} will be shared unmodified, including any location data; some browsers may download it instead of displaying it"))
+    (!rendition.is_smaller).then(|| {
+        format!(
+            "{name} will be shared unmodified, including any location data; some browsers may download it instead of \
+             displaying it"
+        )
+    })
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client links --user alice\n  client withdraw 9 --user alice     revoke link 9\n\nLists your active \
-     share links. To create one, run `client share --link NAME`."
-)]
+#[command(after_help = "\
+Examples:
+  client links --user alice
+  client withdraw 9 --user alice     revoke link 9
+
+Lists your active share links. To create one, run `client share --link NAME`.")]
 pub struct ShareLinksArguments {
     #[command(flatten)]
     pub user: UserIdentityArguments,

@@ -24,15 +24,17 @@ use crate::support::sealed_files;
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client view --input locked.png --user bob             use one view\n  client view --input \
-     locked.png --user bob -o cat.jpg\n  client view --input locked.png --user bob --offline   use a leased \
-     view\n  client view received/ --user bob -o holiday/          keep the original names\n\nOnly the file's header \
-     is sent to the cluster; with --offline, no node is contacted (see `client lease`). If you do not have \
-     permission, the Access Denied image is saved as a .png and the exit code is 5 (3 if you are not registered). If \
-     a response is lost, run the command again: the view is not counted twice. `client view locked.png` is \
-     equivalent to using --input."
-)]
+#[command(after_help = "\
+Examples:
+  client view --input locked.png --user bob             use one view
+  client view --input locked.png --user bob -o cat.jpg
+  client view --input locked.png --user bob --offline   use a leased view
+  client view received/ --user bob -o holiday/          keep the original names
+
+Only the file's header is sent to the cluster; with --offline, no node is contacted (see `client lease`). If you do \
+not have permission, the Access Denied image is saved as a .png and the exit code is 5 (3 if you are not \
+registered). If a response is lost, run the command again: the view is not counted twice. `client view locked.png` \
+is equivalent to using --input.")]
 pub struct ViewImageArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,

@@ -21,12 +21,15 @@ use crate::support::sealed_files::{self, EncryptedImagesArgument};
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client views locked.png --user alice\n  client views photo.jpg --user alice         all images \
-     encrypted from it\n  client views locked/ --user alice           all images in a directory\n  client views \
-     locked.png --user alice -o json\n\nShows who opened the image, when and through which node, and every permission \
-     change. Only the owner can run this command."
-)]
+#[command(after_help = "\
+Examples:
+  client views locked.png --user alice
+  client views photo.jpg --user alice         all images encrypted from it
+  client views locked/ --user alice           all images in a directory
+  client views locked.png --user alice -o json
+
+Shows who opened the image, when and through which node, and every permission change. Only the owner can run this \
+command.")]
 pub struct ViewHistoryArguments {
     #[command(flatten)]
     pub query: ImageQueryArguments,
@@ -45,11 +48,13 @@ pub struct ImageQueryArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client images --user alice\n  client revoke 3f9a1c bob --user alice     an ID prefix is enough\n\n\
-     Lists the images you encrypted on this machine, plus those encrypted elsewhere that have been opened. ENTRIES is \
-     the number of audit log entries; run `client views` to see them."
-)]
+#[command(after_help = "\
+Examples:
+  client images --user alice
+  client revoke 3f9a1c bob --user alice     an ID prefix is enough
+
+Lists the images you encrypted on this machine, plus those encrypted elsewhere that have been opened. ENTRIES is the \
+number of audit log entries; run `client views` to see them.")]
 pub struct ListImagesArguments {
     #[command(flatten)]
     pub user: UserIdentityArguments,
@@ -59,10 +64,11 @@ pub struct ListImagesArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client audit verify locked.png --user alice\n\nRecomputes the entire audit chain. Exits with code \
-     6 if verification fails."
-)]
+#[command(after_help = "\
+Examples:
+  client audit verify locked.png --user alice
+
+Recomputes the entire audit chain. Exits with code 6 if verification fails.")]
 pub struct AuditArguments {
     #[command(subcommand)]
     pub command: AuditSubcommand,
@@ -71,10 +77,12 @@ pub struct AuditArguments {
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum AuditSubcommand {
     /// Verify that no entry was altered or omitted and that the view counts are consistent
-    #[command(
-        after_help = "Examples:\n  client audit verify locked.png --user alice\n  client audit verify locked/ --user alice -o \
-         json    one line per image\n\nExits with code 6 if verification fails."
-    )]
+    #[command(after_help = "\
+Examples:
+  client audit verify locked.png --user alice
+  client audit verify locked/ --user alice -o json    one line per image
+
+Exits with code 6 if verification fails.")]
     Verify(ImageQueryArguments),
 }
 

@@ -18,10 +18,14 @@ use crate::support::report::{Report, Reporter, warn_waiting};
 use crate::support::user_identity::{KeyUnlockArguments, fetch_cluster_identity};
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Examples:\n  client join                    Prompt for the invitation code\n  client join \
-     invitation.txt     Read it from a file that only you can read\n  client join --passphrase       Protect the new \
-     keys with a passphrase\n\nThe invitation code contains the cluster's addresses and your user name. Your keys are \
-     generated locally and never leave this machine. After you join, `client` finds the cluster automatically.")]
+#[command(after_help = "\
+Examples:
+  client join                    Prompt for the invitation code
+  client join invitation.txt     Read it from a file that only you can read
+  client join --passphrase       Protect the new keys with a passphrase
+
+The invitation code contains the cluster's addresses and your user name. Your keys are generated locally and never \
+leave this machine. After you join, `client` finds the cluster automatically.")]
 pub struct JoinClusterArguments {
     /// File (mode 0600) containing the invitation code, or - for stdin [default: prompt, or read piped input]
     #[arg(value_name = "FILE")]

@@ -19,11 +19,14 @@ use crate::support::report::{Report, Reporter};
 use crate::support::user_identity::{KeyUnlockArguments, UserIdentityArguments};
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client keys rotate --user alice\n  client keys export --user alice -o alice.toml   Export for \
-     another machine\n  client keys import alice.toml\n  client keys reset alice                         Recover from \
-     lost keys\n\nAfter a rotation, requests signed with the old keys are rejected."
-)]
+#[command(after_help = "\
+Examples:
+  client keys rotate --user alice
+  client keys export --user alice -o alice.toml   Export for another machine
+  client keys import alice.toml
+  client keys reset alice                         Recover from lost keys
+
+After a rotation, requests signed with the old keys are rejected.")]
 pub struct UserKeysArguments {
     #[command(subcommand)]
     pub command: UserKeysSubcommand,

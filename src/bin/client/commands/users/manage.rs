@@ -36,13 +36,15 @@ pub struct ListUsersArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client invite bob                 print a code for bob to use with client join\n  client invite \
-     bob --for 1d\n  (umask 077; client invite > invitation.txt)       a secret for any name\n  (umask 077; client \
-     invite --read-only > look.token)    for Prometheus\n\nAn invitation code is single-use and valid only for the \
-     named user. It includes the cluster's address, so the user needs nothing else. Without a name, anyone who has \
-     the secret can register once. Requires the admin token."
-)]
+#[command(after_help = "\
+Examples:
+  client invite bob                 print a code for bob to use with client join
+  client invite bob --for 1d
+  (umask 077; client invite > invitation.txt)       a secret for any name
+  (umask 077; client invite --read-only > look.token)    for Prometheus
+
+An invitation code is single-use and valid only for the named user. It includes the cluster's address, so the user \
+needs nothing else. Without a name, anyone who has the secret can register once. Requires the admin token.")]
 pub struct InviteArguments {
     /// User to invite; no one else can use the invitation
     #[arg(value_name = "NAME", value_parser = parse_name)]
@@ -59,10 +61,11 @@ pub struct InviteArguments {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client expel mallory\n\nPermanently bans the user and rejects all their future requests. Requires the \
-     admin token."
-)]
+#[command(after_help = "\
+Examples:
+  client expel mallory
+
+Permanently bans the user and rejects all their future requests. Requires the admin token.")]
 pub struct ExpelUserArguments {
     /// User name or ID
     #[arg(value_name = "USER")]

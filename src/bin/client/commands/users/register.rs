@@ -16,12 +16,14 @@ use crate::support::report::notify;
 use crate::support::user_identity::{KeyUnlockArguments, fetch_cluster_identity};
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  client register alice\n  client register alice --passphrase     protect the keys with a \
-     passphrase\n  client register alice --invitation-file invitation.txt\n\nKeys are generated locally. Private keys \
-     never leave this machine; the cluster receives only the public keys. Registering with a cluster on another \
-     machine requires an invitation."
-)]
+#[command(after_help = "\
+Examples:
+  client register alice
+  client register alice --passphrase     protect the keys with a passphrase
+  client register alice --invitation-file invitation.txt
+
+Keys are generated locally. Private keys never leave this machine; the cluster receives only the public keys. \
+Registering with a cluster on another machine requires an invitation.")]
 pub struct RegisterUserArguments {
     /// User name (first come, first served)
     #[arg(value_name = "NAME", value_parser = parse_name)]

@@ -146,7 +146,8 @@ fn heading_explains_missing_coordinator() {
     let problem = Some("10.0.0.2:9001 did not respond within 1500 ms".to_owned());
     report.result.as_mut().unwrap().peers = vec![PeerStatus { problem, ..peer(2, Some(3_300), 0.0) }];
     let output = render(&ClusterOverview::from_reports(&[report, reachable_report(2, 40, (5, 2), Vec::new())]), None);
-    let reason = "\nnode 1 has had no coordinator for 3 s because it cannot reach node 2: 10.0.0.2:9001 did not respond within 1500 ms";
+    let reason = "\nnode 1 has had no coordinator for 3 s because it cannot reach node 2: 10.0.0.2:9001 did not respond \
+         within 1500 ms";
     assert!(output.contains(reason), "{output}");
     // Two of five nodes remain. One still follows the other, which has already stepped down.
     let two_of_five =

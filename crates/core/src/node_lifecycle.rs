@@ -213,7 +213,7 @@ impl NodeRecovery {
                 self.is_excluded = is_excluded;
             }
             NodeRecoveryInput::Synced(response) if self.state != NodeState::Failed => {
-                self.handle_sync_response(now, response, &mut effects)
+                self.handle_sync_response(now, response, &mut effects);
             }
             NodeRecoveryInput::Applied { applied, own_term } => {
                 (self.applied, self.has_own_term_entry) = (applied, own_term);
