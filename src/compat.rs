@@ -36,8 +36,8 @@ pub mod client {
     pub mod observe {
         pub use image_cloud_client::observe::{
             ClusterObserver as Observer, ClusterOverview as Overview, ClusterPollResult as Look,
-            ClusterUpgradeStatus as Upgrade, LogComparisonRow as LogRow, LogComparisonTable as LogTable,
-            LogEntryStatus as Held, NodeOverview,
+            ClusterUpgradeStatus as Upgrade, EntryReplicationStatus as Held, NodeOverview,
+            RaftLogComparison as LogTable, RaftLogComparisonRow as LogRow,
         };
 
         pub mod sentences {
@@ -56,8 +56,8 @@ pub mod client {
             PreparedImageView as Prepared, PreviewMetadata as Glimpse, RegistrationOptions as Newcomer,
             SavedImageView as Viewed, SavedOfflineView as ViewedOffline, SealedImageFile as SealedFile,
             ShareLinkImageCopy as SentCopy, ShareLinkOptions as LinkTo, ShareOptions as Sharing,
-            SharingError as PeopleError, StoredLeaseOutcome as Leased, UploadedBlob as KeptCopy, UserNames as Names,
-            UserSession as Person, ViewOutputTarget as Output, check_registration as may_register, join,
+            SharingError as PeopleError, UploadedBlob as KeptCopy, UserNames as Names, UserSession as Person,
+            ViewLeaseReceipt as Leased, ViewOutputTarget as Output, check_registration as may_register, join,
             load_identity as keys_of, metadata_offset as glimpse_begins, register, request_view as ask,
             seal_on_node as lock, view_offline,
         };
@@ -874,21 +874,21 @@ pub mod protocol {
 
     pub mod ledger {
         pub use image_cloud_base::protocol::ledger::{
-            CommandCaller as Caller, CommandOutput as Done, CommandResult as Answer, KvChange as Change, KvOperation,
-            KvOperationResult as KvResult, KvPrecondition as Expectation, LedgerCommandRejection as Refused,
-            LedgerError as RefusedWhy, LedgerRequest as Request, LedgerTime as Stamp, LedgerWriteCommand as Write,
-            VersionedKeyValue as KeyValue,
+            CommandCaller as Caller, KvChange as Change, KvOperation, KvOperationResult as KvResult,
+            KvPrecondition as Expectation, LedgerCommandOutput as Done, LedgerCommandRejection as Refused,
+            LedgerCommandResult as Answer, LedgerError as RefusedWhy, LedgerRequest as Request, LedgerTime as Stamp,
+            LedgerWriteCommand as Write, VersionedKeyValue as KeyValue,
         };
     }
 
     pub mod letters {
         pub use image_cloud_base::protocol::inbox::{
-            FileHash, INBOX_ITEM_TTL_MS as KEPT_MS, InboxAction as LetterAction, InboxCommand as LetterCommand,
-            InboxItem as Letter, InboxItemKind as Matter, InboxItemState as LetterState, InboxOutcome as LetterDone,
-            InboxPage as Letters, InboxRequest as LetterRequest, InboxResponse as LetterAnswer,
-            MAX_INBOX_PAGE_SIZE as LETTERS_LIMIT, MAX_OPEN_OFFERS as OPEN_OFFERS, MAX_OPEN_REQUESTS as OPEN_REQUESTS,
-            MAX_PRESENCE_ADDRESSES as MOST_ADDRESSES, NewInboxItem as NewLetter, PRESENCE_TTL_MS as PRESENT_MS,
-            RELAY_WAIT_TIMEOUT_MS as WAITING_MS, UserPresence as Presence,
+            FileHash, INBOX_ITEM_TTL_MS as KEPT_MS, InboxAction as LetterAction, InboxItem as Letter,
+            InboxItemKind as Matter, InboxItemState as LetterState, InboxLedgerCommand as LetterCommand,
+            InboxOutcome as LetterDone, InboxPage as Letters, InboxRequest as LetterRequest,
+            InboxResponse as LetterAnswer, MAX_INBOX_PAGE_SIZE as LETTERS_LIMIT, MAX_OPEN_OFFERS as OPEN_OFFERS,
+            MAX_OPEN_REQUESTS as OPEN_REQUESTS, MAX_PRESENCE_ADDRESSES as MOST_ADDRESSES, NewInboxItem as NewLetter,
+            PRESENCE_TTL_MS as PRESENT_MS, RELAY_WAIT_TIMEOUT_MS as WAITING_MS, UserPresence as Presence,
         };
 
         pub mod route {
@@ -905,9 +905,9 @@ pub mod protocol {
             CreateShareLinkRequest as LinkRequest, CreateShareLinkResponse as LinkMade, LIST_PURPOSE,
             MAX_IMAGES_PER_LINK as MOST_PICTURES, MAX_LINK_TTL_MS as LONGEST_MS, MAX_OPEN_LINKS as OPEN_LINKS,
             NewShareLink as NewLink, ShareLinkAction as LinkAction, ShareLinkCommand as LinkCommand,
-            ShareLinkImage as LinkedPicture, ShareLinkList as Links, ShareLinkStatus as LinkLook,
-            ShareLinkSummary as PictureLink, ShareLinkViewRequest as LinkViewRequest,
-            ShareLinkViewResponse as LinkView, TOKEN_PURPOSE, VIEW_TTL_MS as VIEW_MS, link_id,
+            ShareLinkImage as LinkedPicture, ShareLinkList as Links, ShareLinkSummary as PictureLink,
+            ShareLinkViewRequest as LinkViewRequest, ShareLinkViewResponse as LinkView,
+            ShareLinkVisitorInfo as LinkLook, TOKEN_PURPOSE, VIEW_TTL_MS as VIEW_MS, link_id,
         };
 
         pub mod route {
@@ -917,7 +917,7 @@ pub mod protocol {
 
     pub mod log {
         pub use image_cloud_base::protocol::log_tail::{
-            LogTail as LogEnd, LogTailEntry as LogEntry, MAX_ENTRIES as ENTRIES_LIMIT,
+            LogTail as LogEnd, MAX_ENTRIES as ENTRIES_LIMIT, RaftLogEntrySummary as LogEntry,
         };
     }
 

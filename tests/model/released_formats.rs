@@ -17,8 +17,8 @@ use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ProbeV
 use image_cloud_base::protocol::election_cause::ElectionCause;
 use image_cloud_base::protocol::inbox::{InboxAction, InboxItemKind, InboxItemState};
 use image_cloud_base::protocol::ledger::{
-    self, CommandCaller, CommandOutput, CommandResult, KvOperation, KvOperationResult, KvPrecondition,
-    LedgerCommandRejection, LedgerError,
+    self, CommandCaller, KvOperation, KvOperationResult, KvPrecondition, LedgerCommandOutput, LedgerCommandRejection,
+    LedgerCommandResult, LedgerError,
 };
 use image_cloud_base::protocol::peer_frame::{
     HandshakeRejection, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame,
@@ -188,9 +188,9 @@ fn released_serde_formats_are_unchanged() {
         KvOperationResult,
         LedgerError,
         InboxItemState,
-        CommandOutput,
-        Result<CommandOutput, LedgerCommandRejection>,
-        CommandResult,
+        LedgerCommandOutput,
+        Result<LedgerCommandOutput, LedgerCommandRejection>,
+        LedgerCommandResult,
         AppendResponse,
         LeaderTransferRejection,
         RaftRpcResponse,

@@ -11,7 +11,7 @@ use crate::keystore::{
 };
 use crate::node_runner::{CombinedNodeLog, NodeProcesses, NodeRunner, NodeRunnerError};
 use crate::observe::{
-    ClusterObserver, ClusterOverview, ClusterPollResult, ClusterUpgradeStatus, LogComparisonTable, NodeOverview,
+    ClusterObserver, ClusterOverview, ClusterPollResult, ClusterUpgradeStatus, NodeOverview, RaftLogComparison,
 };
 use crate::p2p::{IncomingOffer, P2pServer, P2pTransferError};
 use crate::sharing::albums::Album;
@@ -415,9 +415,9 @@ impl<'a> ViewLeaseStore<'a> {
     }
 }
 
-impl LogComparisonTable {
+impl RaftLogComparison {
     #[deprecated(note = "renamed to `from_tails`")]
-    pub fn of(tails: &[LogTail], limit: usize) -> LogComparisonTable {
+    pub fn of(tails: &[LogTail], limit: usize) -> RaftLogComparison {
         Self::from_tails(tails, limit)
     }
 }

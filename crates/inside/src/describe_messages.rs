@@ -203,7 +203,7 @@ fn describe_raft_response(
         }
         (RaftRpcRequest::Append(append), RaftRpcResponse::Append(append_response)) => match append_response {
             AppendResponse::HigherVote(vote) => MessageKind::AppendEntriesResponse.describe(
-                format!("AppendEntries rejected: later term {}", vote.leader_id().term),
+                format!("AppendEntries rejected: higher term {}", vote.leader_id().term),
                 "A node that sees a later term adopts it and becomes a follower, even if it was the leader.",
             ),
             AppendResponse::Conflict => MessageKind::AppendEntriesResponse.describe(

@@ -38,7 +38,7 @@ use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::{
-    CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkStatus, ShareLinkViewRequest, ShareLinkViewResponse,
+    CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkViewRequest, ShareLinkViewResponse, ShareLinkVisitorInfo,
 };
 use image_cloud_base::protocol::sharing_api::{
     ImageRightsActionResponse, RightsInfo, SealedImageHeaderRequest, SealedImageHeaderResponse,
@@ -468,7 +468,7 @@ impl RightsService {
     }
 
     #[deprecated(note = "renamed to `link_status`")]
-    pub async fn look_at_link(&self, id: UserId) -> Result<ShareLinkStatus, ProblemDetails> {
+    pub async fn look_at_link(&self, id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
         self.link_status(id).await
     }
 

@@ -7,7 +7,7 @@ use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::identity::{BlobKey, ShareLinkSecret};
 use image_cloud_base::protocol::problem_details::ProblemDetails;
-use image_cloud_base::protocol::share_links::{ShareLinkStatus, ShareLinkViewRequest, ShareLinkViewResponse};
+use image_cloud_base::protocol::share_links::{ShareLinkViewRequest, ShareLinkViewResponse, ShareLinkVisitorInfo};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -40,7 +40,7 @@ impl ShareLinkClient {
         })
     }
 
-    pub async fn status(&self) -> Result<ShareLinkStatus, ProblemDetails> {
+    pub async fn status(&self) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
         self.send(self.http.get(format!("{}/look", self.node_urls[0]))).await.unwrap()
     }
 
@@ -81,7 +81,7 @@ impl ShareLinkClient {
     }
 }
 
-pub fn remaining_views(status: &ShareLinkStatus) -> Vec<u64> {
+pub fn remaining_views(status: &ShareLinkVisitorInfo) -> Vec<u64> {
     let remaining_views: &BTreeMap<ImageId, u64> = &status.left;
     remaining_views.values().copied().collect()
 }

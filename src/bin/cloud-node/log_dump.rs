@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use image_cloud_base::protocol::log_tail::MAX_ENTRIES;
 use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::units::parse::integer_parser;
-use image_cloud_client::observe::LogComparisonTable;
+use image_cloud_client::observe::RaftLogComparison;
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::data_dir::DataDir;
 
@@ -42,7 +42,7 @@ pub fn render_log(LogDumpArguments { directories, last, all }: &LogDumpArguments
     {
         return Err(NodeError::SameNode { node: node.node });
     }
-    let mut lines = LogComparisonTable::from_tails(&tails, *last).lines(terminal_width().map(usize::from));
+    let mut lines = RaftLogComparison::from_tails(&tails, *last).lines(terminal_width().map(usize::from));
     lines.push(String::new());
     for (directory, tail) in directories.iter().zip(&tails) {
         lines.push(format!("node {}: {}", tail.node, DataDir::describe_vote(directory)?));

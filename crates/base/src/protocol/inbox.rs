@@ -39,7 +39,7 @@ pub const MAX_PRESENCE_ADDRESSES: usize = 8;
 /// An inbox table command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "LetterCommand")]
-pub struct InboxCommand {
+pub struct InboxLedgerCommand {
     /// The node that received the request.
     pub node: NodeId,
     /// The user's signature metadata.
@@ -47,7 +47,7 @@ pub struct InboxCommand {
     pub action: InboxAction,
 }
 
-impl InboxCommand {
+impl InboxLedgerCommand {
     /// Estimates the size of the variable-length fields, in bytes.
     pub fn size_bytes(&self) -> usize {
         match &self.action {

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{RequestId, UserId};
-use crate::protocol::inbox::{InboxAction, InboxCommand, InboxOutcome};
+use crate::protocol::inbox::{InboxAction, InboxLedgerCommand, InboxOutcome};
 pub use crate::protocol::ledger_error::LedgerError;
 use crate::protocol::rights::{ImageRightsAction, ImageRightsCommand, ImageRightsOutcome};
 use crate::protocol::share_links::{ShareLinkAction, ShareLinkCommand};
@@ -55,7 +55,7 @@ pub enum LedgerRequest {
     /// An image table command.
     Image(Box<ImageRightsCommand>),
     /// An inbox table command.
-    Letter(Box<InboxCommand>),
+    Letter(Box<InboxLedgerCommand>),
     /// A share link table command.
     Link(Box<ShareLinkCommand>),
 }
@@ -243,19 +243,19 @@ impl KvChange {
 /// the deduplication table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Answer")]
-pub struct CommandResult {
+pub struct LedgerCommandResult {
     /// Number of log entries up to and including the command.
     pub commit: u64,
     /// The ledger revision after the command.
     pub revision: u64,
     /// The command's output, or the reason it was rejected.
-    pub outcome: Result<CommandOutput, LedgerCommandRejection>,
+    pub outcome: Result<LedgerCommandOutput, LedgerCommandRejection>,
 }
 
 /// The output of a successful [`LedgerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Done")]
-pub enum CommandOutput {
+pub enum LedgerCommandOutput {
     /// The result of each operation.
     Kv(Vec<KvOperationResult>),
     /// The user command succeeded.
@@ -266,15 +266,15 @@ pub enum CommandOutput {
     Letter(InboxOutcome),
 }
 
-impl CommandResult {
+impl LedgerCommandResult {
     /// Returns the result of each key-value operation, or an empty slice for other tables.
     ///
     /// # Errors
     /// Returns the rejection if the command failed, in which case it had no effect.
     pub fn kv(&self) -> Result<&[KvOperationResult], LedgerCommandRejection> {
         match &self.outcome {
-            Ok(CommandOutput::Kv(results)) => Ok(results),
-            Ok(CommandOutput::User | CommandOutput::Image(_) | CommandOutput::Letter(_)) => Ok(&[]),
+            Ok(LedgerCommandOutput::Kv(results)) => Ok(results),
+            Ok(LedgerCommandOutput::User | LedgerCommandOutput::Image(_) | LedgerCommandOutput::Letter(_)) => Ok(&[]),
             Err(rejection) => Err(*rejection),
         }
     }

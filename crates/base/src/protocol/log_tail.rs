@@ -20,13 +20,13 @@ pub struct LogTail {
     /// Total number of entries, including those compacted into a snapshot
     pub length: u64,
     /// The entries, oldest first
-    pub entries: Vec<LogTailEntry>,
+    pub entries: Vec<RaftLogEntrySummary>,
 }
 
 /// A log entry
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = LogEntry)]
-pub struct LogTailEntry {
+pub struct RaftLogEntrySummary {
     /// The entry number, starting at 1
     pub entry: u64,
     /// The term in which the entry was created

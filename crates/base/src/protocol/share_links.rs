@@ -167,7 +167,7 @@ pub struct ShareLinkSummary {
 
 /// Link details that a visitor can read without spending a view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShareLinkStatus {
+pub struct ShareLinkVisitorInfo {
     pub until: UnixMillis,
     /// Hash of the encrypted image list.
     pub list: FileHash,

@@ -22,7 +22,7 @@ const TAIL_LINES: usize = 8;
 const MAX_LINE_BYTES: u64 = 64 << 10;
 
 /// A message for the writer thread.
-enum LogWriterCommand {
+enum NodeLogWriterCommand {
     Line(String),
     /// Notifies the caller once all earlier lines are written.
     Flush(SyncSender<()>),
@@ -30,7 +30,7 @@ enum LogWriterCommand {
 
 #[derive(Clone, Debug)]
 pub struct CombinedNodeLog {
-    sender: SyncSender<LogWriterCommand>,
+    sender: SyncSender<NodeLogWriterCommand>,
     tails: Arc<Mutex<BTreeMap<NodeId, VecDeque<String>>>>,
 }
 
@@ -42,8 +42,8 @@ impl CombinedNodeLog {
             for command in receiver {
                 // Ignore errors: the reader may have exited.
                 let _ = match command {
-                    LogWriterCommand::Line(line) => out.write_all(line.as_bytes()),
-                    LogWriterCommand::Flush(ack) => out.flush().map(|()| drop(ack)),
+                    NodeLogWriterCommand::Line(line) => out.write_all(line.as_bytes()),
+                    NodeLogWriterCommand::Flush(ack) => out.flush().map(|()| drop(ack)),
                 };
             }
         })?;
@@ -74,7 +74,7 @@ impl CombinedNodeLog {
                     0 => String::new(),
                     _ => format!("node {node} | ({dropped} lines dropped)\n"),
                 };
-                match log.sender.try_send(LogWriterCommand::Line(format!("{gap}node {node} | {text}\n"))) {
+                match log.sender.try_send(NodeLogWriterCommand::Line(format!("{gap}node {node} | {text}\n"))) {
                     Ok(()) => dropped = 0,
                     Err(_) => dropped += 1,
                 }
@@ -96,13 +96,13 @@ impl CombinedNodeLog {
     /// Logs a message from the runner, prefixing each of its lines.
     pub fn write_runner_line(&self, text: &str) {
         let lines = text.lines().map(|line| format!("runner | {line}\n")).collect();
-        let _ = self.sender.try_send(LogWriterCommand::Line(lines));
+        let _ = self.sender.try_send(NodeLogWriterCommand::Line(lines));
     }
 
     /// Waits up to one second for queued lines to be written.
     pub fn flush(&self) {
         let (ack, ack_rx) = sync_channel(1);
-        if self.sender.try_send(LogWriterCommand::Flush(ack)).is_ok() {
+        if self.sender.try_send(NodeLogWriterCommand::Flush(ack)).is_ok() {
             let _ = ack_rx.recv_timeout(Duration::from_secs(1));
         }
     }

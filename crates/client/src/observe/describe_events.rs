@@ -92,7 +92,7 @@ pub fn describe_win(result: &ElectionResult) -> Option<String> {
             match (rivals().any(is_behind), top_ranked == Some(winner)) {
                 (true, _) => "had a more up-to-date log than a less loaded node".to_owned(),
                 (false, true) => format!("was the preferred node (load {})", compare_loads(min_load)),
-                (false, false) => "won the vote over a less loaded node".to_owned(),
+                (false, false) => "won the election against a less loaded node".to_owned(),
             }
         }
     })
@@ -184,7 +184,7 @@ mod tests {
             (vec![standing(3, 0, 5), standing(4, 0, 5)], "tied for the lowest load (0.00) and won the tiebreak."),
             (vec![standing(3, 12, 5), standing(1, 3, 4)], "had a more up-to-date log than a less loaded node."),
             (vec![standing(3, 12, 5), standing(1, 3, 5)], "was the preferred node (load 0.12 vs. 0.03)."),
-            (vec![standing(1, 3, 5), standing(3, 12, 5)], "won the vote over a less loaded node."),
+            (vec![standing(1, 3, 5), standing(3, 12, 5)], "won the election against a less loaded node."),
         ] {
             assert_eq!(describe(standings), format!("{prefix}{suffix}"));
         }

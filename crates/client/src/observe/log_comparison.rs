@@ -8,26 +8,26 @@ use serde::Serialize;
 
 /// The log tails of several nodes, merged into one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct LogComparisonTable {
+pub struct RaftLogComparison {
     /// The nodes that responded.
     pub nodes: Vec<NodeId>,
-    pub entries: Vec<LogComparisonRow>,
+    pub entries: Vec<RaftLogComparisonRow>,
 }
 
 /// A log entry and its status on each node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct LogComparisonRow {
+pub struct RaftLogComparisonRow {
     /// The 1-based log index. Conflicting entries share an index but differ in term; only one of them can be committed.
     pub entry: u64,
     pub term: Term,
     pub does: String,
-    pub nodes: BTreeMap<NodeId, LogEntryStatus>,
+    pub nodes: BTreeMap<NodeId, EntryReplicationStatus>,
 }
 
 /// The status of an entry on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum LogEntryStatus {
+pub enum EntryReplicationStatus {
     /// The entry is in the node's log and known to be committed.
     Committed,
     /// The entry is in the node's log but not known to be committed.
@@ -35,19 +35,19 @@ pub enum LogEntryStatus {
     Missing,
 }
 
-impl LogEntryStatus {
+impl EntryReplicationStatus {
     const fn symbol(self) -> char {
         match self {
-            LogEntryStatus::Committed => '✓',
-            LogEntryStatus::Written => '?',
-            LogEntryStatus::Missing => '–',
+            EntryReplicationStatus::Committed => '✓',
+            EntryReplicationStatus::Written => '?',
+            EntryReplicationStatus::Missing => '–',
         }
     }
 }
 
-impl LogComparisonTable {
+impl RaftLogComparison {
     /// Merges the log tails in order and retains the last entries.
-    pub fn from_tails(tails: &[LogTail], limit: usize) -> LogComparisonTable {
+    pub fn from_tails(tails: &[LogTail], limit: usize) -> RaftLogComparison {
         let ids: BTreeSet<(u64, Term)> =
             tails.iter().flat_map(|tail| &tail.entries).map(|item| (item.entry, item.term)).collect();
         let mut rows = Vec::new();
@@ -60,10 +60,10 @@ impl LogComparisonTable {
         let skipped = rows.len().saturating_sub(limit);
         let row = |(entry, term, operation): (u64, Term, &str)| {
             let nodes = tails.iter().map(|tail| (tail.node, entry_status(tail, entry, term))).collect();
-            LogComparisonRow { entry, term, does: operation.to_owned(), nodes }
+            RaftLogComparisonRow { entry, term, does: operation.to_owned(), nodes }
         };
         let nodes: BTreeSet<NodeId> = tails.iter().map(|tail| tail.node).collect();
-        LogComparisonTable {
+        RaftLogComparison {
             nodes: nodes.into_iter().collect(),
             entries: rows.into_iter().skip(skipped).map(row).collect(),
         }
@@ -77,7 +77,7 @@ impl LogComparisonTable {
         let max_len = self.entries.iter().map(|row| row.does.chars().count()).max().unwrap_or_default();
         let column_width = column_width.min(max_len).max("OPERATION".len());
         let mut lines = vec![format!("{:>5} {:>5}  {:<column_width$}  {node_header}", "ENTRY", "TERM", "OPERATION")];
-        for LogComparisonRow { entry, term, does: operation, nodes } in &self.entries {
+        for RaftLogComparisonRow { entry, term, does: operation, nodes } in &self.entries {
             let operation = if operation.chars().count() > column_width {
                 operation.chars().take(column_width - 1).chain(['…']).collect()
             } else {
@@ -98,27 +98,27 @@ fn operations(tail: &LogTail, entry: u64, term: Term) -> BTreeSet<&str> {
     tail.entries.iter().filter(|item| (item.entry, item.term) == (entry, term)).map(|item| &*item.does).collect()
 }
 
-fn entry_status(tail: &LogTail, entry: u64, term: Term) -> LogEntryStatus {
+fn entry_status(tail: &LogTail, entry: u64, term: Term) -> EntryReplicationStatus {
     let has_entry = !operations(tail, entry, term).is_empty();
     // Entries before the reported tail are old enough to be identical on all nodes.
     let precedes_tail = entry < tail.from;
     match (has_entry || precedes_tail, entry <= tail.commit) {
-        (true, true) => LogEntryStatus::Committed,
-        (true, false) => LogEntryStatus::Written,
-        (false, _) => LogEntryStatus::Missing,
+        (true, true) => EntryReplicationStatus::Committed,
+        (true, false) => EntryReplicationStatus::Written,
+        (false, _) => EntryReplicationStatus::Missing,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::log_tail::LogTailEntry;
+    use image_cloud_base::protocol::log_tail::RaftLogEntrySummary;
 
     use super::*;
 
     fn log_tail(node: u16, commit: u64, entries: &[(u64, u64, &str)]) -> LogTail {
-        let entries: Vec<LogTailEntry> = entries
+        let entries: Vec<RaftLogEntrySummary> = entries
             .iter()
-            .map(|(entry, term, operation)| LogTailEntry {
+            .map(|(entry, term, operation)| RaftLogEntrySummary {
                 entry: *entry,
                 term: Term(*term),
                 does: (*operation).to_owned(),
@@ -132,10 +132,10 @@ mod tests {
     fn differently_worded_entry_is_not_reported_as_missing() {
         let old_release = log_tail(1, 8, &[(7, 1, "a leader begins its term"), (8, 1, "set a"), (8, 1, "set b")]);
         let new_release = log_tail(2, 8, &[(7, 1, "new leader started its term"), (8, 1, "set b")]);
-        let table = LogComparisonTable::from_tails(&[old_release, new_release], 10);
+        let table = RaftLogComparison::from_tails(&[old_release, new_release], 10);
         assert_eq!(table.entries.iter().map(|row| row.entry).collect::<Vec<_>>(), [7, 8, 8]);
         let mut statuses = table.entries.iter().flat_map(|row| row.nodes.values());
-        assert!(statuses.all(|status| *status == LogEntryStatus::Committed), "{table:?}");
+        assert!(statuses.all(|status| *status == EntryReplicationStatus::Committed), "{table:?}");
     }
 
     /// Node 1 was partitioned with an uncommitted entry. The other nodes have a different entry at that index.
@@ -143,7 +143,7 @@ mod tests {
     fn conflicting_entries_get_separate_rows() {
         let partitioned = log_tail(1, 7, &[(7, 1, "set color = red"), (8, 1, "set side = here")]);
         let majority_log = [(7, 1, "set color = red"), (8, 2, "a leader begins its term"), (9, 2, "set side = there")];
-        let table = LogComparisonTable::from_tails(
+        let table = RaftLogComparison::from_tails(
             &[partitioned, log_tail(2, 9, &majority_log), log_tail(3, 8, &majority_log)],
             20,
         );
@@ -159,12 +159,12 @@ mod tests {
             ]
         );
         assert_eq!(table.lines(Some(50))[3], "    8     2  a leader begins its te…       –  ✓  ✓");
-        assert_eq!(LogComparisonTable::from_tails(&[log_tail(1, 5, &[])], 20).lines(Some(80)).len(), 2);
+        assert_eq!(RaftLogComparison::from_tails(&[log_tail(1, 5, &[])], 20).lines(Some(80)).len(), 2);
     }
 
     #[test]
     fn table_is_limited_to_last_entries() {
-        let table = LogComparisonTable::from_tails(&[log_tail(1, 9, &[(7, 1, "a"), (8, 1, "b"), (9, 1, "c")])], 2);
+        let table = RaftLogComparison::from_tails(&[log_tail(1, 9, &[(7, 1, "a"), (8, 1, "b"), (9, 1, "c")])], 2);
         assert_eq!(table.entries.iter().map(|row| row.entry).collect::<Vec<_>>(), [8, 9]);
     }
 }

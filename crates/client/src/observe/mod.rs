@@ -6,7 +6,7 @@ mod observer;
 mod overview;
 mod upgrade_status;
 
-pub use log_comparison::{LogComparisonRow, LogComparisonTable, LogEntryStatus};
+pub use log_comparison::{EntryReplicationStatus, RaftLogComparison, RaftLogComparisonRow};
 pub use observer::{ClusterObserver, ClusterPollResult};
 pub use overview::{ClusterOverview, NodeOverview};
 pub use upgrade_status::ClusterUpgradeStatus;

@@ -13,7 +13,7 @@ use crate::api::{ClientError, new_request_id};
 use crate::keystore::{OfflineViewLease, RequestJournalEntry, ViewLeaseStore};
 
 /// The result of a lease that has been stored locally.
-pub struct StoredLeaseOutcome {
+pub struct ViewLeaseReceipt {
     /// When the lease expires.
     pub until: UnixMillis,
     /// The cluster's response.
@@ -31,7 +31,7 @@ impl UserSession {
         file: &SealedImageFile,
         views: u64,
         duration: Duration,
-    ) -> Result<StoredLeaseOutcome, SharingError> {
+    ) -> Result<ViewLeaseReceipt, SharingError> {
         // Open the store first, to avoid paying for a lease that cannot be saved.
         let store = ViewLeaseStore::open(&self.identity)?;
         let for_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -60,7 +60,7 @@ impl UserSession {
             OfflineViewLease { id: entry.id, views, left: views, until, returning: None },
         )?;
         entry.close()?;
-        Ok(StoredLeaseOutcome { until, answer: response })
+        Ok(ViewLeaseReceipt { until, answer: response })
     }
 
     /// Returns leased views to the cluster and reports how many were returned. A pending return is resumed instead,

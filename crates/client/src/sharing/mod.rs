@@ -59,7 +59,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use error::SharingError;
 pub use inbox::{DecryptedInboxItem, UploadedBlob};
-pub use lease::StoredLeaseOutcome;
+pub use lease::ViewLeaseReceipt;
 pub use preview::{PreviewMetadata, metadata_offset};
 pub use registration::{RegistrationOptions, check_registration, join, register};
 pub use seal::{ShareOptions, seal_on_node};

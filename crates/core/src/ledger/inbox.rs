@@ -9,7 +9,7 @@
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::inbox::{
-    INBOX_ITEM_TTL_MS, InboxAction, InboxCommand, InboxItemKind, InboxItemState, InboxOutcome, MAX_OPEN_OFFERS,
+    INBOX_ITEM_TTL_MS, InboxAction, InboxItemKind, InboxItemState, InboxLedgerCommand, InboxOutcome, MAX_OPEN_OFFERS,
     MAX_OPEN_REQUESTS, NewInboxItem, PRESENCE_TTL_MS, UserPresence,
 };
 use image_cloud_base::protocol::ledger::LedgerError;
@@ -135,7 +135,7 @@ pub(super) struct InboxCommandContext<'a> {
     pub commit: u64,
     pub caller: UserId,
     pub id: RequestId,
-    pub command: &'a InboxCommand,
+    pub command: &'a InboxLedgerCommand,
     /// The highest timestamp of any entry so far. Never decreases.
     pub max_timestamp: UnixMillis,
     pub entry_timestamp: UnixMillis,

@@ -53,7 +53,7 @@ impl InboxTestHarness {
         SignatureKeyAndTime { key: keys(number).id(), at: UnixMillis(self.now) }
     }
 
-    fn apply(&mut self, caller: u8, id: u128, request: LedgerRequest) -> Result<CommandOutput, LedgerError> {
+    fn apply(&mut self, caller: u8, id: u128, request: LedgerRequest) -> Result<LedgerCommandOutput, LedgerError> {
         self.commit += 1;
         self.ledger.advance(LedgerTime(self.now), UnixMillis(self.now));
         let write =
@@ -67,9 +67,9 @@ impl InboxTestHarness {
         id: u128,
         action: InboxAction,
     ) -> Result<Option<(u64, InboxItemState)>, LedgerError> {
-        let command = InboxCommand { node: NodeId(1), signed: self.signed(caller), action };
+        let command = InboxLedgerCommand { node: NodeId(1), signed: self.signed(caller), action };
         match self.apply(caller, id, LedgerRequest::Letter(Box::new(command)))? {
-            CommandOutput::Letter(output) => Ok(output.letter),
+            LedgerCommandOutput::Letter(output) => Ok(output.letter),
             other => panic!("{other:?}"),
         }
     }

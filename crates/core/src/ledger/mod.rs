@@ -47,10 +47,10 @@ pub use self::users::UserKeyResetTable;
 use image_cloud_base::id::{ImageId, UserId, UserKeyId};
 use image_cloud_base::protocol::backup::RecordCounts;
 use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::inbox::{InboxAction, InboxCommand, InboxItemState, InboxOutcome};
+use image_cloud_base::protocol::inbox::{InboxAction, InboxItemState, InboxLedgerCommand, InboxOutcome};
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, CommandOutput, CommandResult, KvChange, KvOperation, LedgerCommandRejection, LedgerError,
-    LedgerRequest, LedgerTime, LedgerWriteCommand, VersionedKeyValue,
+    CommandCaller, KvChange, KvOperation, LedgerCommandOutput, LedgerCommandRejection, LedgerCommandResult,
+    LedgerError, LedgerRequest, LedgerTime, LedgerWriteCommand, VersionedKeyValue,
 };
 use image_cloud_base::protocol::rights::{
     ImageAuditEntry, ImageRightsAction, ImageRightsCommand, ImageRightsRecord, UnwrappedAccessTerms,
@@ -128,7 +128,7 @@ impl Ledger {
 
     /// Returns one change per key that the write modified. Must be called immediately after the write is applied,
     /// because it reads the current values.
-    pub fn changes(&self, write: &LedgerWriteCommand, result: &CommandResult) -> Vec<KvChange> {
+    pub fn changes(&self, write: &LedgerWriteCommand, result: &LedgerCommandResult) -> Vec<KvChange> {
         let Ok(results) = result.kv() else { return Vec::new() };
         let mutations = write.operations().iter().zip(results).filter(|(_, result)| result.is_mutation());
         let keys: BTreeSet<&Bytes> = mutations.map(|(operation, _)| operation.key()).collect();
@@ -139,25 +139,25 @@ impl Ledger {
 
     /// Applies a write atomically at log index `commit`. A duplicate request ID returns the original result and changes
     /// nothing.
-    pub fn apply(&mut self, commit: u64, write: &LedgerWriteCommand) -> CommandResult {
+    pub fn apply(&mut self, commit: u64, write: &LedgerWriteCommand) -> LedgerCommandResult {
         let reject = |reason| Err(LedgerCommandRejection { operation: 0, why: reason });
         let (commit, outcome) = match &write.request {
             LedgerRequest::Kv(operations) => return self.apply_operations(commit, write, operations),
             LedgerRequest::User { signed, command } => {
                 let output = self.users.apply(write.caller, *signed, command, self.entry_timestamp);
-                (commit, output.map_or_else(reject, |()| Ok(CommandOutput::User)))
+                (commit, output.map_or_else(reject, |()| Ok(LedgerCommandOutput::User)))
             }
             LedgerRequest::Image(command) => return self.apply_image(commit, write, command),
             LedgerRequest::Letter(command) => {
                 let output = self.apply_inbox(commit, write, command);
-                (commit, output.map_or_else(reject, |output| Ok(CommandOutput::Letter(output))))
+                (commit, output.map_or_else(reject, |output| Ok(LedgerCommandOutput::Letter(output))))
             }
             LedgerRequest::Link(command) => match self.apply_link(commit, write, command) {
                 Ok((commit, output)) => (commit, Ok(output)),
                 Err(reason) => (commit, reject(reason)),
             },
         };
-        CommandResult { commit, revision: self.revision, outcome }
+        LedgerCommandResult { commit, revision: self.revision, outcome }
     }
 
     fn apply_operations(
@@ -165,23 +165,23 @@ impl Ledger {
         commit: u64,
         write: &LedgerWriteCommand,
         operations: &[KvOperation],
-    ) -> CommandResult {
+    ) -> LedgerCommandResult {
         let fingerprint = dedup::kv_fingerprint(operations);
         match self.dedup.lookup(write.caller, write.id, fingerprint) {
             DedupLookup::Hit(result) => return result,
             DedupLookup::IdReused => {
                 let outcome = Err(LedgerCommandRejection { operation: 0, why: LedgerError::IdReused });
-                return CommandResult { commit, revision: self.revision, outcome };
+                return LedgerCommandResult { commit, revision: self.revision, outcome };
             }
             DedupLookup::Miss => {}
         }
         let outcome = self.kv.apply(operations, self.time, self.revision + 1);
         let (outcome, changed) = match outcome {
-            Ok((results, changed)) => (Ok(CommandOutput::Kv(results)), changed),
+            Ok((results, changed)) => (Ok(LedgerCommandOutput::Kv(results)), changed),
             Err(error) => (Err(error), false),
         };
         self.revision += u64::from(changed);
-        let result = CommandResult { commit, revision: self.revision, outcome };
+        let result = LedgerCommandResult { commit, revision: self.revision, outcome };
         self.dedup.insert(self.time, write.caller, write.id, fingerprint, &result);
         result
     }
@@ -189,9 +189,14 @@ impl Ledger {
     /// Applies an image command. A rejection for an expired signature or an unauthorized user is not cached, so the
     /// caller can sign the request again. Every other command is evaluated once, and a delayed duplicate gets the
     /// cached result, except that a rejected view is reevaluated.
-    fn apply_image(&mut self, commit: u64, write: &LedgerWriteCommand, command: &ImageRightsCommand) -> CommandResult {
+    fn apply_image(
+        &mut self,
+        commit: u64,
+        write: &LedgerWriteCommand,
+        command: &ImageRightsCommand,
+    ) -> LedgerCommandResult {
         let revision = self.revision;
-        let reject = |reason| CommandResult {
+        let reject = |reason| LedgerCommandResult {
             commit,
             revision,
             outcome: Err(LedgerCommandRejection { operation: 0, why: reason }),
@@ -218,7 +223,7 @@ impl Ledger {
         };
         let result = match applied {
             Ok(AppliedCommandOutput { commit, output, .. }) => {
-                CommandResult { commit, revision, outcome: Ok(CommandOutput::Image(output)) }
+                LedgerCommandResult { commit, revision, outcome: Ok(LedgerCommandOutput::Image(output)) }
             }
             Err(reason) => reject(reason),
         };
@@ -232,7 +237,7 @@ impl Ledger {
         &mut self,
         commit: u64,
         write: &LedgerWriteCommand,
-        command: &InboxCommand,
+        command: &InboxLedgerCommand,
     ) -> Result<InboxOutcome, LedgerError> {
         let caller = self.users.authenticate(write.caller, command.signed, self.entry_timestamp)?;
         let (id, max_timestamp, entry_timestamp) = (write.id, self.latest_timestamp, self.entry_timestamp);
@@ -274,11 +279,11 @@ impl Ledger {
         commit: u64,
         write: &LedgerWriteCommand,
         command: &ShareLinkCommand,
-    ) -> Result<(u64, CommandOutput), LedgerError> {
+    ) -> Result<(u64, LedgerCommandOutput), LedgerError> {
         let (id, max_timestamp, entry_timestamp, node) =
             (write.id, self.latest_timestamp, self.entry_timestamp, command.node);
         let item_result =
-            |number, state| Ok((commit, CommandOutput::Letter(InboxOutcome { letter: Some((number, state)) })));
+            |number, state| Ok((commit, LedgerCommandOutput::Letter(InboxOutcome { letter: Some((number, state)) })));
         if let ShareLinkAction::View { image } = command.action {
             let CommandCaller::User(caller) = write.caller else { return Err(LedgerError::NoSuchLink) };
             let link = self.active_link(caller).filter(|link| link.pictures.contains_key(&image));
@@ -303,7 +308,7 @@ impl Ledger {
             let command = ImageRightsCommand { image, terms: None, node, signed, action: ImageRightsAction::View };
             let context = ImageCommandContext { commit, caller, id, command: &command, max_timestamp, entry_timestamp };
             let AppliedCommandOutput { commit, output, .. } = self.images.apply(&context, |_| false)?;
-            return Ok((commit, CommandOutput::Image(output)));
+            return Ok((commit, LedgerCommandOutput::Image(output)));
         }
         let signed = command.signed.ok_or(LedgerError::UnknownCaller)?;
         let caller = self.users.authenticate(write.caller, signed, entry_timestamp)?;

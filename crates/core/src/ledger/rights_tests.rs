@@ -53,7 +53,7 @@ impl RightsTestHarness {
         harness
     }
 
-    fn apply(&mut self, write: &LedgerWriteCommand) -> CommandResult {
+    fn apply(&mut self, write: &LedgerWriteCommand) -> LedgerCommandResult {
         self.commit += 1;
         self.ledger.advance(LedgerTime(self.now), UnixMillis(self.now));
         self.ledger.apply(self.commit, write)
@@ -99,7 +99,7 @@ impl RightsTestHarness {
 
     fn outcome(&mut self, write: &LedgerWriteCommand) -> Result<ImageRightsOutcome, LedgerError> {
         match self.apply(write).outcome {
-            Ok(CommandOutput::Image(output)) => Ok(output),
+            Ok(LedgerCommandOutput::Image(output)) => Ok(output),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.why),
         }

@@ -43,12 +43,12 @@ struct LedgerTestHarness {
 }
 
 impl LedgerTestHarness {
-    fn write(&mut self, operations: Vec<KvOperation>) -> CommandResult {
+    fn write(&mut self, operations: Vec<KvOperation>) -> LedgerCommandResult {
         let id = RequestId(u128::from(self.commit + 1).to_be_bytes());
         self.write_with_id(id, operations)
     }
 
-    fn write_with_id(&mut self, id: RequestId, operations: Vec<KvOperation>) -> CommandResult {
+    fn write_with_id(&mut self, id: RequestId, operations: Vec<KvOperation>) -> LedgerCommandResult {
         self.commit += 1;
         self.ledger.apply(self.commit, &LedgerWriteCommand::kv(id, operations))
     }

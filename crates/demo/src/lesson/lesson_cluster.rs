@@ -10,7 +10,7 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::kv::StateHashResponse;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::now;
-use image_cloud_client::observe::{ClusterObserver, LogComparisonRow, LogComparisonTable};
+use image_cloud_client::observe::{ClusterObserver, RaftLogComparison, RaftLogComparisonRow};
 use image_cloud_client::{ClientSettings, Cluster};
 
 use crate::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
@@ -101,7 +101,7 @@ impl LessonCluster {
     }
 
     /// Returns the last log entries and the nodes that have each one.
-    pub async fn log_rows(&self) -> Vec<LogComparisonRow> {
+    pub async fn log_rows(&self) -> Vec<RaftLogComparisonRow> {
         let tails: Vec<_> = self
             .status_client
             .log_tails(MAX_LOG_ENTRIES, false)
@@ -109,7 +109,7 @@ impl LessonCluster {
             .into_iter()
             .filter_map(|(_, tail)| tail.ok())
             .collect();
-        LogComparisonTable::from_tails(&tails, MAX_LOG_ENTRIES).entries
+        RaftLogComparison::from_tails(&tails, MAX_LOG_ENTRIES).entries
     }
 
     /// Waits until restarted nodes have caught up. Returns one line per recovery.

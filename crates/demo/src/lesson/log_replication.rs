@@ -97,7 +97,7 @@ async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonTranscrip
         .start_step(LessonStep {
             title: "Write to all nodes concurrently",
             done: format!(
-                "All nodes concurrently receive {INCREMENTS_PER_NODE} requests each to increment the same counter. \
+                "Each node receives {INCREMENTS_PER_NODE} concurrent requests to increment the same counter. \
              Without a common order, two nodes could read the same value and both add 1, losing an update. The log \
              serializes the increments."
             ),

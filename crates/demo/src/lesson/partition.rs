@@ -10,7 +10,7 @@ use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::status::NodeStatus;
 use image_cloud_base::units::format::format_list;
 use image_cloud_client::observe::describe_events::format_nodes;
-use image_cloud_client::observe::{LogComparisonRow, LogEntryStatus};
+use image_cloud_client::observe::{EntryReplicationStatus, RaftLogComparisonRow};
 use tokio::time::timeout;
 
 use super::kv_helpers::{get, list, put, write};
@@ -180,14 +180,17 @@ async fn heal_partition(lab: &LessonCluster, notes: &mut LessonTranscript) -> Re
             ..LessonStep::default()
         })
         .await;
-    let is_stale_write = |row: &LogComparisonRow| row.does.contains("early");
+    let is_stale_write = |row: &RaftLogComparisonRow| row.does.contains("early");
     let log = lab.log_rows().await;
     let stale_entry = log
         .into_iter()
         .find(is_stale_write)
         .context("no log contains the entry that the old coordinator appended during the partition")?;
-    let holders =
-        stale_entry.nodes.iter().filter(|(_, status)| **status != LogEntryStatus::Missing).map(|(node, _)| *node);
+    let holders = stale_entry
+        .nodes
+        .iter()
+        .filter(|(_, status)| **status != EntryReplicationStatus::Missing)
+        .map(|(node, _)| *node);
     notes.observe(format!(
         "before: entry {} of term {} is “{}”, only on {}",
         stale_entry.entry,

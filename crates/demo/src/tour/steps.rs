@@ -18,7 +18,7 @@ use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::{KeyStore, UserIdentity, ViewLeaseError, ViewLeaseStore};
 use image_cloud_client::sharing::audit::{self, ImageAuditReport};
 use image_cloud_client::sharing::{
-    self, RegistrationOptions, ShareOptions, SharingError, StoredLeaseOutcome, UserSession,
+    self, RegistrationOptions, ShareOptions, SharingError, UserSession, ViewLeaseReceipt,
 };
 use image_cloud_client::web::gallery::GalleryAppState;
 use image_cloud_client::{Cluster, SealedImageFile, UserRequestSigner};
@@ -415,7 +415,7 @@ impl<'a> DemoTourContext<'a> {
 
     async fn lease_view(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Bob reserves his last view for offline use");
-        let StoredLeaseOutcome { until: expires, answer: response } =
+        let ViewLeaseReceipt { until: expires, answer: response } =
             users.bob.lease(&photo.sealed, 1, LEASE_TTL).await?;
         let right = response.right.context("the response does not include the remaining views")?;
         let (granted, spent) = (BOBS_VIEWS + EXTRA_VIEWS, BOBS_VIEWS + 1);

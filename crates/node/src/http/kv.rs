@@ -10,7 +10,7 @@ use image_cloud_base::protocol::kv::{
     KvAtomicBatch, KvBatchOperation, KvItem, KvListResponse, KvWriteResponse, MAX_OPERATIONS, StateHashResponse, route,
 };
 use image_cloud_base::protocol::ledger::{
-    CommandResult, KvOperation, KvPrecondition, LedgerWriteCommand, VersionedKeyValue,
+    KvOperation, KvPrecondition, LedgerCommandResult, LedgerWriteCommand, VersionedKeyValue,
 };
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use serde::Deserialize;
@@ -315,8 +315,11 @@ async fn write(
 }
 
 /// Converts a command result to the client's response, or to the error that rejected the write.
-pub(super) fn to_write_response(result: &CommandResult, id: RequestId) -> Result<KvWriteResponse, ProblemDetails> {
-    let CommandResult { commit, revision, .. } = *result;
+pub(super) fn to_write_response(
+    result: &LedgerCommandResult,
+    id: RequestId,
+) -> Result<KvWriteResponse, ProblemDetails> {
+    let LedgerCommandResult { commit, revision, .. } = *result;
     match result.kv() {
         Ok(results) => Ok(KvWriteResponse { commit, revision, results: results.to_vec() }),
         Err(error) => Err(ProblemDetails { commit: Some(commit), revision: Some(revision), ..error.why.problem(id) }),

@@ -3,7 +3,7 @@
 
 use image_cloud_base::protocol::inbox::InboxAction;
 use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest, LedgerWriteCommand};
-use image_cloud_base::protocol::log_tail::LogTailEntry;
+use image_cloud_base::protocol::log_tail::RaftLogEntrySummary;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::ShareLinkAction;
 use image_cloud_base::protocol::user::UserAccountCommand;
@@ -18,7 +18,7 @@ const MAX_DISPLAY_CHARS: usize = 32;
 const MAX_LISTED_CHANGES: usize = 5;
 
 /// Describes an entry. Returns `None` for an entry that only advances ledger time, unless `include_ticks` is set.
-pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<LogTailEntry> {
+pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<RaftLogEntrySummary> {
     let log_position = log_position(Some(entry.log_id));
     let description = match &entry.payload {
         Payload::Blank => "new leader started its term".to_owned(),
@@ -38,7 +38,7 @@ pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<LogTailEntry
         Payload::Normal(RaftCommand::Ledger { .. }) if include_ticks => "ledger time advanced".to_owned(),
         Payload::Normal(RaftCommand::Ledger { .. }) => return None,
     };
-    Some(LogTailEntry { entry: log_position.length, term: log_position.term, does: description })
+    Some(RaftLogEntrySummary { entry: log_position.length, term: log_position.term, does: description })
 }
 
 /// Describes the request, never an outcome: the ledger accepts or rejects a request only when it applies the entry.

@@ -1,6 +1,6 @@
 //! Wire format of the leader's response to a forwarded write.
 
-use image_cloud_base::protocol::ledger::CommandResult;
+use image_cloud_base::protocol::ledger::LedgerCommandResult;
 use image_cloud_base::protocol::user::UserPublicKeys;
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +11,7 @@ use crate::raft::error::ProposeError;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Written")]
 pub struct AppliedWrite {
-    pub answer: CommandResult,
+    pub answer: LedgerCommandResult,
     /// `None` if the caller was not a user.
     pub keys: Option<UserPublicKeys>,
 }

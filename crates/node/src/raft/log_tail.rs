@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::log_tail::{LogTail, LogTailEntry};
+use image_cloud_base::protocol::log_tail::{LogTail, RaftLogEntrySummary};
 use image_cloud_core::election::RaftView;
 
 use crate::raft::entry_display::describe_entry;
@@ -69,7 +69,7 @@ fn build_tail(
     commit: u64,
     from: u64,
     length: u64,
-    mut entries: Vec<LogTailEntry>,
+    mut entries: Vec<RaftLogEntrySummary>,
     limit: usize,
 ) -> LogTail {
     let is_full = entries.len() >= limit;

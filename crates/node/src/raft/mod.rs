@@ -110,7 +110,7 @@ use image_cloud_base::id::{ClusterId, LogPosition, MemberId, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
-use image_cloud_base::protocol::ledger::{CommandResult, KvChange, LedgerRequest, LedgerWriteCommand};
+use image_cloud_base::protocol::ledger::{KvChange, LedgerCommandResult, LedgerRequest, LedgerWriteCommand};
 use image_cloud_base::protocol::log_tail::LogTail;
 use image_cloud_base::protocol::status::{ClockSkew, ElectedCoordinator};
 use image_cloud_base::protocol::user::UnixMillis;
@@ -339,7 +339,7 @@ impl RaftNode {
     }
 
     /// Commits and applies a ledger write, batched with other pending writes. Leader only.
-    pub async fn write(&self, write: LedgerWriteCommand) -> Result<CommandResult, ProposeError> {
+    pub async fn write(&self, write: LedgerWriteCommand) -> Result<LedgerCommandResult, ProposeError> {
         let mut results = self.write_bulk(vec![write]).await?;
         results.pop().ok_or_else(|| ProposeError::Unknown("the entry produced no result".to_owned()))
     }
@@ -349,7 +349,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// A [`ProposeError`] applies to all of the writes.
-    pub async fn write_bulk(&self, writes: Vec<LedgerWriteCommand>) -> Result<Vec<CommandResult>, ProposeError> {
+    pub async fn write_bulk(&self, writes: Vec<LedgerWriteCommand>) -> Result<Vec<LedgerCommandResult>, ProposeError> {
         writes.iter().try_for_each(|write| self.admit(write))?;
         self.proposals.write(writes).await
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::Term;
 use image_cloud_base::protocol::kv::MAX_OPERATIONS;
-use image_cloud_base::protocol::ledger::{CommandResult, LedgerRequest, LedgerTime, LedgerWriteCommand};
+use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerRequest, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::peer_frame::max_transfer_time;
 use image_cloud_base::protocol::user::{MAX_NAME_BYTES, UnixMillis};
 use image_cloud_base::time;
@@ -76,7 +76,7 @@ type QueuedProposal = (WriteProposal, OwnedSemaphorePermit);
 struct WriteProposal {
     writes: Vec<LedgerWriteCommand>,
     reservation: ProposalByteReservation,
-    reply_tx: oneshot::Sender<Result<Vec<CommandResult>, ProposeError>>,
+    reply_tx: oneshot::Sender<Result<Vec<LedgerCommandResult>, ProposeError>>,
 }
 
 /// A proposal's share of the in-flight byte count, released on drop.
@@ -133,7 +133,7 @@ impl ProposalQueue {
 
     /// Commits and applies the writes of one request, using a single queue slot. Their total size must not exceed the
     /// request size limit.
-    pub async fn write(&self, writes: Vec<LedgerWriteCommand>) -> Result<Vec<CommandResult>, ProposeError> {
+    pub async fn write(&self, writes: Vec<LedgerWriteCommand>) -> Result<Vec<LedgerCommandResult>, ProposeError> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| ProposeError::Overloaded)?;
         let bytes = writes.iter().map(max_encoded_size).sum();
         let previous_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::ledger::{CommandResult, LedgerTime, LedgerWriteCommand};
+use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::user::UnixMillis;
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
@@ -58,7 +58,7 @@ pub enum RaftCommandOutcome {
     /// The entry was applied and has no result. Also used for entries without a command.
     Recorded,
     /// The results of the writes, in order.
-    Answered(Vec<CommandResult>),
+    Answered(Vec<LedgerCommandResult>),
 }
 
 /// The openraft type configuration. Each term has at most one leader

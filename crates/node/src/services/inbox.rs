@@ -9,11 +9,11 @@ use image_cloud_base::id::UserId;
 use image_cloud_base::identity::{self, HpkeBinding};
 use image_cloud_base::protocol::blobs::OfferBlob;
 use image_cloud_base::protocol::inbox::{
-    InboxAction, InboxCommand, InboxItem, InboxItemKind, InboxItemState, InboxPage, InboxRequest, InboxResponse,
+    InboxAction, InboxItem, InboxItemKind, InboxItemState, InboxLedgerCommand, InboxPage, InboxRequest, InboxResponse,
     MAX_INBOX_PAGE_SIZE, NewInboxItem,
 };
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, CommandOutput, CommandResult, LedgerRequest, LedgerWriteCommand,
+    CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerRequest, LedgerWriteCommand,
 };
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::UnixMillis;
@@ -62,10 +62,11 @@ impl RightsService {
             InboxRequest::Fetched { number } => InboxAction::Fetched { number },
             InboxRequest::Appear(presence) => InboxAction::Appear(presence),
         };
-        let command = InboxCommand { node: self.ledger.shared.node(), signed, action };
+        let command = InboxLedgerCommand { node: self.ledger.shared.node(), signed, action };
         let request = LedgerRequest::Letter(Box::new(command));
         let response = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
-        let CommandResult { commit, outcome: Ok(CommandOutput::Letter(outcome)), .. } = response.answer else {
+        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Letter(outcome)), .. } = response.answer
+        else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let (number, state) = outcome.letter.unzip();

@@ -11,7 +11,7 @@ use image_cloud_base::config::HttpConfig;
 use image_cloud_base::id::{MemberId, NodeId, RequestId};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::ledger::{CommandResult, KvChange, LedgerWriteCommand, VersionedKeyValue};
+use image_cloud_base::protocol::ledger::{KvChange, LedgerCommandResult, LedgerWriteCommand, VersionedKeyValue};
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time;
@@ -141,7 +141,10 @@ impl LedgerService {
 
     /// Commits the independent writes of a bulk request. On the leader, they share one queue slot, log entry and
     /// response.
-    pub async fn write_each(&self, writes: Vec<LedgerWriteCommand>) -> Vec<Result<CommandResult, ProblemDetails>> {
+    pub async fn write_each(
+        &self,
+        writes: Vec<LedgerWriteCommand>,
+    ) -> Vec<Result<LedgerCommandResult, ProblemDetails>> {
         if writes.is_empty() {
             return Vec::new();
         }
@@ -165,7 +168,7 @@ impl LedgerService {
         &self,
         error: &ProposeError,
         write: &LedgerWriteCommand,
-    ) -> Result<CommandResult, ProblemDetails> {
+    ) -> Result<LedgerCommandResult, ProblemDetails> {
         match error {
             ProposeError::NotLeader { .. } | ProposeError::Full { .. } => {}
             ProposeError::Overloaded if self.raft.read(|ledger| ledger.is_duplicate(write)).1 => {}

@@ -4,6 +4,7 @@ pub mod backup;
 mod blobs;
 mod health_warnings;
 mod inbox;
+mod key_sync;
 mod ledger;
 mod members;
 mod node_handle;

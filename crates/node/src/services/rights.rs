@@ -27,7 +27,7 @@ use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
 use image_cloud_base::identity::{self, ClusterKeyPair, HpkeBinding, ViewKey};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, CommandOutput, CommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
+    CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
 };
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::{
@@ -158,7 +158,7 @@ impl RightsService {
         let request = LedgerRequest::Image(Box::new(command));
         let AppliedWrite { answer: result, keys } =
             self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
-        let CommandResult { commit, outcome: Ok(CommandOutput::Image(outcome)), .. } = result else {
+        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = result else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let key = if releases_key { Some(self.seal_view_key(image, user, id, &wrap, keys)?) } else { None };

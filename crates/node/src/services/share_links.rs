@@ -12,13 +12,13 @@ use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, CommandOutput, CommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
+    CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
 };
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::share_links::{
     CreateShareLinkRequest, MAX_IMAGES_PER_LINK, NewShareLink, ShareLinkAction, ShareLinkCommand, ShareLinkImage,
-    ShareLinkStatus, ShareLinkSummary, ShareLinkViewRequest, ShareLinkViewResponse,
+    ShareLinkSummary, ShareLinkViewRequest, ShareLinkViewResponse, ShareLinkVisitorInfo,
 };
 use image_cloud_core::ledger::{Ledger, ShareLinkRecord};
 
@@ -96,7 +96,8 @@ impl RightsService {
         let command = ShareLinkCommand { node: self.ledger.shared.node(), signed: Some(signed), action };
         let request = LedgerRequest::Link(Box::new(command));
         let response = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
-        let CommandResult { commit, outcome: Ok(CommandOutput::Letter(outcome)), .. } = response.answer else {
+        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Letter(outcome)), .. } = response.answer
+        else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let (number, state) = outcome.letter.unzip();
@@ -128,11 +129,11 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link is unknown, expired or revoked.
-    pub async fn link_status(&self, id: UserId) -> Result<ShareLinkStatus, ProblemDetails> {
+    pub async fn link_status(&self, id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
         let ledger = self.ledger_with_link(id).await?;
         let link = ledger.active_link(id).ok_or_else(link_not_found)?;
         let views_left = link_rights(&ledger, id, link).into_iter().map(|(image, right)| (image, right.left)).collect();
-        Ok(ShareLinkStatus { until: link.until, list: link.list.hash, left: views_left })
+        Ok(ShareLinkVisitorInfo { until: link.until, list: link.list.hash, left: views_left })
     }
 
     /// Opens one of a share link's blobs.
@@ -169,7 +170,7 @@ impl RightsService {
         let request = LedgerRequest::Link(Box::new(command));
         let response =
             self.write(LedgerWriteCommand { caller: CommandCaller::User(id), id: view_request.id, request }).await?;
-        let CommandResult { outcome: Ok(CommandOutput::Image(outcome)), .. } = response.answer else {
+        let LedgerCommandResult { outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = response.answer else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         let views_left = outcome.right.map_or(0, |right| right.left);

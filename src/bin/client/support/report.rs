@@ -36,11 +36,11 @@ fn format_warning(message: impl Display) -> String {
 pub struct Report {
     fields: Map<String, Value>,
     warnings: Vec<String>,
-    lines: Vec<TextLine>,
+    lines: Vec<ConsoleOutputLine>,
 }
 
 #[derive(Clone, Debug)]
-enum TextLine {
+enum ConsoleOutputLine {
     Stdout(String),
     Stderr(String),
 }
@@ -63,19 +63,19 @@ impl Report {
 
     /// Adds a line of text for stderr.
     pub fn message(mut self, text: impl Display) -> Report {
-        self.lines.push(TextLine::Stderr(split_hints(text)));
+        self.lines.push(ConsoleOutputLine::Stderr(split_hints(text)));
         self
     }
 
     /// Adds a line of text for stdout.
     pub fn output(mut self, text: impl Display) -> Report {
-        self.lines.push(TextLine::Stdout(split_hints(text)));
+        self.lines.push(ConsoleOutputLine::Stdout(split_hints(text)));
         self
     }
 
     /// Appends `suffix` to the first line of text.
     pub fn append(mut self, suffix: &str) -> Report {
-        if let Some(TextLine::Stdout(line) | TextLine::Stderr(line)) = self.lines.first_mut() {
+        if let Some(ConsoleOutputLine::Stdout(line) | ConsoleOutputLine::Stderr(line)) = self.lines.first_mut() {
             line.push_str(suffix);
         }
         self
@@ -84,7 +84,7 @@ impl Report {
     /// Adds warnings to the text and to the `warnings` field.
     pub fn warnings(mut self, warnings: impl IntoIterator<Item = String>) -> Report {
         for warning in warnings {
-            self.lines.push(TextLine::Stderr(format_warning(&warning)));
+            self.lines.push(ConsoleOutputLine::Stderr(format_warning(&warning)));
             self.warnings.push(warning);
         }
         self
@@ -116,8 +116,8 @@ impl Reporter {
         }
         for line in &report.lines {
             match line {
-                TextLine::Stdout(text) => print_line(text)?,
-                TextLine::Stderr(text) => eprintln!("{text}"),
+                ConsoleOutputLine::Stdout(text) => print_line(text)?,
+                ConsoleOutputLine::Stderr(text) => eprintln!("{text}"),
             }
         }
         Ok(())
@@ -154,8 +154,11 @@ mod tests {
             json_line(&report.to_json()).unwrap(),
             r#"{"type":"viewed","bytes":7,"views_left":2,"warnings":["wrong extension; hint: rename it"]}"#
         );
-        let lines: Vec<&str> =
-            report.lines.iter().map(|(TextLine::Stdout(line) | TextLine::Stderr(line))| line.as_str()).collect();
+        let lines: Vec<&str> = report
+            .lines
+            .iter()
+            .map(|(ConsoleOutputLine::Stdout(line) | ConsoleOutputLine::Stderr(line))| line.as_str())
+            .collect();
         assert_eq!(lines, ["opened cat.jpg", "warning: wrong extension\nhint: rename it"]);
     }
 }

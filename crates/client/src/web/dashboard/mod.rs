@@ -42,7 +42,7 @@ use self::poller::ClusterMonitor;
 use self::replay::RecordedRun;
 use self::request_stats::SharedRequestStats;
 use super::{PageAssets, WebPageServer};
-use crate::observe::LogComparisonTable;
+use crate::observe::RaftLogComparison;
 use crate::{ClientError, ClientSettings, Cluster};
 
 /// The preferred port of the page.
@@ -242,7 +242,7 @@ async fn get_log(shared: web::Data<DashboardAppState>) -> HttpResponse {
     let cluster = cluster.clone();
     let task = runtime.spawn(async move {
         let responses = cluster.log_tails(MAX_LOG_ENTRIES, false).await;
-        LogComparisonTable::from_tails(
+        RaftLogComparison::from_tails(
             &responses.into_iter().filter_map(|(_, tail)| tail.ok()).collect::<Vec<_>>(),
             MAX_LOG_ENTRIES,
         )

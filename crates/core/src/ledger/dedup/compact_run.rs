@@ -2,7 +2,7 @@
 
 use image_cloud_base::protocol::codec;
 
-use super::{CachedCommandOutcome, CachedResult, DedupId, RequestFingerprint};
+use super::{CachedCommandOutcome, CachedWriteResult, DedupId, RequestFingerprint};
 
 /// Encoded results, sorted by ID. Each takes 16 bytes for the ID, 4 for its end offset and about 16 for the result of a
 /// single-operation command, compared with 56 bytes when decoded.
@@ -22,10 +22,10 @@ type EncodedDedupResult = ([u8; size_of::<RequestFingerprint>()], u64, u64, Cach
 
 impl SortedDedupRun {
     /// Encodes `entries`, which must be sorted by ID.
-    pub fn from_sorted(entries: &[(DedupId, CachedResult)]) -> SortedDedupRun {
+    pub fn from_sorted(entries: &[(DedupId, CachedWriteResult)]) -> SortedDedupRun {
         debug_assert!(entries.is_sorted_by(|previous, next| previous.0 < next.0), "run entries must be sorted by ID");
         let min_of =
-            |field: fn(&CachedResult) -> u64| entries.iter().map(|(_, cached)| field(cached)).min().unwrap_or(0);
+            |field: fn(&CachedWriteResult) -> u64| entries.iter().map(|(_, cached)| field(cached)).min().unwrap_or(0);
         let (base_commit, base_revision) = (min_of(|cached| cached.commit), min_of(|cached| cached.revision));
         let (mut ends, mut data) = (Vec::with_capacity(entries.len()), Vec::new());
         for (_, cached) in entries {
@@ -42,17 +42,17 @@ impl SortedDedupRun {
         &self.ids
     }
 
-    pub fn get(&self, id: &DedupId) -> Option<CachedResult> {
+    pub fn get(&self, id: &DedupId) -> Option<CachedWriteResult> {
         self.ids.binary_search(id).ok().map(|index| self.result_at(index))
     }
 
     /// Decodes the result for the ID at `index` in [`SortedDedupRun::ids`].
-    pub fn result_at(&self, index: usize) -> CachedResult {
+    pub fn result_at(&self, index: usize) -> CachedWriteResult {
         let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         let row = &self.data[start as usize..self.ends[index] as usize];
         let (fingerprint, commit, revision, outcome): EncodedDedupResult =
             codec::decode(row).expect("rows are encoded by this type");
-        CachedResult {
+        CachedWriteResult {
             content: RequestFingerprint::from_be_bytes(fingerprint),
             commit: self.base_commit + commit,
             revision: self.base_revision + revision,

@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, CommandOutput, CommandResult, KvOperation, KvOperationResult, KvPrecondition,
-    LedgerCommandRejection, LedgerTime,
+    CommandCaller, KvOperation, KvOperationResult, KvPrecondition, LedgerCommandOutput, LedgerCommandRejection,
+    LedgerCommandResult, LedgerTime,
 };
 use image_cloud_base::protocol::rights::{ImageRightsCommand, ImageRightsOutcome};
 use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
@@ -86,7 +86,7 @@ struct DedupGeneration {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 // The released format fixtures use this type name.
 #[serde(rename = "Kept")]
-struct CachedResult {
+struct CachedWriteResult {
     content: RequestFingerprint,
     commit: u64,
     revision: u64,
@@ -106,7 +106,7 @@ enum CachedCommandOutcome {
 /// The outcome of looking up a request ID.
 pub(super) enum DedupLookup {
     Miss,
-    Hit(CommandResult),
+    Hit(LedgerCommandResult),
     /// The ID was already used for a different request.
     IdReused,
 }
@@ -190,7 +190,11 @@ impl DedupTable {
         }
     }
 
-    fn lookup_in(&self, id: &DedupId, table: impl Fn(&DedupGeneration) -> &DedupResultStore) -> Option<CachedResult> {
+    fn lookup_in(
+        &self,
+        id: &DedupId,
+        table: impl Fn(&DedupGeneration) -> &DedupResultStore,
+    ) -> Option<CachedWriteResult> {
         let hash = RequestIdHash::new(id);
         self.generations.iter().rev().find_map(|generation| table(generation).get(id, hash))
     }
@@ -202,7 +206,7 @@ impl DedupTable {
         caller: CommandCaller,
         id: RequestId,
         fingerprint: RequestFingerprint,
-        result: &CommandResult,
+        result: &LedgerCommandResult,
     ) {
         if self.generations.back().is_none_or(|newest| now.0 - newest.started_at.0 >= GENERATION_WINDOW_MS) {
             self.generations.back_mut().into_iter().for_each(DedupGeneration::close);
@@ -210,7 +214,7 @@ impl DedupTable {
         }
         let Some(newest) = self.generations.back_mut() else { return };
         newest.last = now;
-        let cached = CachedResult::new(fingerprint, result);
+        let cached = CachedWriteResult::new(fingerprint, result);
         match DedupKey::new(caller, id) {
             DedupKey::Anonymous(id) => newest.anonymous.insert(id, cached),
             DedupKey::Authenticated(id) => newest.authenticated.insert(id, cached),
@@ -244,7 +248,7 @@ impl DedupGeneration {
     }
 }
 
-impl CachedResult {
+impl CachedWriteResult {
     fn size_bytes(&self) -> u64 {
         let results = match &self.outcome {
             CachedCommandOutcome::One(_) => 0,
@@ -255,25 +259,27 @@ impl CachedResult {
         RESULT_OVERHEAD_BYTES + results as u64
     }
 
-    fn new(fingerprint: RequestFingerprint, result: &CommandResult) -> Self {
+    fn new(fingerprint: RequestFingerprint, result: &LedgerCommandResult) -> Self {
         let outcome = match &result.outcome {
-            Ok(CommandOutput::Kv(results)) if results.len() == 1 => CachedCommandOutcome::One(results[0]),
-            Ok(CommandOutput::Kv(results)) => CachedCommandOutcome::Several(Arc::new(results.clone())),
-            Ok(CommandOutput::Image(output)) => CachedCommandOutcome::Image(Box::new(*output)),
+            Ok(LedgerCommandOutput::Kv(results)) if results.len() == 1 => CachedCommandOutcome::One(results[0]),
+            Ok(LedgerCommandOutput::Kv(results)) => CachedCommandOutcome::Several(Arc::new(results.clone())),
+            Ok(LedgerCommandOutput::Image(output)) => CachedCommandOutcome::Image(Box::new(*output)),
             // Results of user and inbox commands are never cached.
-            Ok(CommandOutput::User | CommandOutput::Letter(_)) => CachedCommandOutcome::Several(Arc::default()),
+            Ok(LedgerCommandOutput::User | LedgerCommandOutput::Letter(_)) => {
+                CachedCommandOutcome::Several(Arc::default())
+            }
             Err(error) => CachedCommandOutcome::Refused(Box::new(*error)),
         };
-        CachedResult { content: fingerprint, commit: result.commit, revision: result.revision, outcome }
+        CachedWriteResult { content: fingerprint, commit: result.commit, revision: result.revision, outcome }
     }
 
-    fn to_result(&self) -> CommandResult {
+    fn to_result(&self) -> LedgerCommandResult {
         let outcome = match &self.outcome {
-            CachedCommandOutcome::One(result) => Ok(CommandOutput::Kv(vec![*result])),
-            CachedCommandOutcome::Several(results) => Ok(CommandOutput::Kv(results.as_ref().clone())),
+            CachedCommandOutcome::One(result) => Ok(LedgerCommandOutput::Kv(vec![*result])),
+            CachedCommandOutcome::Several(results) => Ok(LedgerCommandOutput::Kv(results.as_ref().clone())),
             CachedCommandOutcome::Refused(error) => Err(**error),
-            CachedCommandOutcome::Image(output) => Ok(CommandOutput::Image(**output)),
+            CachedCommandOutcome::Image(output) => Ok(LedgerCommandOutput::Image(**output)),
         };
-        CommandResult { commit: self.commit, revision: self.revision, outcome }
+        LedgerCommandResult { commit: self.commit, revision: self.revision, outcome }
     }
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::bloom_filter::{BloomFilter, RequestIdHash};
 use super::compact_run::SortedDedupRun;
-use super::{CachedResult, DedupId};
+use super::{CachedWriteResult, DedupId};
 
 /// Number of results per run. It may differ between replicas, because neither snapshots nor equality depend on run
 /// boundaries.
@@ -23,7 +23,7 @@ pub(super) struct DedupResultStore {
     groups: Vec<Arc<DedupRunGroup>>,
     /// Results not yet flushed to a run. This B-tree uses five times the memory of a run, because sequential request
     /// IDs leave its nodes half empty.
-    memtable: OrdMap<DedupId, CachedResult>,
+    memtable: OrdMap<DedupId, CachedWriteResult>,
     size_bytes: u64,
 }
 
@@ -41,7 +41,7 @@ impl DedupRunGroup {
         Arc::new(DedupRunGroup { runs, filter })
     }
 
-    fn get(&self, id: &DedupId, hash: RequestIdHash) -> Option<CachedResult> {
+    fn get(&self, id: &DedupId, hash: RequestIdHash) -> Option<CachedWriteResult> {
         if !self.filter.may_contain(hash) {
             return None;
         }
@@ -50,12 +50,12 @@ impl DedupRunGroup {
 }
 
 impl DedupResultStore {
-    pub fn get(&self, id: &DedupId, hash: RequestIdHash) -> Option<CachedResult> {
+    pub fn get(&self, id: &DedupId, hash: RequestIdHash) -> Option<CachedWriteResult> {
         self.memtable.get(id).cloned().or_else(|| self.groups.iter().find_map(|group| group.get(id, hash)))
     }
 
     /// Inserts a result. `id` must not already be in the table.
-    pub fn insert(&mut self, id: DedupId, result: CachedResult) {
+    pub fn insert(&mut self, id: DedupId, result: CachedWriteResult) {
         debug_assert!(self.get(&id, RequestIdHash::new(&id)).is_none(), "duplicate ID in result table");
         self.size_bytes += result.size_bytes();
         self.memtable.insert(id, result);
@@ -74,7 +74,7 @@ impl DedupResultStore {
     /// Flushes the memtable into a new run.
     fn flush_memtable(&mut self) {
         if !self.memtable.is_empty() {
-            let entries: Vec<(DedupId, CachedResult)> = std::mem::take(&mut self.memtable).into_iter().collect();
+            let entries: Vec<(DedupId, CachedWriteResult)> = std::mem::take(&mut self.memtable).into_iter().collect();
             self.groups.push(DedupRunGroup::new(vec![Arc::new(SortedDedupRun::from_sorted(&entries))]));
         }
     }
@@ -109,7 +109,7 @@ impl DedupResultStore {
     }
 
     /// Iterates over all results in ID order. Results in runs are decoded lazily.
-    fn iter_sorted(&self) -> impl ExactSizeIterator<Item = (&DedupId, CachedResult)> {
+    fn iter_sorted(&self) -> impl ExactSizeIterator<Item = (&DedupId, CachedWriteResult)> {
         let in_runs = self
             .runs()
             .flat_map(|run| (0..run.ids().len()).map(move |index| DedupResultLocation::InRun { run, index }));
@@ -123,7 +123,7 @@ impl DedupResultStore {
 /// Where a result is stored.
 enum DedupResultLocation<'a> {
     InRun { run: &'a SortedDedupRun, index: usize },
-    InMemtable { id: &'a DedupId, result: &'a CachedResult },
+    InMemtable { id: &'a DedupId, result: &'a CachedWriteResult },
 }
 
 impl<'a> DedupResultLocation<'a> {
@@ -134,7 +134,7 @@ impl<'a> DedupResultLocation<'a> {
         }
     }
 
-    fn result(&self) -> CachedResult {
+    fn result(&self) -> CachedWriteResult {
         match self {
             DedupResultLocation::InRun { run, index } => run.result_at(*index),
             DedupResultLocation::InMemtable { result, .. } => (*result).clone(),
@@ -168,9 +168,9 @@ impl<'de> Deserialize<'de> for DedupResultStore {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<DedupResultStore, A::Error> {
-                let (mut runs, mut run) = (Vec::new(), Vec::<(DedupId, CachedResult)>::new());
+                let (mut runs, mut run) = (Vec::new(), Vec::<(DedupId, CachedWriteResult)>::new());
                 let (mut last_id, mut size_bytes) = (None, 0);
-                while let Some((id, result)) = access.next_entry::<DedupId, CachedResult>()? {
+                while let Some((id, result)) = access.next_entry::<DedupId, CachedWriteResult>()? {
                     if last_id.replace(id).is_some_and(|last_id| last_id >= id) {
                         return Err(A::Error::custom("cached results are not sorted by ID"));
                     }

@@ -37,9 +37,9 @@ fn caller(number: u8) -> CommandCaller {
 }
 
 /// Returns a result that is unique to `commit`.
-fn result_for(commit: u64) -> CommandResult {
+fn result_for(commit: u64) -> LedgerCommandResult {
     let results = (0..commit % 3).map(|number| KvOperationResult::Sum(number as i64)).collect();
-    CommandResult { commit, revision: commit, outcome: Ok(CommandOutput::Kv(results)) }
+    LedgerCommandResult { commit, revision: commit, outcome: Ok(LedgerCommandOutput::Kv(results)) }
 }
 
 proptest! {
@@ -110,8 +110,8 @@ fn runs_serialize_as_one_map() {
     let mut clone = DedupResultStore::default();
     for number in 0..1_000u64 {
         let id: DedupId = blake3::hash(&number.to_be_bytes()).as_bytes()[..16].try_into().unwrap();
-        table.insert(id, CachedResult::new(number, &result_for(number)));
-        map.insert(id, CachedResult::new(number, &result_for(number)));
+        table.insert(id, CachedWriteResult::new(number, &result_for(number)));
+        map.insert(id, CachedWriteResult::new(number, &result_for(number)));
         if number % 100 == 2 {
             clone = table.clone();
         }
@@ -127,7 +127,7 @@ fn runs_serialize_as_one_map() {
 fn runs_are_merged_into_few_groups() {
     let mut table = DedupResultStore::default();
     for number in 1..=400u64 {
-        table.insert(u128::from(number).to_be_bytes(), CachedResult::new(number, &result_for(number)));
+        table.insert(u128::from(number).to_be_bytes(), CachedWriteResult::new(number, &result_for(number)));
         let runs = number as usize / 4;
         assert_eq!(table.group_and_run_counts(), (runs.count_ones() as usize, runs));
     }

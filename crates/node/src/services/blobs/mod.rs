@@ -40,7 +40,6 @@ use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::{MemberId, UserId};
 use image_cloud_base::protocol::blobs::{BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::peer_frame::max_transfer_time;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -57,9 +56,6 @@ use crate::transport::{PeerPool, RpcError};
 /// Interval between resyncs with the ledger, and the shorter delay after startup, from which failed attempts back off.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 const INITIAL_RESYNC_DELAY: Duration = Duration::from_secs(2);
-
-/// Interval for polling peers for a newer cluster key.
-const KEY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Timeout for fetching one chunk from a peer.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -407,7 +403,7 @@ impl BlobService {
         self.ledger.raft.memberships().borrow().places.contains_key(&node)
     }
 
-    fn other_voters(&self) -> Vec<MemberId> {
+    pub(super) fn other_voters(&self) -> Vec<MemberId> {
         let local_member = self.ledger.shared.member;
         self.ledger.raft.memberships().borrow().voters.iter().copied().filter(|voter| *voter != local_member).collect()
     }
@@ -434,36 +430,6 @@ impl BlobService {
                     verbose!("node {node}: blob resync postponed: {problem}");
                     (2 * delay).min(RESYNC_INTERVAL)
                 }
-            }
-        }
-    }
-
-    /// Polls peers for a newer cluster key, in case this machine was missed after `cloud-node key rotate`.
-    pub async fn run_key_sync_loop(&self) {
-        loop {
-            sleep(KEY_POLL_INTERVAL).await;
-            if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
-                continue;
-            }
-            let current = self.keys.current().id();
-            for peer in self.other_voters() {
-                let response = self.links.blob_request(peer, BlobRequest::Keys { current }, CHUNK_TIMEOUT).await;
-                let Ok(BlobResponse::Keys { current, old }) = response else { continue };
-                let (keys, node) = (self.keys.clone(), self.ledger.shared.node());
-                match spawn_blocking(move || keys.adopt(&current, &old)).await {
-                    Ok(Ok(key_id)) => {
-                        let text = format!(
-                            "node {node} had an outdated cluster key and fetched key {key_id} from node {}",
-                            peer.node
-                        );
-                        self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
-                    }
-                    Ok(Err(error)) => {
-                        log::error!("node {node}: cannot adopt the newer cluster keys of node {}: {error}", peer.node);
-                    }
-                    Err(_) => {}
-                }
-                break;
             }
         }
     }

@@ -4,7 +4,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::log_tail::MAX_ENTRIES;
 use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::units::parse::integer_parser;
-use image_cloud_client::observe::LogComparisonTable;
+use image_cloud_client::observe::RaftLogComparison;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
@@ -61,7 +61,7 @@ pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArgu
             ..CommandError::new(CliExitCode::Unavailable, "no node is reachable")
         });
     }
-    let table = LogComparisonTable::from_tails(&tails, *last);
+    let table = RaftLogComparison::from_tails(&tails, *last);
     match output {
         OutputFormat::Json => print_line(&json_line(&table)?)?,
         OutputFormat::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::units::format;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
-use image_cloud_client::sharing::StoredLeaseOutcome;
+use image_cloud_client::sharing::ViewLeaseReceipt;
 use serde_json::json;
 
 use crate::commands::sharing::view::format_views_left;
@@ -82,7 +82,7 @@ pub async fn run(arguments: &ViewLeaseArguments, target: &ClusterConnectionArgum
         if !seen_images.borrow_mut().insert(file.image) {
             return Err(CommandError::new(CliExitCode::Usage, "image specified more than once"));
         }
-        let StoredLeaseOutcome { until, answer: response } = session.lease(&file, views, time).await?;
+        let ViewLeaseReceipt { until, answer: response } = session.lease(&file, views, time).await?;
         let remaining = format_views_left(response.right);
         let json_output = json!({
             "image": file.image, "views": views, "until": until, "right": response.right, "commit": response.commit
