@@ -154,7 +154,7 @@ struct HttpTransferBaseline {
 }
 
 #[derive(serde::Deserialize)]
-struct ResponseSizeParams {
+struct BaselineTransferQuery {
     bytes: usize,
 }
 
@@ -164,7 +164,7 @@ impl HttpTransferBaseline {
         let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {
             actix_web::rt::System::new().block_on(async move {
-                let handler = move |query: web::Query<ResponseSizeParams>, body: Bytes| {
+                let handler = move |query: web::Query<BaselineTransferQuery>, body: Bytes| {
                     let payload = payload.slice(..query.bytes);
                     async move {
                         assert!(!body.is_empty());

@@ -185,7 +185,7 @@ impl FsyncProbe {
         FsyncProbe { syncs }
     }
 
-    /// Returns the median and maximum latency, in milliseconds, of the syncs that finished after `latency_since`.
+    /// Returns the median and maximum latency, in milliseconds, of the syncs that finished after `since`.
     fn latency_since(&self, since: MonotonicTime) -> (f64, f64) {
         let syncs = self.syncs.lock().unwrap();
         let times: Vec<f64> = syncs

@@ -153,7 +153,7 @@ pub mod core {
 
     pub mod compaction {
         pub use image_cloud_core::log_compaction::{
-            RaftLogSizes as Seen, SnapshotScheduler as Compaction, SnapshotThresholds as Limits,
+            LogCompactionStats as Seen, SnapshotScheduler as Compaction, SnapshotThresholds as Limits,
         };
     }
 
@@ -217,7 +217,7 @@ pub mod core {
         pub mod admission {
             pub use image_cloud_core::membership::connection_policy::{
                 AckedLogPositions as Confirmed, AdmissionContext as Here, PeerMembership as CallerStatus,
-                RaftRequestKind as Kind, RaftSenderError as Inadmissible, admit, should_disconnect as is_shut_out,
+                RaftRequestKind as Kind, RaftRequestRejection as Inadmissible, admit, should_disconnect as is_shut_out,
             };
         }
     }
@@ -952,7 +952,7 @@ pub mod protocol {
             ImageAuditEntry as AuditEntry, ImageRightsAction as ImageAction, ImageRightsCommand as ImageCommand,
             ImageRightsOutcome as ImageDone, ImageRightsRecord as ImageRecord, Link, MAX_RIGHTS as MOST_RIGHTS,
             MAX_VIEWS as MOST_VIEWS, UnwrappedAccessTerms as WrapTerms, ViewBalance as Right, check_rights,
-            genesis_link as first_link,
+            genesis_hash as first_link,
         };
     }
 
@@ -976,8 +976,8 @@ pub mod protocol {
     pub mod status {
         pub use image_cloud_base::protocol::status::{
             ClockSkew as WrongClock, ClusterUpgradeResponse as Upgraded, ElectedCoordinator as Leadership,
-            NodeControlResponse as StandbyAnswer, NodeResourceWarning as Warning, NodeResources as Resources,
-            NodeState, NodeStatus, PeerStatus, RaftRole, ResourceWarningKind as WarningAbout, StaleData as OldCopy,
+            NodeControlResponse as StandbyAnswer, NodeHealthWarning as Warning, NodeResources as Resources, NodeState,
+            NodeStatus, PeerStatus, RaftRole, ResourceWarningKind as WarningAbout, StaleData as OldCopy,
         };
     }
 

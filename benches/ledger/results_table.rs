@@ -103,7 +103,8 @@ impl BenchResultTable {
                 let per_round =
                     dead.iter().filter_map(|(round, dead)| Some(dead.throughput / alive.get(round)?.throughput));
                 let ratio = quantile(&per_round.collect::<Vec<_>>(), 0.5);
-                println!("{name}: {operation}/s with one node down: {ratio:.2}x the three-node rate");
+                let target = if system == 0 { AtLeast(0.9).verdict(ratio) } else { String::new() };
+                println!("{name}: {operation}/s with one node down: {ratio:.2}x the three-node rate  {target}");
             }
         }
     }

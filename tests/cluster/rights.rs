@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, genesis_link};
+use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, genesis_hash};
 use image_cloud_base::protocol::sharing_api::{ImageRightsActionResponse, RightsInfo, route};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
@@ -18,9 +18,9 @@ fn verify_audit(info: &RightsInfo) -> &[ImageAuditEntry] {
     for (user, right) in &details.rights {
         assert!(right.is_conserved(), "{user}: {right:?}");
     }
-    let mut chain_hash = genesis_link(info.image, &details.terms);
+    let mut chain_hash = genesis_hash(info.image, &details.terms);
     for entry in &details.audit {
-        assert_eq!(entry.link, entry.compute_link(chain_hash));
+        assert_eq!(entry.link, entry.compute_hash(chain_hash));
         chain_hash = entry.link;
     }
     assert_eq!(chain_hash, details.link);

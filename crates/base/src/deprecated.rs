@@ -346,9 +346,9 @@ impl ViewBalance {
 }
 
 impl ImageAuditEntry {
-    #[deprecated(note = "renamed to `compute_link`")]
+    #[deprecated(note = "renamed to `compute_hash`")]
     pub fn link_behind(&self, previous: Link) -> Link {
-        self.compute_link(previous)
+        self.compute_hash(previous)
     }
 }
 

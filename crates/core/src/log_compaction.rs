@@ -22,7 +22,7 @@ pub struct SnapshotThresholds {
 
 /// Point-in-time log and state sizes. `applied` and `snapshot` count entries from the start of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RaftLogSizes {
+pub struct LogCompactionStats {
     /// Current size of the log, in bytes.
     pub held: u64,
     /// Total bytes ever written to the log.
@@ -51,7 +51,7 @@ pub struct SnapshotScheduler {
 
 impl SnapshotScheduler {
     /// Creates the policy. Bytes already in the log count as written since the last snapshot.
-    pub fn new(limits: SnapshotThresholds, now: MonotonicTime, stats: RaftLogSizes) -> Self {
+    pub fn new(limits: SnapshotThresholds, now: MonotonicTime, stats: LogCompactionStats) -> Self {
         let written_at_snapshot = stats.written - stats.held;
         SnapshotScheduler {
             limits,
@@ -63,7 +63,7 @@ impl SnapshotScheduler {
     }
 
     /// Returns `true` if a snapshot should start now. At most one snapshot is in progress at a time.
-    pub fn step(&mut self, now: MonotonicTime, stats: RaftLogSizes) -> bool {
+    pub fn step(&mut self, now: MonotonicTime, stats: LogCompactionStats) -> bool {
         if stats.snapshot > self.snapshot_entries {
             self.snapshot_entries = stats.snapshot;
             self.written_at_snapshot = self.written_at_request.take().unwrap_or(stats.written);
@@ -87,8 +87,8 @@ mod tests {
 
     const LIMITS: SnapshotThresholds = SnapshotThresholds { entries: 100, bytes: 1000, age: Duration::from_secs(60) };
 
-    fn stats(written: u64, state: u64, applied: u64, snapshot: u64) -> RaftLogSizes {
-        RaftLogSizes { held: written, written, state, applied, snapshot }
+    fn stats(written: u64, state: u64, applied: u64, snapshot: u64) -> LogCompactionStats {
+        LogCompactionStats { held: written, written, state, applied, snapshot }
     }
 
     fn new_compaction() -> SnapshotScheduler {

@@ -164,7 +164,7 @@ pub enum ClientSubcommand {
     /// Withdraw your request, offer or share link
     Withdraw(inbox::CloseInboxItemArguments),
     /// Join a cluster with an invitation code
-    Join(join::JoinClusterArguments),
+    Join(join::RedeemInvitationArguments),
     /// Create keys on this machine and register a user
     Register(register::RegisterUserArguments),
     /// Show the current user and whether the keys are valid

@@ -151,7 +151,7 @@ fn check_timeouts(election: &ElectionConfig) -> Result<(), ConfigError> {
     if min_timeout >= max_timeout {
         return invalid(format!(
             "election.raft_election_min_ms {min_timeout} must be less than election.raft_election_max_ms \
-             {max_timeout}, because identical timeouts cause repeated split votes"
+             {max_timeout}; hint: set both, with a range between them to avoid split votes"
         ));
     }
     Ok(())

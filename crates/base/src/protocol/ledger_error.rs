@@ -87,12 +87,14 @@ pub enum LedgerError {
     TooManyInvitations,
     /// The caller has no right to this image, or the image does not exist. The two cases are deliberately
     /// indistinguishable.
-    #[error("you do not have permission to open this image; hint: run `client request` to ask its owner for views")]
+    #[error(
+        "you do not have permission to open this image; hint: run `client request IMAGE` to ask its owner for views"
+    )]
     NoRight,
     /// The user named in the owner's command has no right to this image.
     #[error("that user has no permissions for this image")]
     NotNamed,
-    #[error("no views left for this image; hint: run `client request` to ask its owner for more")]
+    #[error("no views left for this image; hint: run `client request IMAGE` to ask its owner for more")]
     NoneLeft,
     #[error("the owner has revoked permission to open this image")]
     RightRevoked,

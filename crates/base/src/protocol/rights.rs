@@ -228,8 +228,8 @@ crate::id::hexadecimal_id!(
 );
 
 impl ImageAuditEntry {
-    /// Computes this entry's chain hash from the previous one. For the first entry, pass the image's [`genesis_link`].
-    pub fn compute_link(&self, previous: Link) -> Link {
+    /// Computes this entry's chain hash from the previous one. For the first entry, pass the image's [`genesis_hash`].
+    pub fn compute_hash(&self, previous: Link) -> Link {
         let ImageAuditEntry { number, commit, at, by, node, id, action, right, link: _ } = self;
         let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 audit entry v1");
         hasher.update(&previous.0);
@@ -276,7 +276,7 @@ impl ImageRightsAction {
 }
 
 /// Returns the initial hash of an audit chain, computed from the image ID and its wrap terms.
-pub fn genesis_link(image: ImageId, terms: &UnwrappedAccessTerms) -> Link {
+pub fn genesis_hash(image: ImageId, terms: &UnwrappedAccessTerms) -> Link {
     let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 audit chain v1");
     hasher.update(&image.0).update(&terms.owner.0);
     let expires = terms.expires.map_or(0, |expires_at| expires_at.0.saturating_add(1));

@@ -182,7 +182,7 @@ pub struct NodeStatus {
     pub resources: NodeResources,
     /// Warnings about current or imminent problems.
     #[serde(default, deserialize_with = "known_items", skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<NodeResourceWarning>,
+    pub warnings: Vec<NodeHealthWarning>,
     /// This node's view of its peers.
     pub peers: Vec<PeerStatus>,
 }
@@ -207,7 +207,7 @@ pub struct NodeResources {
 /// A condition that needs an operator's attention before it causes a failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Warning)]
-pub struct NodeResourceWarning {
+pub struct NodeHealthWarning {
     /// The affected resource.
     pub about: ResourceWarningKind,
     /// Human-readable description of the problem and its remedy.

@@ -155,8 +155,8 @@ pub fn resolve_recipient(name_or_id: &str, found_user: Option<User>) -> Result<U
             Err(format!("user {escaped} not found; hint: run `client users` to list users"))
         }
         None => Err(format!(
-            "user {escaped} not found; hint: run `client invite {escaped}`, or `client register {escaped}` on the \
-             cluster's machine"
+            "user {escaped} not found; hint: run `client register {escaped}` on the cluster's machine, or \
+             `client invite {escaped}` for another machine"
         )),
     }
 }

@@ -7,7 +7,7 @@ use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::membership::format_quorum_loss;
 use image_cloud_base::protocol::status::{
-    ElectedCoordinator, NodeResourceWarning, NodeState, NodeStatus, PeerStatus, RaftRole,
+    ElectedCoordinator, NodeHealthWarning, NodeState, NodeStatus, PeerStatus, RaftRole,
 };
 use image_cloud_base::time::format_local;
 use serde::Serialize;
@@ -130,7 +130,7 @@ impl ClusterOverview {
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let mut nodes_by_warning: BTreeMap<&str, (Vec<NodeId>, u64)> = BTreeMap::new();
         for status in self.nodes.iter().filter_map(|row| row.status.as_ref()) {
-            for NodeResourceWarning { text, since_unix_ms, .. } in &status.warnings {
+            for NodeHealthWarning { text, since_unix_ms, .. } in &status.warnings {
                 let (nodes, since) = nodes_by_warning.entry(text).or_insert((Vec::new(), *since_unix_ms));
                 nodes.push(status.node);
                 *since = (*since).min(*since_unix_ms);

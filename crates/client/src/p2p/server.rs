@@ -182,7 +182,7 @@ fn record_peer_key(connection: &dyn Any, data: &mut Extensions) {
 }
 
 #[derive(Deserialize)]
-struct DownloadOffsetParams {
+struct DownloadOffsetUrlQuery {
     /// The offset of the first byte to send.
     #[serde(rename = "from")]
     offset: u64,
@@ -192,7 +192,7 @@ async fn serve_offer(
     owner: web::Data<UserSession>,
     request: HttpRequest,
     number: web::Path<u64>,
-    range: web::Query<DownloadOffsetParams>,
+    range: web::Query<DownloadOffsetUrlQuery>,
 ) -> HttpResponse {
     match open_offered_file(&owner, &request, *number, range.offset).await {
         Ok((file, bytes)) => HttpResponse::Ok().body(SizedStream::new(bytes, stream_chunks(file))),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::rights::{
-    ImageAuditEntry, ImageRightsAction, Link, UnwrappedAccessTerms, ViewBalance, genesis_link,
+    ImageAuditEntry, ImageRightsAction, Link, UnwrappedAccessTerms, ViewBalance, genesis_hash,
 };
 use image_cloud_base::protocol::user::UnixMillis;
 use thiserror::Error;
@@ -59,14 +59,14 @@ pub enum AuditError {
 /// Returns the first inconsistency found.
 pub fn verify(report: &ImageAuditReport) -> Result<(), AuditError> {
     let mut replay = AuditedImageRights::new(&report.terms);
-    let mut link = genesis_link(report.image, &report.terms);
+    let mut link = genesis_hash(report.image, &report.terms);
     let mut commit = 0;
     for (index, entry) in report.audit.iter().enumerate() {
         let number = index as u64 + 1;
         if entry.number != number {
             return Err(AuditError::LeftOut { wanted: number, found: entry.number });
         }
-        if entry.link != entry.compute_link(link) {
+        if entry.link != entry.compute_hash(link) {
             return Err(AuditError::Broken { number });
         }
         link = entry.link;
@@ -255,7 +255,7 @@ mod tests {
     fn build_report(actions: &[(UserId, ImageRightsAction)]) -> ImageAuditReport {
         let terms = terms();
         let mut replay = AuditedImageRights::new(&terms);
-        let mut link = genesis_link(IMAGE, &terms);
+        let mut link = genesis_hash(IMAGE, &terms);
         let mut audit = Vec::new();
         for (index, (actor, action)) in actions.iter().enumerate() {
             let number = index as u64 + 1;
@@ -271,7 +271,7 @@ mod tests {
                 link,
             };
             entry.right = replay.apply(&entry).unwrap();
-            entry.link = entry.compute_link(link);
+            entry.link = entry.compute_hash(link);
             link = entry.link;
             audit.push(entry);
         }
@@ -297,9 +297,9 @@ mod tests {
 
     /// Recomputes the hash chain, as an attacker who controls the ledger could.
     fn relink(mut report: ImageAuditReport) -> ImageAuditReport {
-        let mut link = genesis_link(IMAGE, &report.terms);
+        let mut link = genesis_hash(IMAGE, &report.terms);
         for entry in &mut report.audit {
-            entry.link = entry.compute_link(link);
+            entry.link = entry.compute_hash(link);
             link = entry.link;
         }
         report.entries = report.audit.len() as u64;

@@ -26,7 +26,7 @@ use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::ledger::LedgerError;
 use image_cloud_base::protocol::rights::{
     ImageAuditEntry, ImageRightsAction, ImageRightsCommand, ImageRightsOutcome, ImageRightsRecord, Link, MAX_RIGHTS,
-    MAX_VIEWS, UnwrappedAccessTerms, ViewBalance, check_rights, genesis_link,
+    MAX_VIEWS, UnwrappedAccessTerms, ViewBalance, check_rights, genesis_hash,
 };
 use image_cloud_base::protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet, Vector};
@@ -157,7 +157,7 @@ impl LedgerImageRecord {
             audit: Vector::new(),
             applied_requests: OrdMap::new(),
             returned: OrdMap::new(),
-            audit_hash: genesis_link(image, terms),
+            audit_hash: genesis_hash(image, terms),
         }
     }
 
@@ -232,7 +232,7 @@ impl LedgerImageRecord {
             right,
             link: self.audit_hash,
         };
-        entry.link = entry.compute_link(self.audit_hash);
+        entry.link = entry.compute_hash(self.audit_hash);
         self.audit_hash = entry.link;
         self.audit.push_back(entry);
         self.applied_requests.insert((caller, id), number);

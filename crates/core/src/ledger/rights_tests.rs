@@ -6,7 +6,7 @@ use image_cloud_base::id::{NodeId, RequestId, UserKeyId};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::ledger::CommandCaller;
 use image_cloud_base::protocol::rights::{
-    ImageRightsAction, ImageRightsOutcome, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms, ViewBalance, genesis_link,
+    ImageRightsAction, ImageRightsOutcome, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms, ViewBalance, genesis_hash,
 };
 use image_cloud_base::protocol::user::{
     InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand,
@@ -120,9 +120,9 @@ impl RightsTestHarness {
         for (user, right) in &record.rights {
             assert!(right.is_conserved(), "{user}: {right:?}");
         }
-        let mut link = genesis_link(IMAGE, &record.terms);
+        let mut link = genesis_hash(IMAGE, &record.terms);
         for entry in self.ledger.audit(IMAGE, 0, usize::MAX) {
-            assert_eq!(entry.link, entry.compute_link(link));
+            assert_eq!(entry.link, entry.compute_hash(link));
             link = entry.link;
         }
         assert_eq!(link, record.link);
@@ -580,16 +580,16 @@ fn tampering_breaks_audit_chain() {
     assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
     assert!(harness.submit(ALICE, ImageRightsAction::Grant { user: user(BOB), views: 2 }).is_ok());
     let entries = harness.ledger.audit(IMAGE, 0, 10);
-    let first = genesis_link(IMAGE, &harness.terms);
+    let first = genesis_hash(IMAGE, &harness.terms);
     let mut tampered = entries[0].clone();
     tampered.by = user(CAROL);
-    assert_ne!(tampered.compute_link(first), entries[0].link);
-    assert_ne!(entries[1].compute_link(first), entries[1].link, "an entry was skipped");
+    assert_ne!(tampered.compute_hash(first), entries[0].link);
+    assert_ne!(entries[1].compute_hash(first), entries[1].link, "an entry was skipped");
     assert_ne!(
-        genesis_link(IMAGE, &UnwrappedAccessTerms { expires: Some(UnixMillis(0)), ..harness.terms.clone() }),
+        genesis_hash(IMAGE, &UnwrappedAccessTerms { expires: Some(UnixMillis(0)), ..harness.terms.clone() }),
         first
     );
-    assert_ne!(genesis_link(IMAGE, &UnwrappedAccessTerms { leases_returnable: true, ..harness.terms.clone() }), first);
+    assert_ne!(genesis_hash(IMAGE, &UnwrappedAccessTerms { leases_returnable: true, ..harness.terms.clone() }), first);
     assert_eq!(harness.ledger.audit(IMAGE, 1, 10), entries[1..]);
 }
 

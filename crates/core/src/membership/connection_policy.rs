@@ -141,7 +141,7 @@ pub enum RaftRequestKind {
 
 /// The reason why a Raft request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum RaftSenderError {
+pub enum RaftRequestRejection {
     #[error("request sender {from} does not match connection peer {caller}")]
     NotTheCaller { from: MemberId, caller: MemberId },
     /// The request names a leader or candidate other than its sender.
@@ -164,20 +164,20 @@ pub fn admit(
     from: MemberId,
     kind: RaftRequestKind,
     status: PeerMembership,
-) -> Result<(), RaftSenderError> {
+) -> Result<(), RaftRequestRejection> {
     if from != caller {
-        return Err(RaftSenderError::NotTheCaller { from, caller });
+        return Err(RaftRequestRejection::NotTheCaller { from, caller });
     }
     match (kind, status) {
         (RaftRequestKind::By(author) | RaftRequestKind::Transfer(author), _) if author != from => {
-            Err(RaftSenderError::NotItsVote { from, of: author })
+            Err(RaftRequestRejection::NotItsVote { from, of: author })
         }
         (RaftRequestKind::By(_) | RaftRequestKind::Transfer(_) | RaftRequestKind::Write, PeerMembership::Removed) => {
-            Err(RaftSenderError::Removed(from.node))
+            Err(RaftRequestRejection::Removed(from.node))
         }
         // A transfer target has almost the entire log, so its membership already includes the leader.
         (RaftRequestKind::Transfer(_) | RaftRequestKind::Write, PeerMembership::Unknown) => {
-            Err(RaftSenderError::Unknown(from.node))
+            Err(RaftRequestRejection::Unknown(from.node))
         }
         (
             RaftRequestKind::By(_) | RaftRequestKind::Transfer(_) | RaftRequestKind::Write | RaftRequestKind::Question,
@@ -278,10 +278,10 @@ mod tests {
         let caller = member(2, 1);
         assert_eq!(admit(caller, caller, RaftRequestKind::Write, PeerMembership::Member), Ok(()));
         let expected = admit(caller, caller, RaftRequestKind::Write, PeerMembership::Unknown);
-        assert_eq!(expected, Err(RaftSenderError::Unknown(NodeId(2))));
+        assert_eq!(expected, Err(RaftRequestRejection::Unknown(NodeId(2))));
         assert_eq!(
             admit(caller, caller, RaftRequestKind::Write, PeerMembership::Removed),
-            Err(RaftSenderError::Removed(NodeId(2)))
+            Err(RaftRequestRejection::Removed(NodeId(2)))
         );
     }
 
@@ -296,13 +296,13 @@ mod tests {
                     RaftRequestKind::Transfer(from),
                     RaftRequestKind::Question,
                 ] {
-                    let expected = Err(RaftSenderError::NotTheCaller { from, caller });
+                    let expected = Err(RaftRequestRejection::NotTheCaller { from, caller });
                     assert_eq!(admit(caller, from, kind, status), expected, "{kind:?} {status:?}");
                 }
             }
             for author in [other, later_incarnation] {
                 for kind in [RaftRequestKind::By(author), RaftRequestKind::Transfer(author)] {
-                    let expected = Err(RaftSenderError::NotItsVote { from: caller, of: author });
+                    let expected = Err(RaftRequestRejection::NotItsVote { from: caller, of: author });
                     assert_eq!(admit(caller, caller, kind, status), expected, "{kind:?} {status:?}");
                 }
             }
@@ -312,13 +312,13 @@ mod tests {
     #[test]
     fn unknown_and_removed_callers_are_restricted() {
         let from = member(2, 1);
-        let removed = Err(RaftSenderError::Removed(from.node));
+        let removed = Err(RaftRequestRejection::Removed(from.node));
         let cases = [
             (RaftRequestKind::By(from), PeerMembership::Member, Ok(())),
             (RaftRequestKind::By(from), PeerMembership::Unknown, Ok(())),
             (RaftRequestKind::By(from), PeerMembership::Removed, removed),
             (RaftRequestKind::Transfer(from), PeerMembership::Member, Ok(())),
-            (RaftRequestKind::Transfer(from), PeerMembership::Unknown, Err(RaftSenderError::Unknown(from.node))),
+            (RaftRequestKind::Transfer(from), PeerMembership::Unknown, Err(RaftRequestRejection::Unknown(from.node))),
             (RaftRequestKind::Transfer(from), PeerMembership::Removed, removed),
             (RaftRequestKind::Question, PeerMembership::Member, Ok(())),
             (RaftRequestKind::Question, PeerMembership::Unknown, Ok(())),

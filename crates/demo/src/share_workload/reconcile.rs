@@ -167,7 +167,7 @@ impl ViewReconciliationTotals {
 #[cfg(test)]
 mod tests {
     use image_cloud_base::id::{ImageId, NodeId};
-    use image_cloud_base::protocol::rights::{ImageAuditEntry, Link, UnwrappedAccessTerms, ViewBalance, genesis_link};
+    use image_cloud_base::protocol::rights::{ImageAuditEntry, Link, UnwrappedAccessTerms, ViewBalance, genesis_hash};
     use image_cloud_base::protocol::user::UnixMillis;
 
     use super::*;
@@ -183,7 +183,7 @@ mod tests {
         let rights = [(RECIPIENT, 3)].into();
         let terms = UnwrappedAccessTerms { owner: UserId([1; 32]), rights, expires: None, leases_returnable: false };
         let image = ImageId([9; 32]);
-        let mut link = genesis_link(image, &terms);
+        let mut link = genesis_hash(image, &terms);
         let mut right = ViewBalance { granted: 3, left: 3, ..ViewBalance::default() };
         let audit: Vec<ImageAuditEntry> = (1..=2)
             .map(|number: u8| {
@@ -199,7 +199,7 @@ mod tests {
                     right: Some(right),
                     link: Link([0; 32]),
                 };
-                entry.link = entry.compute_link(link);
+                entry.link = entry.compute_hash(link);
                 link = entry.link;
                 entry
             })

@@ -101,7 +101,7 @@ impl NodeActor {
             ElectionEffect::NativeElections(native) => {
                 let enabled = native == election::RaftElectionToggle::On;
                 log::info!(
-                    "node {}: Raft's native elections are {}",
+                    "node {}: fallback to standard Raft elections is {}",
                     self.node_id(),
                     if enabled { "on" } else { "off" }
                 );

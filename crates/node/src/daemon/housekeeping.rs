@@ -12,7 +12,7 @@ use std::time::Duration;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::config::secrets::{self, NodeSecrets, NodeTlsCredentials, SecretsError, has_ca_key};
 use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::status::{NodeResourceWarning, NodeResources};
+use image_cloud_base::protocol::status::{NodeHealthWarning, NodeResources};
 use image_cloud_base::time::{now, unix_millis};
 use log::LevelFilter;
 use rustix::fs::statvfs;
@@ -135,9 +135,9 @@ fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
     let previous = node.shared.signs.lock().1.clone();
     let current = health_warnings(node.shared.node(), &usage, now, auto_renews).map(|(topic, text)| {
         let since = previous.iter().find(|old| old.about == topic).map(|old| old.since_unix_ms);
-        NodeResourceWarning { about: topic, text, since_unix_ms: since.unwrap_or(now) }
+        NodeHealthWarning { about: topic, text, since_unix_ms: since.unwrap_or(now) }
     });
-    let current: Vec<NodeResourceWarning> = current.collect();
+    let current: Vec<NodeHealthWarning> = current.collect();
     for warning in current.iter().filter(|warning| !previous.iter().any(|old| old.about == warning.about)) {
         node.shared.record(log::Level::Warn, NodeEventKind::Alarm { text: warning.text.clone() });
     }

@@ -175,7 +175,7 @@ async fn require_admin(
             }
             Ok(response.map_into_left_body())
         }
-        // Return a response instead of `Err`: `guard` propagates errors with `?` and would not add its headers.
+        // Return a response instead of `Err`: `pre_routing` propagates errors with `?` and would not add its headers.
         Err(error) => Ok(request.error_response(error).map_into_right_body()),
     }
 }

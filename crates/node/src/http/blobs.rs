@@ -80,7 +80,7 @@ async fn receive_body(mut writer: Option<BlobWriter>, mut body: web::Payload) ->
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct BlobParams {
+pub struct BlobDownloadQuery {
     /// Number of an offer sent or received by the caller, or of one of the caller's share links.
     #[serde(rename = "letter")]
     offer: u64,
@@ -94,17 +94,17 @@ pub struct BlobParams {
 ///
 /// The image is still encrypted twice. The offer contains the outer key, encrypted for its recipient.
 #[utoipa::path(get, path = route::BLOBS, operation_id = "kept_get", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), BlobParams),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), BlobDownloadQuery),
     security(("signature" = [])),
     responses((status = 200, description = "The file, starting at the requested offset", body = [u8], content_type = "application/octet-stream"),
         BlobReadErrors))]
 pub async fn get(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<BlobParams>,
+    query: web::Query<BlobDownloadQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
-    let BlobParams { offer: letter, offset: from } = query.into_inner();
+    let BlobDownloadQuery { offer: letter, offset: from } = query.into_inner();
     let (mut file, blob, permit) = node.kept.open(signer.user, letter).await?;
     let Some(remaining) = blob.bytes.checked_sub(from) else {
         return Err(ApiError::new(

@@ -80,7 +80,7 @@ impl BodyMemoryBudget {
     }
 }
 
-/// Extractor for a small JSON body.
+/// Extractor for a small JSON body. utoipa does not recognize it, so handlers must declare their `request_body`.
 pub struct SmallJsonBody<T>(pub T);
 
 /// Extractor for a small raw body. Signatures cover the exact bytes.

@@ -33,7 +33,7 @@ const MAX_LABEL_USERS: usize = 1024;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct SealImageParams {
+pub struct SealImageUrlQuery {
     /// Encoding of the output PNG.
     #[serde(default)]
     #[param(inline)]
@@ -56,7 +56,7 @@ pub struct SealImageParams {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct EmbedLabelParams {
+pub struct EmbedLabelUrlQuery {
     /// Recipients: 1 to 1,024 comma-separated names.
     to: String,
     /// Number of views allowed.
@@ -86,10 +86,10 @@ pub struct EmbedLabelParams {
 pub async fn seal(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<SealImageParams>,
+    query: web::Query<SealImageUrlQuery>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let SealImageParams { encoding: form, name, to, expires, leases_returnable } = query.into_inner();
+    let SealImageUrlQuery { encoding: form, name, to, expires, leases_returnable } = query.into_inner();
     if name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
         let detail =
             format!("the file name must be at most {MAX_NAME_BYTES} bytes and must not contain control characters");
@@ -143,10 +143,10 @@ async fn resolve_rights(
 pub async fn label(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<EmbedLabelParams>,
+    query: web::Query<EmbedLabelUrlQuery>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let EmbedLabelParams { to, quota, encoding: form } = query.into_inner();
+    let EmbedLabelUrlQuery { to, quota, encoding: form } = query.into_inner();
     let usernames: Vec<String> = to.split(',').map(|name| name.trim().to_owned()).collect();
     if usernames.len() > MAX_LABEL_USERS
         || usernames.iter().any(|name| name.is_empty() || name.chars().any(char::is_control))

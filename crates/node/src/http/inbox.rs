@@ -19,7 +19,7 @@ use crate::services::Node;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct InboxPageParams {
+pub struct InboxPageUrlQuery {
     /// Return only items after this number.
     after: Option<u64>,
     /// Maximum number of items, up to 200.
@@ -30,13 +30,13 @@ pub struct InboxPageParams {
 ///
 /// Includes pending and resolved items, which are retained for 30 days.
 #[utoipa::path(get, path = route::INBOX, operation_id = "letters_list", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), InboxPageParams),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), InboxPageUrlQuery),
     security(("signature" = [])),
     responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = InboxPage), SignedReadErrors))]
 pub async fn list(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<InboxPageParams>,
+    query: web::Query<InboxPageUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
     let (after, limit) = (query.after.unwrap_or_default(), query.limit.unwrap_or(MAX_INBOX_PAGE_SIZE));

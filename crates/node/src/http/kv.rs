@@ -33,7 +33,7 @@ const MAX_PAGE_BYTES: usize = 1 << 20;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct KvReadParams {
+pub struct KvReadUrlQuery {
     /// Read from this node's local state, which may be stale.
     #[serde(default)]
     stale: bool,
@@ -42,7 +42,7 @@ pub struct KvReadParams {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct KvListParams {
+pub struct KvListUrlQuery {
     /// Key prefix. Default: all keys.
     #[serde(default)]
     prefix: String,
@@ -59,7 +59,7 @@ pub struct KvListParams {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct KvPutParams {
+pub struct KvPutUrlQuery {
     /// Time to live, in milliseconds.
     expires_in_ms: Option<u64>,
     /// Write only if the key exists (true) or does not exist (false).
@@ -71,7 +71,7 @@ pub struct KvPutParams {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct KvIncrementParams {
+pub struct KvIncrementUrlQuery {
     /// Amount to add. Use a negative number to subtract.
     add: i64,
     /// Minimum result. If the sum would be lower, the value is not changed.
@@ -99,7 +99,7 @@ pub async fn get(
     node: web::Data<Node>,
     budget: web::Data<BodyMemoryBudget>,
     request: HttpRequest,
-    query: web::Query<KvReadParams>,
+    query: web::Query<KvReadUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_key(&request, &node.limits)?;
     let result = node.ledger.read(KvQuery::Key(key.clone()), query.stale).await?;
@@ -131,9 +131,9 @@ pub async fn get(
 pub async fn list(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<KvListParams>,
+    query: web::Query<KvListUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
-    let KvListParams { prefix, after, limit, stale } = query.into_inner();
+    let KvListUrlQuery { prefix, after, limit, stale } = query.into_inner();
     let limit = limit.unwrap_or(DEFAULT_LIST_LIMIT);
     if limit == 0 || limit > MAX_LIST_LIMIT {
         let detail =
@@ -177,11 +177,11 @@ fn page_length(items: &[VersionedKeyValue]) -> usize {
 pub async fn put(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<KvPutParams>,
+    query: web::Query<KvPutUrlQuery>,
     value: body_limits::LargeRawBody,
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_key(&request, &node.limits)?;
-    let KvPutParams { expires_in_ms, if_present, if_mod_revision } = query.into_inner();
+    let KvPutUrlQuery { expires_in_ms, if_present, if_mod_revision } = query.into_inner();
     let conditions = [
         if_present.map(|present| if present { KvPrecondition::Present } else { KvPrecondition::Absent }),
         if_mod_revision.map(KvPrecondition::ModRevision),
@@ -230,10 +230,10 @@ pub async fn delete(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
 pub async fn add(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<KvIncrementParams>,
+    query: web::Query<KvIncrementUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_key(&request, &node.limits)?;
-    let KvIncrementParams { add, floor } = query.into_inner();
+    let KvIncrementUrlQuery { add, floor } = query.into_inner();
     let mut operations = parse_preconditions(&request, &key)?;
     let precondition_count = operations.len();
     operations.push(KvOperation::Add { key, by: add, floor });

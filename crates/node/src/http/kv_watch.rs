@@ -50,7 +50,7 @@ impl Default for WatcherLimiter {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct KvWatchParams {
+pub struct KvWatchUrlQuery {
     /// Key prefix. Default: all keys.
     #[serde(default)]
     prefix: String,
@@ -82,9 +82,9 @@ pub async fn watch(
     node: web::Data<Node>,
     slots: web::Data<WatcherLimiter>,
     request: HttpRequest,
-    query: web::Query<KvWatchParams>,
+    query: web::Query<KvWatchUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
-    let KvWatchParams { prefix, after } = query.into_inner();
+    let KvWatchUrlQuery { prefix, after } = query.into_inner();
     let cursor = last_event_id(&request)?.or(after).unwrap_or_else(|| node.ledger.revision());
     node.ledger.changes_after(cursor, prefix.as_bytes(), 1)?;
     let Ok(permit) = slots.0.clone().try_acquire_owned() else {

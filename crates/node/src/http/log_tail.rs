@@ -17,7 +17,7 @@ const DEFAULT_ENTRY_COUNT: usize = 20;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct RaftLogTailParams {
+pub struct RaftLogTailUrlQuery {
     /// Maximum number of entries. Default: 20.
     #[param(minimum = 1, maximum = 1000)]
     last: Option<usize>,
@@ -32,7 +32,7 @@ pub struct RaftLogTailParams {
 /// refers to are not shown.
 #[utoipa::path(get, path = route::LOG, operation_id = "cluster_log", tag = "cluster",
     responses((status = 200, description = "The most recent entries, oldest first", body = LogTail), QueryErrors))]
-pub async fn log(node: web::Data<Node>, query: web::Query<RaftLogTailParams>) -> Result<HttpResponse, ApiError> {
+pub async fn log(node: web::Data<Node>, query: web::Query<RaftLogTailUrlQuery>) -> Result<HttpResponse, ApiError> {
     let last = query.last.unwrap_or(DEFAULT_ENTRY_COUNT);
     if last == 0 || last > MAX_ENTRIES {
         let detail = format!("last={last} is out of range (1 to {MAX_ENTRIES})");

@@ -19,6 +19,7 @@ pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
 ///
 /// The response is sent once the change is complete and any new member has caught up.
 #[utoipa::path(post, path = route::MEMBERS, operation_id = "change_members", tag = "cluster", security(("admin_token" = [])),
+    request_body = MembershipChangeRequest,
     responses((status = 200, description = "The change is complete", body = MembershipChangeResponse), MembershipErrors))]
 pub async fn change(
     node: web::Data<Node>,

@@ -83,7 +83,7 @@ pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> s
     let relays = web::Data::new(relay::RelayState::default());
     let request_metrics = web::Data::new(request_metrics::RequestMetrics::new().map_err(std::io::Error::other)?);
     let limits = node_data.limits;
-    // The content type of a body is ignored here and in `body::Json`.
+    // The content type of a body is ignored here and in `SmallJsonBody`.
     let json_config = web::JsonConfig::default().limit(limits.json_bytes()).content_type_required(false);
     let json_config = json_config.error_handler(error::json_error);
     let start_server = |HttpListener { listener, settings }: HttpListener| {

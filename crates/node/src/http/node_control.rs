@@ -65,7 +65,7 @@ pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct NodeEventsParams {
+pub struct NodeEventsUrlQuery {
     /// Return events starting at this sequence number.
     #[serde(default)]
     pub since: u64,
@@ -74,11 +74,15 @@ pub struct NodeEventsParams {
 /// List the node's recent events
 #[utoipa::path(get, path = route::EVENTS, operation_id = "events", tag = "node",
     responses((status = 200, description = "Up to 1,024 recent events, oldest first", body = [NodeEvent]), QueryErrors))]
-pub async fn events(node: web::Data<Node>, request: HttpRequest, query: web::Query<NodeEventsParams>) -> HttpResponse {
+pub async fn events(
+    node: web::Data<Node>,
+    request: HttpRequest,
+    query: web::Query<NodeEventsUrlQuery>,
+) -> HttpResponse {
     events_response(&node.shared, &request, &query)
 }
 
-pub fn events_response(shared: &SharedNodeState, request: &HttpRequest, query: &NodeEventsParams) -> HttpResponse {
+pub fn events_response(shared: &SharedNodeState, request: &HttpRequest, query: &NodeEventsUrlQuery) -> HttpResponse {
     let mut events = shared.events.since(query.since);
     if is_legacy_client(request) {
         events.retain(|event| is_legacy_event(&event.what));
@@ -123,6 +127,7 @@ pub async fn elections(node: web::Data<Node>) -> HttpResponse {
 ///
 /// The node ignores all communication for the given duration and then recovers.
 #[utoipa::path(post, path = route::FAIL, operation_id = "node_fail", tag = "node", security(("admin_token" = [])),
+    request_body = SimulateFailureRequest,
     responses((status = 202, description = "The simulated failure has started", body = SimulateFailureRequest), CommandErrors))]
 pub async fn fail(
     node: web::Data<Node>,
@@ -175,6 +180,7 @@ pub async fn faults(node: web::Data<Node>) -> HttpResponse {
 ///
 /// Replaces the current list. An empty list clears all faults.
 #[utoipa::path(post, path = route::FAULTS, operation_id = "set_faults", tag = "node", security(("admin_token" = [])),
+    request_body = Vec<NetworkLinkFault>,
     responses((status = 200, description = "The updated list of active link faults", body = [NetworkLinkFault]), CommandErrors))]
 pub async fn set_faults(
     node: web::Data<Node>,
@@ -202,7 +208,7 @@ pub async fn livez() -> &'static str {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct ReadinessParams {
+pub struct ReadinessUrlQuery {
     /// With `store`, also checks that the node can serve reads, writes and image views.
     #[serde(rename = "for", default)]
     #[param(inline)]
@@ -213,9 +219,9 @@ pub struct ReadinessParams {
 ///
 /// Succeeds if the node accepts jobs. With `for=store`, the node must also be able to serve reads, writes and views,
 /// all of which require contact with a coordinator.
-#[utoipa::path(get, path = route::READYZ, operation_id = "readyz", tag = "health", security(()), params(ReadinessParams),
+#[utoipa::path(get, path = route::READYZ, operation_id = "readyz", tag = "health", security(()), params(ReadinessUrlQuery),
     responses((status = 200, description = "The node is ready", body = String, content_type = "text/plain; charset=utf-8"), ReadinessErrors))]
-pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessParams>) -> Result<&'static str, ApiError> {
+pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessUrlQuery>) -> Result<&'static str, ApiError> {
     node.check_ready(query.need)?;
     Ok("ready\n")
 }

@@ -155,6 +155,15 @@ mod tests {
     }
 
     #[test]
+    fn small_json_bodies_are_documented() {
+        let document = document();
+        for path in ["/api/v1/cluster/members", "/api/v1/faults", "/api/v1/node/fail"] {
+            let content = &document["paths"][path]["post"]["requestBody"]["content"];
+            assert!(content["application/json"]["schema"].is_object(), "{path}: {content}");
+        }
+    }
+
+    #[test]
     fn every_operation_has_summary_and_unique_id() {
         let document = document();
         assert_eq!(document["openapi"], "3.1.0");

@@ -147,7 +147,7 @@ impl Drop for RelaySlot {
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct RelayParams {
+pub struct RelayUrlQuery {
     /// Number of the offer whose owner to connect to. If omitted, the caller waits for an incoming connection.
     #[serde(rename = "letter")]
     offer: Option<u64>,
@@ -161,7 +161,7 @@ pub struct RelayParams {
     params(
         ("idempotency-key" = RequestId, Header, description = "Unique ID of this request"),
         ("upgrade" = String, Header, description = "Must be `websocket`, although no WebSocket frames are used"),
-        RelayParams,
+        RelayUrlQuery,
     ),
     security(("signature" = [])),
     responses((status = 101, description = "Upgraded: data sent by either side is forwarded to the other", headers(
@@ -171,7 +171,7 @@ pub async fn joint(
     node: web::Data<Node>,
     relays: web::Data<RelayState>,
     request: HttpRequest,
-    query: web::Query<RelayParams>,
+    query: web::Query<RelayUrlQuery>,
     payload: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
     let relays = relays.into_inner();

@@ -19,7 +19,7 @@ use crate::services::Node;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct ListImagesParams {
+pub struct ListImagesUrlQuery {
     /// Return only images after this ID.
     after: Option<ImageId>,
 }
@@ -69,7 +69,7 @@ pub async fn look(
 pub async fn images(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<ListImagesParams>,
+    query: web::Query<ListImagesUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
     json(&node.rights.images(signer, query.after).await?, &request)

@@ -48,7 +48,7 @@ pub async fn make(
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct ShareLinkParams {
+pub struct ShareLinkUrlQuery {
     /// Number of the share link.
     number: u64,
 }
@@ -57,13 +57,13 @@ pub struct ShareLinkParams {
 ///
 /// A revoked link no longer grants access to any image, even one that was already viewed.
 #[utoipa::path(delete, path = route::SHARE_LINKS, operation_id = "links_close", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries"), ShareLinkParams),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries"), ShareLinkUrlQuery),
     security(("signature" = [])),
     responses((status = 200, description = "Committed on a majority of the nodes", body = InboxResponse), SignedWriteErrors))]
 pub async fn close(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<ShareLinkParams>,
+    query: web::Query<ShareLinkUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
     json(&node.rights.close_link(signer, query.number).await?, &request)

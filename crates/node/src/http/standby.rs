@@ -80,7 +80,7 @@ async fn status(standby: web::Data<StandbyState>) -> HttpResponse {
 async fn events(
     standby: web::Data<StandbyState>,
     request: HttpRequest,
-    query: web::Query<node_control::NodeEventsParams>,
+    query: web::Query<node_control::NodeEventsUrlQuery>,
 ) -> HttpResponse {
     node_control::events_response(&standby.shared, &request, &query)
 }

@@ -29,7 +29,7 @@ const MAX_INVITATION_TTL_MS: u64 = 365 * 24 * 3_600_000;
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct ListUsersParams {
+pub struct ListUsersUrlQuery {
     /// Find the user with this name (case-insensitive).
     name: Option<String>,
     /// Find the user with this ID.
@@ -58,12 +58,12 @@ pub async fn identity(
 pub async fn list(
     node: web::Data<Node>,
     request: HttpRequest,
-    query: web::Query<ListUsersParams>,
+    query: web::Query<ListUsersUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let filter = match query.into_inner() {
-        ListUsersParams { name: Some(name), id: None, after: None } => UserFilter::Named(name),
-        ListUsersParams { name: None, id: Some(id), after: None } => UserFilter::Id(id),
-        ListUsersParams { name: None, id: None, after } => UserFilter::After(after),
+        ListUsersUrlQuery { name: Some(name), id: None, after: None } => UserFilter::Named(name),
+        ListUsersUrlQuery { name: None, id: Some(id), after: None } => UserFilter::Id(id),
+        ListUsersUrlQuery { name: None, id: None, after } => UserFilter::After(after),
         _ => return Err(ApiError::new(ProblemCode::BadRequest, "name=, id= and after= are mutually exclusive")),
     };
     json(&node.rights.users(filter).await?, &request)

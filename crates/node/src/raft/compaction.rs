@@ -11,7 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 pub(crate) use image_cloud_core::log_compaction::SnapshotThresholds;
 
 use image_cloud_base::time;
-use image_cloud_core::log_compaction::{RaftLogSizes, SnapshotScheduler};
+use image_cloud_core::log_compaction::{LogCompactionStats, SnapshotScheduler};
 
 use crate::raft::RaftConfig;
 use crate::raft::handle::RaftGroup;
@@ -45,7 +45,7 @@ pub(crate) async fn run_compaction(
         let (applied, snapshot) = (log_position(metrics.last_applied).length, log_position(metrics.snapshot).length);
         let state_bytes = group.machine().applied().state.ledger().footprint_bytes();
         Some((
-            RaftLogSizes { held, written, state: state_bytes, applied, snapshot },
+            LogCompactionStats { held, written, state: state_bytes, applied, snapshot },
             log_position(metrics.purged).length,
         ))
     };

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use image_cloud_base::id::{MemberId, NodeId, Term};
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeResourceWarning, NodeResources, NodeState};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeHealthWarning, NodeResources, NodeState};
 use image_cloud_base::time::{self, MonotonicTime};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -45,7 +45,7 @@ pub struct SharedNodeState {
     last_heartbeats: Mutex<BTreeMap<MemberId, MonotonicTime>>,
     last_auth_failure: Mutex<Option<MonotonicTime>>,
     /// The latest resource measurements and the health warnings derived from them.
-    pub signs: Mutex<(NodeResources, Vec<NodeResourceWarning>)>,
+    pub signs: Mutex<(NodeResources, Vec<NodeHealthWarning>)>,
     /// Number of readiness probes and the time of the last one, used to detect a load balancer.
     pub asked_ready: Mutex<(u64, MonotonicTime)>,
 }

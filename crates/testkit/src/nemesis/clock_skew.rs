@@ -7,16 +7,16 @@ use std::path::PathBuf;
 use crate::nemesis::packet_loss;
 use crate::{TestCluster, ld_preload};
 
-pub struct SkewedNodeClocks {
+pub struct ClockSkewInjector {
     directory: PathBuf,
 }
 
-impl SkewedNodeClocks {
-    /// Creates a controller for the clocks of nodes started with [`SkewedNodeClocks::spawn`].
-    pub fn new(cluster: &TestCluster) -> SkewedNodeClocks {
+impl ClockSkewInjector {
+    /// Creates a controller for the clocks of nodes started with [`ClockSkewInjector::spawn`].
+    pub fn new(cluster: &TestCluster) -> ClockSkewInjector {
         let directory = cluster.directory().join("clocks");
         fs::create_dir_all(&directory).unwrap();
-        SkewedNodeClocks { directory }
+        ClockSkewInjector { directory }
     }
 
     /// Starts a node with an adjustable clock. The offset persists across restarts.

@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{TestCluster, wait_for};
-use clock_skew::SkewedNodeClocks;
+use clock_skew::ClockSkewInjector;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NemesisFault {
@@ -80,7 +80,7 @@ const SKEW_BEHIND_SECS: Range<i64> = 60..20 * SECS_PER_HOUR;
 pub struct Nemesis {
     rng: SmallRng,
     http: reqwest::Client,
-    clocks: SkewedNodeClocks,
+    clocks: ClockSkewInjector,
     /// Faults remaining in the current round.
     pending_faults: Vec<NemesisFault>,
     /// Number of times each fault was injected.
@@ -90,7 +90,7 @@ pub struct Nemesis {
 /// Starts a cluster whose clocks the nemesis can control.
 pub fn start_cluster(nodes: u16) -> TestCluster {
     let mut cluster = TestCluster::configure(nodes, "");
-    let clocks = SkewedNodeClocks::new(&cluster);
+    let clocks = ClockSkewInjector::new(&cluster);
     (1..=nodes).for_each(|node| clocks.spawn(&mut cluster, node));
     cluster
 }
@@ -102,7 +102,7 @@ impl Nemesis {
         let token = format!("Bearer {}", cluster.admin_token().secret());
         let headers = [(reqwest::header::AUTHORIZATION, token.parse().unwrap())].into_iter().collect();
         let http = reqwest::Client::builder().timeout(Duration::from_secs(1)).default_headers(headers).build().unwrap();
-        let (rng, clocks) = (SmallRng::seed_from_u64(seed), SkewedNodeClocks::new(cluster));
+        let (rng, clocks) = (SmallRng::seed_from_u64(seed), ClockSkewInjector::new(cluster));
         Nemesis { rng, http, clocks, pending_faults: Vec::new(), fault_counts: BTreeMap::new() }
     }
 

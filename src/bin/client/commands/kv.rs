@@ -26,7 +26,7 @@ const PAGE_SIZE: usize = 1000;
 
 /// Arguments shared by all writes.
 #[derive(Clone, Debug, clap::Args)]
-pub struct KvWriteArguments {
+pub struct CommonKvWriteFlags {
     /// Request ID (32 hex digits). Retries with the same ID within a minute are applied only once [default: a new ID]
     #[arg(long, value_name = "ID")]
     pub request_id: Option<RequestId>,
@@ -43,7 +43,7 @@ pub struct KvWriteArguments {
 
 /// Arguments shared by all reads.
 #[derive(Clone, Debug, clap::Args)]
-pub struct KvReadArguments {
+pub struct CommonKvReadFlags {
     /// Read from any node's local state, which may be out of date
     #[arg(long)]
     pub stale: bool,
@@ -58,7 +58,7 @@ pub struct KvReadArguments {
     pub output: OutputFormat,
 }
 
-impl KvReadArguments {
+impl CommonKvReadFlags {
     fn consistency(&self) -> ReadConsistency {
         if self.stale { ReadConsistency::Stale } else { ReadConsistency::Linearizable }
     }
@@ -85,7 +85,7 @@ pub struct KvSetArguments {
     #[arg(long)]
     pub if_absent: bool,
     #[command(flatten)]
-    pub write: KvWriteArguments,
+    pub write: CommonKvWriteFlags,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -103,7 +103,7 @@ pub struct KvGetArguments {
     #[arg(long, conflicts_with = "output")]
     pub raw: bool,
     #[command(flatten)]
-    pub read: KvReadArguments,
+    pub read: CommonKvReadFlags,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -116,7 +116,7 @@ pub struct KvDeleteArguments {
     /// Key to delete
     pub key: String,
     #[command(flatten)]
-    pub write: KvWriteArguments,
+    pub write: CommonKvWriteFlags,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -132,7 +132,7 @@ pub struct KvListArguments {
     #[arg(default_value = "")]
     pub prefix: String,
     #[command(flatten)]
-    pub read: KvReadArguments,
+    pub read: CommonKvReadFlags,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -155,7 +155,7 @@ pub struct KvCasArguments {
     #[arg(long, value_name = "REVISION")]
     pub revision: Option<u64>,
     #[command(flatten)]
-    pub write: KvWriteArguments,
+    pub write: CommonKvWriteFlags,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -173,7 +173,7 @@ pub struct KvIncrementArguments {
     #[arg(long, allow_negative_numbers = true, value_parser = parse_integer)]
     pub floor: Option<i64>,
     #[command(flatten)]
-    pub write: KvWriteArguments,
+    pub write: CommonKvWriteFlags,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -358,7 +358,7 @@ async fn explain_invisible_characters(
     mut error: CommandError,
     key: &str,
     would_match: impl Fn(&str) -> bool,
-    write: &KvWriteArguments,
+    write: &CommonKvWriteFlags,
     target: &ClusterConnectionArguments,
 ) -> CommandError {
     let is_conflict = error.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::Conflict);
@@ -382,7 +382,7 @@ async fn explain_invisible_characters(
 
 async fn send(
     operations: Vec<KvBatchOperation>,
-    write: &KvWriteArguments,
+    write: &CommonKvWriteFlags,
     target: &ClusterConnectionArguments,
 ) -> Result<KvWriteResponse, CommandError> {
     let cluster = connect(write.node, target, write.timeout).await?;
@@ -419,7 +419,7 @@ async fn report_coordinator(node: Option<NodeId>, cluster: &Cluster) {
     }
 }
 
-fn print_write_result(response: &KvWriteResponse, write: &KvWriteArguments, verb: &str) -> Result<(), CommandError> {
+fn print_write_result(response: &KvWriteResponse, write: &CommonKvWriteFlags, verb: &str) -> Result<(), CommandError> {
     if write.output == OutputFormat::Json {
         return print_line(&json_line(response)?);
     }

@@ -149,7 +149,7 @@ impl DashboardAppState {
 }
 
 #[derive(Deserialize)]
-struct DashboardStateParams {
+struct DashboardStateUrlQuery {
     #[serde(default)]
     after: u64,
 }
@@ -211,7 +211,7 @@ fn serve(port: u16, source: DashboardSource) -> io::Result<DashboardServer> {
     Ok(DashboardServer { address: page.address.clone(), board, _page: page, poll_task: None, shared })
 }
 
-async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<DashboardStateParams>) -> HttpResponse {
+async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<DashboardStateUrlQuery>) -> HttpResponse {
     let (now, board) = (unix_millis(), shared.board.snapshot());
     HttpResponse::Ok().json(match &*shared.source() {
         DashboardSource::Running(LiveClusterSource { watch, stats, buttons, .. }) => DashboardStateResponse {

@@ -205,12 +205,12 @@ async fn respond(gallery: Data<GalleryAppState>, Json(request): Json<InboxReques
 }
 
 #[derive(Deserialize)]
-struct OfferNumberParams {
+struct OfferNumberUrlQuery {
     number: u64,
 }
 
 /// Downloads an offered image into the gallery directory and returns its file name.
-async fn fetch_offer(gallery: Data<GalleryAppState>, Query(offer): Query<OfferNumberParams>) -> JsonResult<String> {
+async fn fetch_offer(gallery: Data<GalleryAppState>, Query(offer): Query<OfferNumberUrlQuery>) -> JsonResult<String> {
     let session = &gallery.session;
     let item = session.inbox_item(offer.number).await.map_err(api_error)?;
     let incoming = IncomingOffer::from_inbox_item(&item, session.identity.user()).map_err(api_error)?;
@@ -225,7 +225,7 @@ async fn fetch_offer(gallery: Data<GalleryAppState>, Query(offer): Query<OfferNu
 }
 
 /// Returns the number of bytes downloaded for an offer.
-async fn fetch_progress(gallery: Data<GalleryAppState>, Query(offer): Query<OfferNumberParams>) -> Json<u64> {
+async fn fetch_progress(gallery: Data<GalleryAppState>, Query(offer): Query<OfferNumberUrlQuery>) -> Json<u64> {
     let downloads = gallery.download_progress.lock();
     Json(downloads.get(&offer.number).copied().unwrap_or_default())
 }
@@ -251,7 +251,7 @@ struct ReceivedImage {
 }
 
 #[derive(Deserialize)]
-struct ImageListParams {
+struct ImageListUrlQuery {
     /// The maximum number of files to query, newest first. Unlimited if absent.
     first: Option<usize>,
 }
@@ -259,7 +259,7 @@ struct ImageListParams {
 /// Lists the sealed images owned by other users.
 async fn list_received(
     gallery: Data<GalleryAppState>,
-    Query(ImageListParams { first }): Query<ImageListParams>,
+    Query(ImageListUrlQuery { first }): Query<ImageListUrlQuery>,
 ) -> JsonResult<Vec<ReceivedImage>> {
     let (session, mut files) = (&gallery.session, gallery.cluster_files().await?);
     files.truncate(first.unwrap_or(usize::MAX));
@@ -300,7 +300,7 @@ async fn list_received(
 }
 
 #[derive(Deserialize)]
-struct RequestViewsParams {
+struct RequestViewsUrlQuery {
     image: ImageId,
     views: u64,
 }
@@ -308,19 +308,22 @@ struct RequestViewsParams {
 /// Requests views from an image's owner.
 async fn request_views(
     gallery: Data<GalleryAppState>,
-    Query(query): Query<RequestViewsParams>,
+    Query(query): Query<RequestViewsUrlQuery>,
 ) -> JsonResult<InboxResponse> {
     let file = gallery.load_header(query.image).await?;
     gallery.session.request_views(&file, query.views).await.map(Json).map_err(api_error)
 }
 
 #[derive(Deserialize)]
-struct ImageIdParams {
+struct ImageIdUrlQuery {
     image: ImageId,
 }
 
 /// Spends a view, or resumes a pending one, and returns the original.
-async fn open_image(gallery: Data<GalleryAppState>, Query(query): Query<ImageIdParams>) -> Result<HttpResponse, Error> {
+async fn open_image(
+    gallery: Data<GalleryAppState>,
+    Query(query): Query<ImageIdUrlQuery>,
+) -> Result<HttpResponse, Error> {
     let file = gallery.load_file(query.image).await?;
     // Do not spend a view on a corrupt file.
     file.check().map_err(api_error)?;
@@ -341,7 +344,7 @@ async fn open_image(gallery: Data<GalleryAppState>, Query(query): Query<ImageIdP
 }
 
 /// Records that the page displayed the image or the user saved it.
-async fn mark_seen(gallery: Data<GalleryAppState>, Query(query): Query<ImageIdParams>) -> JsonResult<()> {
+async fn mark_seen(gallery: Data<GalleryAppState>, Query(query): Query<ImageIdUrlQuery>) -> JsonResult<()> {
     let _guard = gallery.open_lock.lock().await;
     gallery.session.mark_seen(query.image).map(Json).map_err(api_error)
 }

@@ -131,7 +131,7 @@ async fn share_links(gallery: &GalleryAppState) -> Result<Vec<DecryptedShareLink
 }
 
 #[derive(Deserialize)]
-pub struct ViewHistoryParams {
+pub struct ViewHistoryUrlQuery {
     image: ImageId,
     #[serde(rename = "entries")]
     audit_entries: u64,
@@ -149,7 +149,7 @@ pub struct ViewHistoryEntry {
 /// Lists the views of one of the user's images, newest first.
 pub async fn view_history(
     gallery: Data<GalleryAppState>,
-    Query(query): Query<ViewHistoryParams>,
+    Query(query): Query<ViewHistoryUrlQuery>,
 ) -> JsonResult<Vec<ViewHistoryEntry>> {
     let (session, header) = (&gallery.session, gallery.load_header(query.image).await?);
     let request = header.rights_query(query.audit_entries.saturating_sub(MAX_AUDIT_ENTRIES));
@@ -168,7 +168,7 @@ pub async fn view_history(
 }
 
 #[derive(Deserialize)]
-pub struct ImageRecipientParams {
+pub struct ImageRecipientUrlQuery {
     image: ImageId,
     #[serde(rename = "reader")]
     recipient: UserId,
@@ -177,7 +177,7 @@ pub struct ImageRecipientParams {
 /// Revokes a recipient's remaining views of an image. A share link that contains only this image is closed.
 pub async fn revoke_views(
     gallery: Data<GalleryAppState>,
-    Query(ImageRecipientParams { image, recipient }): Query<ImageRecipientParams>,
+    Query(ImageRecipientUrlQuery { image, recipient }): Query<ImageRecipientUrlQuery>,
 ) -> JsonResult<()> {
     let session = &gallery.session;
     let links = share_links(&gallery).await?;
@@ -193,7 +193,7 @@ pub async fn revoke_views(
 /// Grants a recipient one more view.
 pub async fn grant_view(
     gallery: Data<GalleryAppState>,
-    Query(ImageRecipientParams { image, recipient }): Query<ImageRecipientParams>,
+    Query(ImageRecipientUrlQuery { image, recipient }): Query<ImageRecipientUrlQuery>,
 ) -> JsonResult<()> {
     let header = gallery.load_header(image).await?;
     let grant = ImageRightsAction::Grant { user: recipient, views: 1 };

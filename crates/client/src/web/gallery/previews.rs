@@ -12,20 +12,20 @@ use super::{GalleryAppState, JsonResult, api_error};
 use crate::sharing::PreviewMetadata;
 
 #[derive(Deserialize)]
-pub struct ImagePreviewParams {
+pub struct ImagePreviewUrlQuery {
     image: ImageId,
 }
 
 /// Returns the cached preview of a downloaded image.
 pub async fn received_preview(
     gallery: Data<GalleryAppState>,
-    Query(ImagePreviewParams { image }): Query<ImagePreviewParams>,
+    Query(ImagePreviewUrlQuery { image }): Query<ImagePreviewUrlQuery>,
 ) -> Json<PreviewMetadata> {
     Json(gallery.session.identity.preview_metadata(image).unwrap_or_default())
 }
 
 #[derive(Deserialize)]
-pub struct OfferPreviewParams {
+pub struct OfferPreviewUrlQuery {
     #[serde(rename = "letter")]
     offer: u64,
 }
@@ -33,7 +33,7 @@ pub struct OfferPreviewParams {
 /// Returns the preview of an offered image.
 pub async fn offer_preview(
     gallery: Data<GalleryAppState>,
-    Query(OfferPreviewParams { offer: number }): Query<OfferPreviewParams>,
+    Query(OfferPreviewUrlQuery { offer: number }): Query<OfferPreviewUrlQuery>,
 ) -> JsonResult<PreviewMetadata> {
     let session = &gallery.session;
     let item = session.inbox_item(number).await.map_err(api_error)?.letter;
@@ -47,7 +47,7 @@ pub async fn offer_preview(
 /// Returns the preview of one of the user's own images, generating and caching it on first use.
 pub async fn owned_preview(
     gallery: Data<GalleryAppState>,
-    Query(ImagePreviewParams { image }): Query<ImagePreviewParams>,
+    Query(ImagePreviewUrlQuery { image }): Query<ImagePreviewUrlQuery>,
 ) -> JsonResult<PreviewMetadata> {
     let session = &gallery.session;
     if let Some(cached) = session.identity.owner_preview(image) {

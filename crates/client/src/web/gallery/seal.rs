@@ -21,7 +21,7 @@ use crate::sharing::output_file::{OutputDestination, default_sealed_name};
 use crate::sharing::{PreviewMetadata, ShareOptions};
 
 #[derive(Deserialize)]
-pub struct GallerySealParams {
+pub struct GallerySealUrlQuery {
     name: String,
     /// Recipients and view quotas, e.g. `bob=3,carol=1`. Empty for an owner-only image.
     to: String,
@@ -40,7 +40,7 @@ pub struct GallerySealResponse {
 /// Seals an image if necessary, saves it in the gallery directory and offers it to its recipients, like `client share`.
 pub async fn seal_and_offer(
     gallery: Data<GalleryAppState>,
-    Query(query): Query<GallerySealParams>,
+    Query(query): Query<GallerySealUrlQuery>,
     upload: Bytes,
 ) -> JsonResult<GallerySealResponse> {
     let (session, name) = (&gallery.session, sanitize_name(&query.name));

@@ -18,7 +18,7 @@ use crate::sharing::{CreatedShareLink, ShareLinkImageCopy, ShareLinkOptions};
 const MAX_STAGED_BYTES: usize = 512 << 20;
 
 #[derive(Deserialize)]
-pub struct StageLinkImageParams {
+pub struct StageLinkImageUrlQuery {
     /// One of the user's sealed images. If absent, the request body is the original.
     image: Option<ImageId>,
     #[serde(default)]
@@ -28,7 +28,7 @@ pub struct StageLinkImageParams {
 /// Stages a rendition for the next share link and returns its number.
 pub async fn stage_rendition(
     gallery: Data<GalleryAppState>,
-    Query(source): Query<StageLinkImageParams>,
+    Query(source): Query<StageLinkImageUrlQuery>,
     body: Bytes,
 ) -> JsonResult<u64> {
     let (original, name) = match source.image {

@@ -58,7 +58,10 @@ pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArgu
         }
         return Err(CommandError {
             causes: errors,
-            ..CommandError::new(CliExitCode::Unavailable, "no node is reachable")
+            ..CommandError::new(
+                CliExitCode::Unavailable,
+                "no node is reachable; hint: run `cloud-node up`, or check --nodes",
+            )
         });
     }
     let table = RaftLogComparison::from_tails(&tails, *last);

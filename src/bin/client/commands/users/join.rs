@@ -26,7 +26,7 @@ Examples:
 
 The invitation code contains the cluster's addresses and your user name. Your keys are generated locally and never \
 leave this machine. After you join, `client` finds the cluster automatically.")]
-pub struct JoinClusterArguments {
+pub struct RedeemInvitationArguments {
     /// File (mode 0600) containing the invitation code, or - for stdin [default: prompt, or read piped input]
     #[arg(value_name = "FILE")]
     pub file: Option<PathBuf>,
@@ -41,7 +41,7 @@ pub struct JoinClusterArguments {
 const MAX_INPUT_BYTES: u64 = 64 << 10;
 
 pub async fn run(
-    arguments: &JoinClusterArguments,
+    arguments: &RedeemInvitationArguments,
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {

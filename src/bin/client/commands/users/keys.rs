@@ -133,11 +133,12 @@ async fn reset(
     }
     cluster.reset_user_keys(new_request_id(), user.id).await?;
     let warning = format!(
-        "{name}'s permissions are restored, but images stored in the cluster for {name} are encrypted for the old keys \
+        "{name} keeps all permissions, but images stored in the cluster for {name} are encrypted for the old keys \
          and must be offered again"
     );
     let message = format!(
-        "{name} has one week to register new keys; hint: on the cluster host, run `client register {name}`; \
+        "{name} has one week to register new keys; hint: on the cluster host, run `client register {name}` with a new --keys \
+         directory if the old keys are still there; \
          hint: for another machine, run `client invite {name}` and then `client join` there"
     );
     let report = Report::new("keys_reset", json!({ "name": name, "user": user.id }));

@@ -41,7 +41,7 @@ Examples:
   client invite bob                 print a code for bob to use with client join
   client invite bob --for 1d
   (umask 077; client invite > invitation.txt)       a secret for any name
-  (umask 077; client invite --read-only > look.token)    for Prometheus
+  (umask 077; client invite --read-only > read-only.token)   for Prometheus
 
 An invitation code is single-use and valid only for the named user. It includes the cluster's address, so the user \
 needs nothing else. Without a name, anyone who has the secret can register once. Requires the admin token.")]
