@@ -18,7 +18,7 @@ use crate::support::sealed_files;
 #[command(after_help = "\
 Examples:
   client inspect locked.png
-  client inspect 3f9a1c -o json    Select an image by ID (if encrypted on this machine)")]
+  client inspect 3f9a1c -o json    by ID, if encrypted on this machine")]
 pub struct InspectImageArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
