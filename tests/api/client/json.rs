@@ -178,8 +178,6 @@ async fn unregistered_viewer_gets_the_cover_and_key_export_warns_about_format_na
     assert_eq!(fixture.read("out/viewable_image.png"), fixture.read("sealed.png"));
     fixture.run_expecting(3, "view @sealed.png --user mallory -o @photo.png --force").await;
     assert_eq!(fixture.read("photo.png"), fixture.original, "the cover must not overwrite a file");
-    fixture.run_ok("view @sealed.png --user alice -o @denied.png").await;
-    assert_eq!(fixture.read("denied.png"), fixture.original, "a retry must replace the cover");
 
     for (name, is_format) in [("table", true), ("json", true), ("alice.toml", false)] {
         let mut export = fixture.cluster.client_command(&fixture.expand_args(&format!("keys export -o {name}")));

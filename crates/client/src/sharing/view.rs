@@ -275,8 +275,9 @@ impl ViewOutputTarget {
 
     fn sink(&self, extension: &str, sealed: &[u8]) -> Result<OutputDestination, OutputWriteError> {
         let path = self.path(extension);
-        // Overwrite a cover that an earlier denial left, but never the sealed input.
-        let is_cover = path.is_file() && std::fs::read(&path).is_ok_and(|contents| contents == sealed);
+        // Overwrite a cover that an earlier denial left under the default name, but never the sealed input.
+        let is_cover =
+            self.naming != OutputFileNaming::Explicit && std::fs::read(&path).is_ok_and(|contents| contents == sealed);
         if is_cover && !self.is_sealed_input(&path) {
             return OutputDestination::check_binary(&path, OverwritePolicy::Replace);
         }

@@ -71,7 +71,7 @@ pub struct GrantViewsArguments {
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  client quota locked.png bob --views 1 --user alice      set bob's quota to one view
+  client quota locked.png bob --views 1 --user alice      leave bob one view
   client quota *.png bob --views 1 --user alice           one view per image")]
 #[command(override_usage = "client quota [OPTIONS] --views <N> <IMAGE>... <USER>")]
 pub struct ViewQuotaArguments {
