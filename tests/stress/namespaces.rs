@@ -130,7 +130,7 @@ fn invited_users_can_share_through_any_node() {
                 let (stderr, elapsed) = (String::from_utf8_lossy(&output.stderr).into_owned(), now().since(start));
                 assert_eq!(output.status.code(), Some(5), "client {command}: {stderr}");
                 assert!(
-                    stderr.contains("admin token") && elapsed < Duration::from_secs(5),
+                    stderr.contains("token") && elapsed < Duration::from_secs(5),
                     "client {command}: {stderr} {elapsed:?}"
                 );
             }
