@@ -58,7 +58,8 @@ async fn dashboard_tracks_failover_and_full_restart() {
         &format!("Node {} became coordinator in term {} because", second.node, second.term),
     )
     .await;
-    browser.wait_for_text("#details", "started the election").await;
+    // On a busy machine, a leadership transfer may precede the kill, so the cause of the election varies.
+    browser.wait_for_text("#details", "the election took").await;
     browser.wait_for_text("#nodes", "unreachable").await;
     browser.save_screenshot("live-killed").await;
 
