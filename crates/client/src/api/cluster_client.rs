@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use image_cloud_base::id::NodeId;
 use parking_lot::Mutex;
@@ -15,6 +15,7 @@ use super::http;
 use super::job_announcer::{ANNOUNCE_QUEUE_CAPACITY, JobAnnouncer, NodeIndex, PendingJobAnnouncement};
 use super::latency_percentile::MovingPercentile;
 use super::node_state::TrackedNodeState;
+use super::placement_policy::PlacementPolicy;
 use super::settings::{ClientSettings, NodeAddress};
 
 /// A client for one cluster. Clones share the connection pool, announcers and per-node state.
@@ -23,6 +24,7 @@ pub struct Cluster {
     pub(crate) shared: Arc<ClusterClientState>,
     /// The queue of each node's announcer. The announcers exit when the last clone is dropped.
     pub(crate) announcers: Arc<[mpsc::Sender<PendingJobAnnouncement>]>,
+    pub(crate) placement: PlacementPolicy,
 }
 
 /// State shared by all clones of a [`Cluster`].
@@ -33,6 +35,8 @@ pub(crate) struct ClusterClientState {
     pub upload_permits: Semaphore,
     /// Latencies of recent image job attempts.
     pub attempt_latencies: Mutex<MovingPercentile>,
+    /// The number of round-robin placements so far.
+    pub round_robin_turn: AtomicUsize,
     pub rng: Mutex<StdRng>,
     /// URLs reported by peers for nodes that have moved or are not configured.
     pub discovered_urls: Mutex<BTreeMap<NodeId, String>>,
@@ -71,7 +75,9 @@ impl Cluster {
         };
         let announcers = nodes.iter().enumerate().map(spawn_announcer).collect();
         let shared = ClusterClientState {
-            upload_permits: Semaphore::new(settings.upload_limit.max(1)),
+            upload_permits: Semaphore::new(settings.upload_limit.clamp(1, Semaphore::MAX_PERMITS)),
+            // Separate processes start at different nodes.
+            round_robin_turn: AtomicUsize::new((settings.seed % nodes.len() as u64) as usize),
             attempt_latencies: Mutex::default(),
             rng: Mutex::new(StdRng::seed_from_u64(settings.seed)),
             discovered_urls: Mutex::default(),
@@ -81,7 +87,13 @@ impl Cluster {
             http,
             nodes,
         };
-        Ok(Cluster { shared: Arc::new(shared), announcers })
+        Ok(Cluster { shared: Arc::new(shared), announcers, placement: PlacementPolicy::default() })
+    }
+
+    /// Returns this client with another placement policy for its image jobs. Existing clones are not affected.
+    #[must_use]
+    pub fn with_placement(self, placement: PlacementPolicy) -> Cluster {
+        Cluster { placement, ..self }
     }
 }
 

@@ -33,7 +33,8 @@ pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, Cli
         .tcp_nodelay(true)
         .connect_timeout(settings.query_timeout)
         .pool_idle_timeout(Duration::from_secs(30))
-        .pool_max_idle_per_host(128)
+        // A smaller pool would close connections that the next burst of uploads has to reopen.
+        .pool_max_idle_per_host(settings.upload_limit.max(128))
         .build()
         .map_err(|error| setup_error(&error))
 }

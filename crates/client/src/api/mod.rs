@@ -23,6 +23,7 @@ mod network_faults;
 mod node_calls;
 pub(crate) mod node_state;
 mod pinned_ca;
+pub(crate) mod placement_policy;
 mod relay;
 mod request_signer;
 mod restore_guard;

@@ -38,6 +38,7 @@ use bytes::Bytes;
 use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::job::{ImageJobKind, ImageLabel, SealedImageEncoding};
 
+pub use crate::api::placement_policy::PlacementPolicy;
 use crate::api::{NodeRequestError, UserRequestSigner};
 
 /// A logical request, which may take several attempts.

@@ -1,5 +1,6 @@
 //! The job retry loop: announces to all nodes, uploads to one, and retries until success or the deadline.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
@@ -15,7 +16,7 @@ use super::announce_round::{
 };
 use super::backoff::backoff_delay;
 use super::upload::{self, JobUploadResponse};
-use super::{Job, JobAttempt, JobError, JobOutput, JobPlacementSource};
+use super::{Job, JobAttempt, JobError, JobOutput, JobPlacementSource, PlacementPolicy};
 use crate::api::cluster_client::ClusterClientState;
 use crate::api::job_announcer::{JobAnnouncerUpdate, NodeIndex, PendingJobAnnouncement};
 use crate::api::node_state::{NodeResponsiveness, TrackedNodeState};
@@ -53,7 +54,10 @@ impl Cluster {
         loop {
             let attempt_start = now();
             let deadline = settings.request_deadline.saturating_sub(attempt_start.since(start));
-            let placement = self.announce(&job, failed_node, deadline).await;
+            let placement = match self.placement {
+                PlacementPolicy::Load => self.announce(&job, failed_node, deadline).await,
+                policy => Ok((self.shared.choose_without_load(policy, failed_node), JobPlacementSource::Client)),
+            };
             let announce_time = now().since(attempt_start);
             let (target, placed_by) = placement
                 .as_ref()
@@ -193,6 +197,17 @@ impl ClusterClientState {
         let index = *choices.choose(&mut *rng)?;
         self.record_placement(index);
         Some(index)
+    }
+
+    /// Picks a node for a baseline policy, skipping the node on which the previous attempt failed.
+    fn choose_without_load(&self, policy: PlacementPolicy, failed_node: Option<NodeIndex>) -> NodeIndex {
+        match (failed_node, policy) {
+            (Some(failed), _) => (failed + 1) % self.nodes.len(),
+            (None, PlacementPolicy::RoundRobin) => {
+                self.round_robin_turn.fetch_add(1, Ordering::Relaxed) % self.nodes.len()
+            }
+            (None, _) => 0,
+        }
     }
 
     /// The adaptive attempt timeout: twice the moving p99 latency, clamped.
