@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::now;
-use image_cloud_client::node_runner::{NodeProcesses, find_free_addresses};
+use image_cloud_client::node_runner::{NodeProcesses, find_free_addresses, find_free_addresses_with_offset};
 use image_cloud_client::{ClientError, Cluster};
 use rustix::process::Signal;
 
@@ -50,9 +50,8 @@ fn free_ports() -> (u16, u16) {
 
 /// Like [`free_ports`], but the peer port is the default: the HTTP port + 1000.
 fn free_ports_with_default_offset() -> (u16, u16) {
-    let with_default_peer_port = |(http, _)| (http, http + PEER_PORT_OFFSET);
-    let is_free = |(_, peer): &(u16, u16)| TcpListener::bind((Ipv4Addr::LOCALHOST, *peer)).is_ok();
-    std::iter::repeat_with(free_ports).take(1000).map(with_default_peer_port).find(is_free).expect("no free ports")
+    let addresses = find_free_addresses_with_offset(PEER_PORT_OFFSET).expect("no free ports");
+    (addresses.http.port(), addresses.peer.port())
 }
 
 impl TestCluster {

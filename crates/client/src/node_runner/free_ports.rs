@@ -1,24 +1,79 @@
 //! Finds free local ports for clusters that have no configuration file.
+//!
+//! A port is chosen before its node starts, and is unbound again while the node restarts. To keep another process from
+//! choosing it in between, this process binds the UDP port with the same number as a reservation. Every search skips
+//! reserved ports, and the operating system releases them when the process exits.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::collections::VecDeque;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::Range;
 
 use image_cloud_base::protocol::membership::MemberAddresses;
+use parking_lot::Mutex;
 
+/// Candidate HTTP ports. They and their peer ports are below the ephemeral range, so no outgoing connection takes them.
+const HTTP_PORTS: Range<u16> = 10_000..20_000;
 /// The offset from a node's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 11_000;
+/// Maximum number of nodes with reserved ports. The oldest reservation is released first.
+const MAX_RESERVATIONS: usize = 64;
 
-/// Finds two free loopback ports. They are below the ephemeral range, so a killed node's ports are still free when it
-/// restarts. The search starts at an offset derived from the process ID, to avoid races between processes.
+static PORT_SEARCH: Mutex<PortSearch> = Mutex::new(PortSearch { tried: 0, reservations: VecDeque::new() });
+
+struct PortSearch {
+    /// Number of candidates tried so far. The search continues after them, so a released port is not reused soon.
+    tried: u32,
+    reservations: VecDeque<[UdpSocket; 2]>,
+}
+
+impl PortSearch {
+    fn find(&mut self, peer_offset: u16) -> Option<MemberAddresses> {
+        // Processes start at different ports, so that they rarely probe the same ones.
+        let start = std::process::id().wrapping_mul(37);
+        let (http, peer, reservation) = HTTP_PORTS.into_iter().find_map(|_| {
+            self.tried = self.tried.wrapping_add(1);
+            let http = HTTP_PORTS.start + (start.wrapping_add(self.tried) % HTTP_PORTS.len() as u32) as u16;
+            let peer = http.checked_add(peer_offset)?;
+            Some((http, peer, [reserve(http)?, reserve(peer)?]))
+        })?;
+        if self.reservations.len() == MAX_RESERVATIONS {
+            self.reservations.pop_front();
+        }
+        self.reservations.push_back(reservation);
+        Some(MemberAddresses::new(loopback(http), loopback(peer)))
+    }
+}
+
+/// Finds and reserves two free loopback ports for a node.
 pub fn find_free_addresses() -> Option<MemberAddresses> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-    let start_offset = (std::process::id() as u16).wrapping_mul(37);
-    let mut ports = (0..10_000).map(|_| {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        10_000 + start_offset.wrapping_add(step) % 10_000
-    });
-    let http = ports.find(|http| is_free(*http) && is_free(http + PEER_PORT_OFFSET))?;
-    let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    Some(MemberAddresses::new(address(http), address(http + PEER_PORT_OFFSET)))
+    find_free_addresses_with_offset(PEER_PORT_OFFSET)
+}
+
+/// Like [`find_free_addresses`], with a peer port that is `peer_offset` above the HTTP port.
+pub fn find_free_addresses_with_offset(peer_offset: u16) -> Option<MemberAddresses> {
+    PORT_SEARCH.lock().find(peer_offset)
+}
+
+/// Reserves a port if it is free. The reservation comes first, because probing a port that is reserved for a starting
+/// node could make that node's bind fail.
+fn reserve(port: u16) -> Option<UdpSocket> {
+    let reservation = UdpSocket::bind(loopback(port)).ok()?;
+    TcpListener::bind(loopback(port)).ok().map(|_| reservation)
+}
+
+fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::LOCALHOST, port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn searches_with_the_same_start_choose_different_ports() {
+        let mut searches = [(); 2].map(|()| PortSearch { tried: 0, reservations: VecDeque::new() });
+        let [first, second] = searches.each_mut().map(|search| search.find(PEER_PORT_OFFSET).unwrap());
+        assert_ne!(first.http, second.http);
+        assert_ne!(first.peer, second.peer);
+    }
 }

@@ -24,7 +24,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 pub use self::combined_log::{CombinedNodeLog, RotatingLogFile};
-pub use free_ports::find_free_addresses;
+pub use free_ports::{find_free_addresses, find_free_addresses_with_offset};
 pub use processes::{NodeProcesses, StdinHandles};
 pub use select_cluster::SelectedCluster;
 pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender, is_listening};
