@@ -33,7 +33,7 @@ const HELP: &str = "Compare the demo with a baseline: the same seals in a tight 
      N     number of clients (default: 50)\n  --requests N    requests per client (default: 200)";
 
 const SEED: u64 = 42;
-const TARGET_RATIO: f64 = 0.7;
+const TARGET_RATIO: f64 = 0.85;
 
 fn main() {
     if print_help_if_requested(HELP) {
