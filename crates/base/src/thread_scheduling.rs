@@ -8,20 +8,27 @@ use thread_priority::{
     NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy, set_thread_priority_and_policy, thread_native_id,
 };
 
-/// The lowest priority. A thread with this niceness gets only otherwise idle CPU time.
+/// The lowest priority.
 const MAX_NICENESS: i32 = 19;
+
+/// How much nicer background threads are than the rest of the process. Beside one busy program they get a quarter of a
+/// core, whereas at the lowest priority they would get 1.5%.
+const BACKGROUND_NICENESS: i32 = 5;
 
 /// Switches the calling thread to `SCHED_BATCH` (see sched(7)) without changing its niceness. Best effort: a failure
 /// only reduces throughput.
 pub fn set_batch_scheduling() {
-    // On Linux, `None` means the calling thread, not its process.
-    let niceness = rustix::process::getpriority_process(None).unwrap_or(0);
-    set_batch_policy(niceness);
+    set_batch_policy(niceness());
 }
 
-/// Switches the calling thread to `SCHED_BATCH` at the lowest priority, so that it yields to all other threads.
+/// Switches the calling thread to `SCHED_BATCH` and lowers its priority, so that other threads run first.
 pub fn set_background_scheduling() {
-    set_batch_policy(MAX_NICENESS);
+    set_batch_policy((niceness() + BACKGROUND_NICENESS).min(MAX_NICENESS));
+}
+
+fn niceness() -> i32 {
+    // On Linux, `None` means the calling thread, not its process.
+    rustix::process::getpriority_process(None).unwrap_or(0)
 }
 
 fn set_batch_policy(niceness: i32) {
@@ -39,9 +46,9 @@ fn set_batch_policy(niceness: i32) {
 mod tests {
     use super::*;
 
-    /// Background threads must yield to all others, while other batch threads keep their priority.
+    /// Background threads must yield to others, while other batch threads keep their priority.
     #[test]
-    fn only_background_threads_get_the_lowest_priority() {
+    fn only_background_threads_get_a_lower_priority() {
         let policy_after = |configure: fn()| {
             std::thread::spawn(move || {
                 configure();
@@ -55,6 +62,6 @@ mod tests {
         let (default_policy, niceness) = policy_after(|| {});
         assert_ne!(default_policy, batch, "test requires a default policy other than SCHED_BATCH");
         assert_eq!(policy_after(set_batch_scheduling), (batch, niceness));
-        assert_eq!(policy_after(set_background_scheduling), (batch, MAX_NICENESS));
+        assert_eq!(policy_after(set_background_scheduling), (batch, (niceness + 5).min(MAX_NICENESS)));
     }
 }

@@ -1,17 +1,41 @@
-//! Job placement: assigns each job to the least-loaded Active node, including pending placements in its load.
+//! Job placement: assigns each job to the Active node that is expected to complete it first (`completion_time.rs`).
+//! Ties go to the least-loaded node. Load alone decides if any node does not report its backlog and speed, as in a
+//! cluster that runs an older release.
 //!
 //! Load reports are always slightly stale. A coordinator that relied on them alone would send a burst of 50 jobs to the
 //! one node that last reported as idle (Mitzenmacher, "How Useful Is Old Information?", 2000). Each placement therefore
 //! counts toward its node's load until a report reflects it. Reports include the node's accepted job count for this
 //! purpose.
+//!
+//! A slow node may receive no jobs at all, and then cannot show that it has recovered. After an idle period, it is
+//! therefore assumed to be fast for one job, called a trial.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod completion_time;
+mod pending;
+#[cfg(test)]
+mod simulation_tests;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_base::protocol::load::{JobWork, WorkReport};
 use image_cloud_base::protocol::state_sync::PlacementLoadEntry;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
+
+use self::completion_time::JobCostModel;
+use self::pending::PendingPlacements;
+
+/// Idle time before each successive trial of a slow node, as a multiple of its service time. A single client thus spends
+/// less than a tenth of its time on trials, and about 1% in the long run.
+const TRIAL_BACKOFF: [u32; 4] = [10, 20, 40, 80];
+
+/// Replaces [`TRIAL_BACKOFF`] while jobs queue on all other nodes, because the cluster then needs the capacity.
+const CONGESTED_TRIAL_BACKOFF: u32 = 2;
+
+/// Maximum idle time before a trial.
+const MAX_TRIAL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Placement settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,13 +71,17 @@ pub enum JobPlacementInput {
     Nodes(BTreeSet<NodeId>),
     /// A node is suspected.
     Lost(NodeId),
-    /// A client requests a node for a job.
+    /// A client requests a node for a job of unknown size.
     Place,
     /// Imports another coordinator's table, including its pending placements, from a `StateSync`.
     Adopt(Vec<PlacementLoadEntry>),
+    /// A node's backlog and speed. Supplements the node's latest `Report`, and is valid until the next one.
+    Work(NodeId, WorkReport),
+    /// A client requests a node for a job of the given size.
+    PlaceWork(JobWork),
 }
 
-/// The result of an [`JobPlacementInput::Place`], which yields at most one placement.
+/// The result of a request for a node, which yields at most one placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobPlacementEffect {
     /// The job is assigned to this node.
@@ -69,15 +97,32 @@ struct NodeLoadEntry {
     load: NodeLoad,
     workers: u32,
     jobs_accepted: u64,
-    /// Times of the placements not yet reflected in a report, oldest first.
-    pending: VecDeque<MonotonicTime>,
+    /// `None` if the node reports only its load.
+    work: Option<WorkReport>,
+    pending: PendingPlacements,
     last_placed_at: MonotonicTime,
+    /// When the node last reported a job.
+    last_busy_at: MonotonicTime,
+    /// Number of trials since the node became slow.
+    trials: usize,
 }
 
 impl NodeLoadEntry {
     /// Load in hundredths of a job per worker, including pending placements.
     fn expected_load(&self) -> u64 {
         u64::from(self.load.hundredths()) + self.pending.len() as u64 * 100 / u64::from(self.workers.max(1))
+    }
+
+    /// Whether the node, if it is slow, has been idle for long enough to get a trial.
+    fn is_trial_due(&self, now: MonotonicTime, is_congested: bool) -> bool {
+        let Some(service_time) = self.work.and_then(|work| work.service_time) else { return false };
+        let backoff = match is_congested {
+            true => CONGESTED_TRIAL_BACKOFF,
+            false => TRIAL_BACKOFF[self.trials.min(TRIAL_BACKOFF.len() - 1)],
+        };
+        let interval = Duration::from_micros(service_time.mean_micros).saturating_mul(backoff);
+        self.pending.len() == 0
+            && now.since(self.last_busy_at.max(self.last_placed_at)) >= interval.min(MAX_TRIAL_INTERVAL)
     }
 }
 
@@ -105,8 +150,8 @@ impl NodeLoadTable {
                 } else {
                     jobs_accepted - node_entry.jobs_accepted
                 };
-                let arrived = (arrived.min(node_entry.pending.len() as u64)) as usize;
-                node_entry.pending.drain(..arrived);
+                node_entry.pending.remove_oldest(usize::try_from(arrived).unwrap_or(usize::MAX));
+                node_entry.work = None;
                 (node_entry.is_active, node_entry.load, node_entry.workers, node_entry.jobs_accepted) =
                     (state == NodeState::Active, load, workers, jobs_accepted);
                 Vec::new()
@@ -118,20 +163,32 @@ impl NodeLoadTable {
             JobPlacementInput::Lost(node) => {
                 if let Some(node_entry) = self.nodes.get_mut(&node) {
                     node_entry.is_active = false;
-                    node_entry.pending.clear();
+                    node_entry.pending = PendingPlacements::default();
                 }
                 Vec::new()
             }
             JobPlacementInput::Adopt(entries) => {
+                let work = self.cost_model().mean_work();
                 for entry in entries {
                     let node_entry = self.nodes.entry(entry.node).or_default();
                     let pending = (entry.uncovered as usize).min(self.settings.uncovered_limit);
                     node_entry.load = entry.load;
-                    node_entry.pending = std::iter::repeat_n(now, pending).collect();
+                    node_entry.pending = PendingPlacements::default();
+                    (0..pending).for_each(|_| node_entry.pending.push(now, work));
                 }
                 Vec::new()
             }
-            JobPlacementInput::Place => vec![self.place(now)],
+            JobPlacementInput::Work(node, report) => {
+                if let Some(node_entry) = self.nodes.get_mut(&node) {
+                    node_entry.work = Some(report);
+                    if report.jobs > 0 {
+                        node_entry.last_busy_at = now;
+                    }
+                }
+                Vec::new()
+            }
+            JobPlacementInput::Place => vec![self.place(now, self.cost_model().mean_work())],
+            JobPlacementInput::PlaceWork(work) => vec![self.place(now, work)],
         }
     }
 
@@ -145,28 +202,50 @@ impl NodeLoadTable {
         self.nodes.iter().map(entry).collect()
     }
 
-    fn place(&mut self, now: MonotonicTime) -> JobPlacementEffect {
-        let oldest_valid = now - self.settings.arrival_limit;
+    fn active_nodes(&self) -> impl Iterator<Item = (&NodeId, &NodeLoadEntry)> + Clone {
+        self.nodes.iter().filter(|(_, node_entry)| node_entry.is_active)
+    }
+
+    fn cost_model(&self) -> JobCostModel {
+        JobCostModel::new(self.active_nodes().filter_map(|(_, node_entry)| node_entry.work))
+    }
+
+    fn place(&mut self, now: MonotonicTime, work: JobWork) -> JobPlacementEffect {
+        let model = self.cost_model();
         for node_entry in self.nodes.values_mut() {
-            while node_entry.pending.front().is_some_and(|placed_at| *placed_at < oldest_valid) {
-                node_entry.pending.pop_front();
+            node_entry.pending.remove_older_than(now - self.settings.arrival_limit);
+            if model.slowdown(node_entry).is_none() {
+                node_entry.trials = 0;
             }
         }
-        // Break ties by choosing the least recently used node, which gives round-robin among idle nodes.
-        let sort_key = |(node, node_entry): &(&NodeId, &mut NodeLoadEntry)| {
-            (node_entry.expected_load(), node_entry.last_placed_at, **node)
-        };
-        let Some((node, node_entry)) =
-            self.nodes.iter_mut().filter(|(_, node_entry)| node_entry.is_active).min_by_key(sort_key)
-        else {
-            return JobPlacementEffect::NoActiveNode;
-        };
+        let Some((node, is_trial)) = self.choose(now, &model, work) else { return JobPlacementEffect::NoActiveNode };
+        let node_entry = self.nodes.entry(node).or_default();
         if node_entry.pending.len() == self.settings.uncovered_limit {
-            node_entry.pending.pop_front();
+            node_entry.pending.remove_oldest(1);
         }
-        node_entry.pending.push_back(now);
+        node_entry.pending.push(now, work);
         node_entry.last_placed_at = now.max(MonotonicTime(node_entry.last_placed_at.0 + 1));
-        JobPlacementEffect::Placed(*node)
+        node_entry.trials += usize::from(is_trial);
+        JobPlacementEffect::Placed(node)
+    }
+
+    /// Returns the best node for a job, and whether the job is a trial.
+    fn choose(&self, now: MonotonicTime, model: &JobCostModel, work: JobWork) -> Option<(NodeId, bool)> {
+        let entries = || self.active_nodes().map(|(_, node_entry)| node_entry);
+        let can_predict = entries().all(|node_entry| node_entry.work.is_some());
+        let is_congested =
+            entries().all(|node_entry| model.slowdown(node_entry).is_some() || model.queue_time(node_entry) > 1.0);
+        let ranked = self.active_nodes().map(|(node, node_entry)| {
+            let slowdown = model.slowdown(node_entry);
+            let is_trial = slowdown.is_some() && node_entry.is_trial_due(now, is_congested);
+            let completion_time =
+                model.completion_time(node_entry, work) * slowdown.filter(|_| !is_trial).unwrap_or(1.0);
+            // Round, so that negligible differences are ties.
+            let completion_time = can_predict.then_some((completion_time * 100.0).round() as u64);
+            // The last tiebreak is the least recently used node, which gives round-robin among idle nodes.
+            (completion_time, node_entry.expected_load(), node_entry.last_placed_at, *node, is_trial)
+        });
+        ranked.min().map(|(.., node, is_trial)| (node, is_trial))
     }
 }
 

@@ -4,11 +4,13 @@
 //! Time-driven cores expose `step(now, input) -> effects`: `election`, `failure_detector`, `member_presence`,
 //! `node_lifecycle`, `failure_injection`, `job_placement`, `log_compaction` and `blob_gc`. The others use plain method
 //! calls: the replicated state (`ledger`), job admission (`job_admission`), network fault injection (`network_faults`),
-//! membership changes (`membership`), write batching (`group_commit`) and leader redirects (`leader_redirect`).
+//! membership changes (`membership`), write batching (`group_commit`), leader redirects (`leader_redirect`) and load
+//! measurement (`service_time`, `external_load`).
 
 pub mod blob_gc;
 mod deprecated;
 pub mod election;
+pub mod external_load;
 pub mod failure_detector;
 pub mod failure_injection;
 pub mod group_commit;
@@ -21,3 +23,4 @@ pub mod member_presence;
 pub mod membership;
 pub mod network_faults;
 pub mod node_lifecycle;
+pub mod service_time;

@@ -43,6 +43,8 @@ impl ClusterVersion {
     pub const WITHDRAWALS: ClusterVersion = ClusterVersion(9);
     /// The first version in which all nodes look up blobs in a per-cluster subdirectory.
     pub const BLOB_SUBDIRECTORIES: ClusterVersion = ClusterVersion(9);
+    /// The first version whose heartbeats include a [`LoadReport`](super::load::LoadReport).
+    pub const LOAD_REPORTS: ClusterVersion = ClusterVersion(9);
 }
 
 impl Default for ClusterVersion {

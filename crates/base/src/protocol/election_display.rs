@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::protocol::election::{CampaignKind, ElectionCause, ElectionResult};
+use crate::protocol::load::{CandidateLoadParts, ElectionDetails};
 use crate::protocol::status::NodeState;
 
 impl fmt::Display for ElectionCause {
@@ -44,6 +45,19 @@ impl fmt::Display for CampaignKind {
 /// ```
 impl fmt::Display for ElectionResult {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.format(formatter, &[])
+    }
+}
+
+/// Formats the result, with the parts of each candidate's load.
+impl fmt::Display for ElectionDetails {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.result.format(formatter, &self.load_parts)
+    }
+}
+
+impl ElectionResult {
+    fn format(&self, formatter: &mut fmt::Formatter<'_>, load_parts: &[CandidateLoadParts]) -> fmt::Result {
         let winner = self.coordinator.node;
         let winner_status = self.standings.iter().find(|candidate| candidate.member.node == winner);
         writeln!(formatter, "Election result, term {}", self.coordinator.term)?;
@@ -76,6 +90,9 @@ impl fmt::Display for ElectionResult {
         for candidate in by_load {
             let node = candidate.member.node;
             write!(formatter, "    node {node:<5} load {:>6}", candidate.load.to_string())?;
+            if let Some(CandidateLoadParts { parts, .. }) = load_parts.iter().find(|parts| parts.node == node) {
+                write!(formatter, " = {parts}")?;
+            }
             if candidate.state != NodeState::Active {
                 write!(formatter, "   {}", candidate.state)?;
             }
@@ -93,6 +110,7 @@ mod tests {
     use super::*;
     use crate::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
     use crate::protocol::election::{CandidateStatus, ProbeVerdict};
+    use crate::protocol::load::LoadParts;
     use crate::protocol::status::ElectedCoordinator;
 
     #[test]
@@ -125,6 +143,9 @@ Election result, term 4
     node 1     load  12.50   Recovering
 ";
         assert_eq!(result.to_string(), expected);
+        let parts = LoadParts { cpu_starvation: 2.5.into(), ..LoadParts::default() }.with_total(12.5.into());
+        let details = ElectionDetails { result, load_parts: vec![CandidateLoadParts { node: NodeId(1), parts }] };
+        assert_eq!(details.to_string(), expected.replace("12.50", "12.50 = jobs 10.00 + CPU starvation 2.50"));
         let line = "  Leadership transferred to node 1, which ranked higher and has caught up\n";
         assert!(transferred.to_string().contains(line), "{transferred}");
     }

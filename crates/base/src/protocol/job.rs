@@ -117,6 +117,8 @@ pub mod route {
     /// `POST`: simulates a failure of this node. Body: a
     /// [`SimulateFailureRequest`](crate::protocol::state_sync::SimulateFailureRequest).
     pub const FAIL: &str = "/api/v1/node/fail";
+    /// `POST`: adds temporary load to this node. Body: an [`AddLoadRequest`](crate::protocol::load::AddLoadRequest).
+    pub const LOAD: &str = "/api/v1/node/load";
     /// `POST`: puts the node in standby. Response: a
     /// [`NodeControlResponse`](crate::protocol::status::NodeControlResponse).
     pub const SHUTDOWN: &str = "/api/v1/node/shutdown";

@@ -16,6 +16,7 @@ pub mod job;
 pub mod kv;
 pub mod ledger;
 pub mod ledger_error;
+pub mod load;
 pub mod log_tail;
 pub mod membership;
 pub mod network_faults;

@@ -15,6 +15,7 @@ use crate::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use crate::protocol::blobs::{BlobRequest, BlobResponse};
 use crate::protocol::cluster_version::ClusterVersion;
 use crate::protocol::election::{ElectionMessage, Heartbeat};
+use crate::protocol::load::LoadReport;
 use crate::protocol::membership::HandshakeNodeStatus;
 use crate::protocol::state_sync::{StateSync, StateSyncResponse};
 use crate::protocol::status::StaleData;
@@ -341,6 +342,8 @@ pub enum PeerWireFrame {
         id: u64,
         response: BlobResponse,
     },
+    /// Replaces [`PeerWireFrame::Heartbeat`] from [`ClusterVersion::LOAD_REPORTS`].
+    HeartbeatWithLoad(Heartbeat, LoadReport),
 }
 
 /// A payload that this module forwards without decoding.

@@ -9,6 +9,7 @@ use crate::id::{Incarnation, LogPosition, NodeId, NodeLoad, Term};
 use crate::protocol::cluster_version::ClusterVersion;
 use crate::protocol::election_cause::ElectionCause;
 use crate::protocol::forward_compat::{if_known, known_items};
+use crate::protocol::load::{AddedLoad, LoadParts, PlannedTransfer};
 use crate::protocol::network_faults::NetworkLinkFault;
 
 /// A node's lifecycle state: Active → Failed → Recovering → Active, and finally Stopping. Nodes start in Recovering.
@@ -143,6 +144,15 @@ pub struct NodeStatus {
     pub cause: Option<ElectionCause>,
     /// Load, in jobs per worker.
     pub load: NodeLoad,
+    /// The parts of the load. Releases before 0.3.0 omit them.
+    #[serde(default)]
+    pub load_parts: Option<LoadParts>,
+    /// The temporary load added by an administrator, if any.
+    #[serde(default)]
+    pub added_load: Option<AddedLoad>,
+    /// The countdown to a leadership transfer. Reported only by a coordinator while another node would be a better one.
+    #[serde(default)]
+    pub planned_transfer: Option<PlannedTransfer>,
     /// Number of image workers.
     pub workers: u32,
     /// Number of queued jobs.

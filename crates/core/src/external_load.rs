@@ -1,0 +1,121 @@
+//! The parts of a node's load that its job queue does not show: CPU starvation, and load added by an administrator.
+//!
+//! Starvation is measured as the fraction of time by which the node's timer fires late. This works on every platform
+//! and covers every cause: other processes, CPU quotas, stolen time and swapping.
+//!
+//! The load is linear in that fraction. The ratio of late to punctual time would be the number of competing processes,
+//! but it amplifies small differences between nodes that are all starved, and leadership would flap.
+
+use std::time::Duration;
+
+use image_cloud_base::id::NodeLoad;
+use image_cloud_base::protocol::load::AddedLoad;
+use image_cloud_base::time::MonotonicTime;
+
+/// A tick that is late by less than this counts as punctual. An ordinary scheduler causes such delays.
+const MIN_LATENESS: Duration = Duration::from_millis(10);
+
+/// A longer delay counts as this long, so that a single pause, such as a suspend, stays below [`TOLERATED_FRACTION`].
+const MAX_LATENESS: Duration = Duration::from_secs(1);
+
+/// Time constant of the moving average.
+const SMOOTHING_WINDOW: Duration = Duration::from_secs(5);
+
+/// A node that is late for up to this fraction of the time has no starvation load, so that idle nodes still tie.
+const TOLERATED_FRACTION: f64 = 0.2;
+
+/// The load of a node that is always late.
+const MAX_STARVATION_LOAD: f64 = 4.0;
+
+/// Tracks one node's CPU starvation and added load.
+#[derive(Clone, Debug, Default)]
+pub struct ExternalLoad {
+    last_tick: Option<MonotonicTime>,
+    /// Moving average of the fraction of time spent waiting for a tick that was due.
+    late_fraction: f64,
+    /// The added load and its expiry time.
+    added: (NodeLoad, MonotonicTime),
+}
+
+impl ExternalLoad {
+    /// Records a tick of a timer that should fire once per `interval`.
+    pub fn record_tick(&mut self, now: MonotonicTime, interval: Duration) {
+        let Some(last_tick) = self.last_tick.replace(now) else { return };
+        let elapsed = now.since(last_tick);
+        let lateness = Some(elapsed.saturating_sub(interval)).filter(|late| *late >= MIN_LATENESS).unwrap_or_default();
+        let decay = |time: Duration| (-time.div_duration_f64(SMOOTHING_WINDOW)).exp();
+        self.late_fraction *= decay(elapsed - lateness);
+        self.late_fraction = 1.0 - (1.0 - self.late_fraction) * decay(lateness.min(MAX_LATENESS));
+    }
+
+    /// Returns the load that stands for the node's CPU starvation.
+    pub fn cpu_starvation(&self) -> NodeLoad {
+        let excess = (self.late_fraction - TOLERATED_FRACTION).max(0.0);
+        NodeLoad::from(MAX_STARVATION_LOAD * excess / (1.0 - TOLERATED_FRACTION))
+    }
+
+    /// Adds `load` for `duration`, replacing any load that was added before.
+    pub fn set_added(&mut self, now: MonotonicTime, load: NodeLoad, duration: Duration) {
+        self.added = (load, now + duration);
+    }
+
+    /// Returns the added load, unless it is zero or has expired.
+    pub fn added(&self, now: MonotonicTime) -> Option<AddedLoad> {
+        let (load, expires_at) = self.added;
+        let remaining_ms = expires_at.since(now).as_micros().div_ceil(1000) as u64;
+        (load.hundredths() > 0 && remaining_ms > 0).then_some(AddedLoad { load, remaining_ms })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TICK: Duration = Duration::from_millis(5);
+
+    /// Repeats the gaps between ticks for `seconds`, and returns the resulting load.
+    fn run(load: &mut ExternalLoad, seconds: u64, gaps_ms: &[u64]) -> f64 {
+        let mut now = load.last_tick.unwrap_or_default();
+        let end = now + Duration::from_secs(seconds);
+        while now < end {
+            for gap in gaps_ms {
+                now = now + Duration::from_millis(*gap);
+                load.record_tick(now, TICK);
+            }
+        }
+        load.cpu_starvation().into()
+    }
+
+    #[test]
+    fn scheduler_jitter_and_occasional_delays_cause_no_load() {
+        assert_eq!(run(&mut ExternalLoad::default(), 60, &[14, 0, 14, 1]), 0.0);
+        assert_eq!(run(&mut ExternalLoad::default(), 60, &[[5; 99].as_slice(), &[100]].concat()), 0.0);
+    }
+
+    #[test]
+    fn load_follows_a_cpu_quota() {
+        let mut load = ExternalLoad::default();
+        let starved = [85, 5, 5, 5];
+        assert!(run(&mut load, 5, &starved) > 1.25, "the load should exceed the transfer margin within 5 s");
+        assert!((2.9..3.1).contains(&run(&mut load, 60, &starved)));
+        assert_eq!(run(&mut load, 8, &[5]), 0.0);
+    }
+
+    #[test]
+    fn single_pause_causes_no_load() {
+        let mut load = ExternalLoad::default();
+        run(&mut load, 1, &[5]);
+        assert_eq!(run(&mut load, 1, &[3_600_000]), 0.0);
+    }
+
+    #[test]
+    fn added_load_is_replaced_and_expires() {
+        let (mut load, at) = (ExternalLoad::default(), MonotonicTime::from_millis);
+        load.set_added(at(0), 9.0.into(), Duration::from_secs(60));
+        load.set_added(at(0), 5.0.into(), Duration::from_secs(2));
+        assert_eq!(load.added(at(500)), Some(AddedLoad { load: 5.0.into(), remaining_ms: 1500 }));
+        assert_eq!(load.added(at(2000)), None);
+        load.set_added(at(0), 0.0.into(), Duration::from_secs(2));
+        assert_eq!(load.added(at(500)), None);
+    }
+}

@@ -1,0 +1,212 @@
+//! Measures a node's backlog and speed, which the coordinator uses for job placement.
+//!
+//! A job takes a fixed time plus a time proportional to its size. Neither the time per job nor the time per byte can
+//! therefore compare two nodes that happened to receive different jobs. The estimate is a line through the recent jobs
+//! (an exponentially weighted linear regression), which is valid for any mix of sizes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::load::{JobWork, ServiceTime, WorkReport};
+use image_cloud_base::time::MonotonicTime;
+
+/// Each new job has at least the inverse of this weight in the moving averages.
+const WINDOW_JOBS: u32 = 8;
+
+/// The share of a job's time that is assumed to depend on its size, until the node has run jobs of different sizes.
+const DEFAULT_VARIABLE_SHARE: f64 = 0.5;
+
+/// The relative variance of job sizes at which the measured share and the default have equal weight.
+const MIN_SIZE_VARIANCE: f64 = 0.01;
+
+/// An estimate is stale after the node has been idle for one mean job time, or for this long.
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A stale estimate is discarded if a job is faster than predicted by this factor. A slow node receives few jobs, so
+/// one job has to prove that it has recovered.
+const RECOVERY_FACTOR: f64 = 2.0;
+
+/// Moving averages of the sizes and times of jobs. Times are in seconds.
+#[derive(Clone, Copy, Debug, Default)]
+struct JobTimeRegression {
+    samples: u32,
+    mean_work: f64,
+    mean_time: f64,
+    work_variance: f64,
+    covariance: f64,
+}
+
+impl JobTimeRegression {
+    fn add(&mut self, work: JobWork, time: Duration) {
+        self.samples = (self.samples + 1).min(WINDOW_JOBS);
+        let weight = 1.0 / f64::from(self.samples);
+        let (work_error, time_error) = (work.0 as f64 - self.mean_work, time.as_secs_f64() - self.mean_time);
+        self.mean_work += weight * work_error;
+        self.mean_time += weight * time_error;
+        self.work_variance = (1.0 - weight) * (self.work_variance + weight * work_error * work_error);
+        self.covariance = (1.0 - weight) * (self.covariance + weight * work_error * time_error);
+    }
+
+    /// The share of the mean time that is proportional to size: the slope of the line, relative to the means.
+    fn variable_share(&self) -> f64 {
+        let mean_work = self.mean_work.max(1.0);
+        let covariance = self.covariance / (mean_work * self.mean_time.max(1e-6));
+        let variance = self.work_variance / (mean_work * mean_work);
+        ((covariance + MIN_SIZE_VARIANCE * DEFAULT_VARIABLE_SHARE) / (variance + MIN_SIZE_VARIANCE)).clamp(0.0, 1.0)
+    }
+
+    fn predict(&self, work: JobWork) -> f64 {
+        let share = self.variable_share();
+        self.mean_time * (1.0 - share + share * work.0 as f64 / self.mean_work.max(1.0))
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RunningJob {
+    work: JobWork,
+    started_at: MonotonicTime,
+    /// Whether the estimate was stale when the job started.
+    follows_idle_period: bool,
+}
+
+/// Tracks one node's jobs from admission to completion.
+#[derive(Clone, Debug, Default)]
+pub struct ServiceTimeEstimator {
+    jobs: u32,
+    work: u64,
+    running: BTreeMap<RequestId, RunningJob>,
+    completed: JobTimeRegression,
+    last_completed_at: MonotonicTime,
+}
+
+impl ServiceTimeEstimator {
+    /// Records an admitted job, which must end with exactly one call to [`ServiceTimeEstimator::finish`].
+    pub fn admit(&mut self, work: JobWork) {
+        self.jobs += 1;
+        self.work += work.0;
+    }
+
+    /// Records that a worker started an admitted job.
+    pub fn start(&mut self, now: MonotonicTime, id: RequestId, work: JobWork) {
+        let idle_time = now.since(self.last_completed_at);
+        let is_stale = idle_time >= MAX_IDLE_INTERVAL || idle_time.as_secs_f64() >= self.completed.mean_time;
+        let follows_idle_period = is_stale && self.running.is_empty();
+        self.running.insert(id, RunningJob { work, started_at: now, follows_idle_period });
+    }
+
+    /// Ends an admitted job. Only successful jobs are measured, or a node that fails every job would seem the fastest.
+    pub fn finish(&mut self, now: MonotonicTime, id: RequestId, work: JobWork, has_succeeded: bool) {
+        self.jobs = self.jobs.saturating_sub(1);
+        self.work = self.work.saturating_sub(work.0);
+        let Some(job) = self.running.remove(&id).filter(|_| has_succeeded) else { return };
+        let time = now.since(job.started_at);
+        if job.follows_idle_period && time.as_secs_f64() * RECOVERY_FACTOR < self.completed.predict(work) {
+            self.completed = JobTimeRegression::default();
+        }
+        self.completed.add(work, time);
+        self.last_completed_at = now;
+    }
+
+    /// Returns the backlog and the service time. Overdue jobs count with the time that they have taken so far, so that
+    /// a node whose workers hang becomes slow without completing a job.
+    pub fn report(&self, now: MonotonicTime) -> WorkReport {
+        let mut estimate = self.completed;
+        for job in self.running.values() {
+            let time = now.since(job.started_at);
+            if time.as_secs_f64() > self.completed.predict(job.work) {
+                estimate.add(job.work, time);
+            }
+        }
+        let service_time = (estimate.samples > 0).then(|| ServiceTime {
+            mean_micros: (estimate.mean_time * 1e6).round() as u64,
+            mean_work: JobWork(estimate.mean_work.round() as u64),
+            variable_percent: (self.completed.variable_share() * 100.0).round() as u8,
+            is_lower_bound: self.completed.samples == 0,
+        });
+        WorkReport { jobs: self.jobs, work: JobWork(self.work), service_time }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: RequestId = RequestId([1; 16]);
+
+    #[derive(Default)]
+    struct Worker {
+        estimator: ServiceTimeEstimator,
+        now: MonotonicTime,
+    }
+
+    impl Worker {
+        fn start(&mut self, work: u64) {
+            self.estimator.admit(JobWork(work));
+            self.estimator.start(self.now, ID, JobWork(work));
+        }
+
+        fn wait(&mut self, milliseconds: u64) {
+            self.now = self.now + Duration::from_millis(milliseconds);
+        }
+
+        fn run(&mut self, work: u64, milliseconds: u64) {
+            self.start(work);
+            self.wait(milliseconds);
+            self.estimator.finish(self.now, ID, JobWork(work), true);
+        }
+
+        fn service_time(&self) -> ServiceTime {
+            self.estimator.report(self.now).service_time.unwrap()
+        }
+    }
+
+    #[test]
+    fn fixed_cost_is_separated_from_cost_per_byte() {
+        let variable_percent = |time: fn(u64) -> u64| {
+            let mut worker = Worker::default();
+            [100, 900, 300, 700].into_iter().for_each(|work| worker.run(work, time(work)));
+            worker.service_time().variable_percent
+        };
+        assert!(variable_percent(|_| 50) <= 2);
+        assert!(variable_percent(|work| work) >= 98);
+        assert!((24..=27).contains(&variable_percent(|work| 1500 + work)));
+    }
+
+    #[test]
+    fn overdue_job_raises_the_estimate() {
+        let mut worker = Worker::default();
+        worker.start(100);
+        worker.wait(30);
+        assert!(worker.service_time().is_lower_bound);
+        worker.wait(20);
+        worker.estimator.finish(worker.now, ID, JobWork(100), true);
+        worker.start(100);
+        worker.wait(10);
+        assert_eq!((worker.service_time().mean_micros, worker.service_time().is_lower_bound), (50_000, false));
+        worker.wait(940);
+        assert_eq!(worker.service_time().mean_micros, 500_000);
+    }
+
+    #[test]
+    fn failed_and_canceled_jobs_are_not_measured() {
+        let mut worker = Worker::default();
+        worker.start(100);
+        worker.estimator.admit(JobWork(7));
+        assert_eq!(worker.estimator.report(worker.now), WorkReport { jobs: 2, work: JobWork(107), service_time: None });
+        worker.estimator.finish(worker.now, ID, JobWork(100), false);
+        worker.estimator.finish(worker.now, RequestId([2; 16]), JobWork(7), false);
+        assert_eq!(worker.estimator.report(worker.now), WorkReport::default());
+    }
+
+    #[test]
+    fn one_fast_job_replaces_only_a_stale_estimate() {
+        let mut worker = Worker::default();
+        (0..10).for_each(|_| worker.run(100, 500));
+        worker.run(100, 50);
+        assert!(worker.service_time().mean_micros > 400_000);
+        worker.wait(1000);
+        worker.run(100, 50);
+        assert_eq!(worker.service_time().mean_micros, 50_000);
+    }
+}
