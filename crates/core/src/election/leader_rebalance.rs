@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::election::ElectionCause;
+use image_cloud_base::protocol::load::PlannedTransfer;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 
@@ -69,6 +70,17 @@ impl LeaderRebalanceState {
 }
 
 impl Election {
+    /// Returns the next transfer to a better node, assuming that the loads stay as they are.
+    pub fn planned_transfer(&self, now: MonotonicTime) -> Option<PlannedTransfer> {
+        self.coordinator().filter(|latest| latest.node == self.local_id())?;
+        let LeaderRebalanceState { better_since, cooldown_until, .. } = &self.transfer_policy;
+        let targets = better_since.iter().filter_map(|(node, since)| {
+            let remaining = (*since + self.settings.hand_over_hold).max(*cooldown_until).since(now);
+            Some((remaining, preference_rank(&self.settings.prefer, *node), self.peer_reports.get(node)?.load, *node))
+        });
+        targets.min().map(|(remaining, .., to)| PlannedTransfer { to, remaining_ms: remaining.as_millis() as u64 })
+    }
+
     pub(super) fn maybe_transfer_leadership(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(term) = self.coordinator().filter(|latest| latest.node == self.local_id()).map(|latest| latest.term)
         else {

@@ -4,6 +4,7 @@
 
 use super::*;
 use crate::election::jitter::JitterRng;
+use crate::external_load::ExternalLoad;
 
 const STEP_MS: u64 = 250;
 const HOUR_MS: u64 = 3_600_000;
@@ -129,6 +130,22 @@ fn random_bursts(seed: u64) -> impl FnMut(u64) -> [u32; 3] {
     }
 }
 
+/// The CPU starvation of nodes that each wait for a random time of up to `max_delay_ms` after every 20 ms of running.
+fn starvation(seed: u64, max_delay_ms: [u64; 3]) -> impl FnMut(u64) -> [u32; 3] {
+    let mut jitter = JitterRng::new(seed);
+    let mut nodes: [(ExternalLoad, u64); 3] = Default::default();
+    move |now| {
+        [0, 1, 2].map(|index| {
+            let (load, last_tick) = &mut nodes[index];
+            while *last_tick < now {
+                *last_tick += 20 + random_below(&mut jitter, max_delay_ms[index]);
+                load.record_tick(ms(*last_tick), Duration::from_millis(20));
+            }
+            load.cpu_starvation().hundredths()
+        })
+    }
+}
+
 /// The shortest interval between two transfers.
 fn shortest_interval(transfers: &[LeaderTransferRecord]) -> Option<u64> {
     transfers.windows(2).map(|pair| pair[1].0 - pair[0].0).min()
@@ -144,6 +161,34 @@ fn e4_even_or_oscillating_loads_cause_no_transfer() {
     }
     for seed in 0..4 {
         assert_eq!(simulate(None, 1, random_bursts(seed)), [], "seed {seed}");
+    }
+}
+
+/// E4: leadership does not move between nodes that are all starved, even if the coordinator is somewhat more so.
+#[test]
+fn e4_equal_cpu_starvation_causes_no_transfer() {
+    for (seed, max_delay_ms) in (0..).zip([[40; 3], [1500; 3], [240, 120, 120]]) {
+        assert_eq!(simulate(None, 1, starvation(seed, max_delay_ms)), [], "{max_delay_ms:?}");
+    }
+}
+
+/// E4: a coordinator that runs for a fifth of the time is replaced as soon as the cooldown ends.
+#[test]
+fn e4_starved_coordinator_transfers_leadership_once() {
+    assert_eq!(simulate(None, 1, starvation(0, [160, 5, 5])), [(60_000, node(2))]);
+}
+
+/// E4: the countdown covers both the cooldown and the hold time, and ends with the transfer.
+#[test]
+fn e4_countdown_predicts_the_transfer() {
+    for (loaded_at, transfer_at) in [(10_000, 60_000), (100_000, 130_000)] {
+        let mut cluster = Cluster::new(None);
+        for now in (0..=transfer_at).step_by(STEP_MS as usize) {
+            cluster.step(now, [if now < loaded_at { 0 } else { 500 }, 50, 0]);
+            let planned = cluster.nodes[0].planned_transfer(ms(now)).map(|plan| (now + plan.remaining_ms, plan.to));
+            assert_eq!(planned, (loaded_at..transfer_at).contains(&now).then_some((transfer_at, node(3))), "{now} ms");
+        }
+        assert_eq!(cluster.transfers, [(transfer_at, node(3))]);
     }
 }
 
