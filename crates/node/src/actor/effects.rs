@@ -116,6 +116,7 @@ impl NodeActor {
                 // `println!` panics on a closed pipe, which must not take down the coordinator.
                 let _ = writeln!(std::io::stdout(), "{result}");
                 shared.record(Level::Info, NodeEventKind::Elected(result.clone()));
+                shared.record_load_parts(result.coordinator, self.components.cores.candidate_load_parts(&result));
                 self.pending_election = Some(result);
             }
             ElectionEffect::CampaignRefused { term, why: reason } => {

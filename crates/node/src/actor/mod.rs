@@ -8,6 +8,7 @@ use actix::{Actor, AsyncContext, Context, Handler, Message};
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::election::{ElectionMessage, ElectionResult, Heartbeat};
 use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::cluster_size_warning;
 use image_cloud_base::protocol::status::{ClockSkew, RaftRole};
 use image_cloud_base::protocol::user::UnixMillis;
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 
 use crate::actor::node_core::{NodeCore, NodeCoreInput, NodeTickMeasurements};
 use crate::cluster_upgrade::initialize_cluster_version;
-use crate::jobs::{JobQueue, WorkerContext};
+use crate::jobs::{JobQueue, LoadSample, WorkerContext};
 use crate::raft::{RaftCommand, RaftNode};
 use crate::state::{NodeLeadershipView, SharedNodeState};
 use crate::transport::{FailureGate, OwnMembershipStatus, PeerPool};
@@ -89,7 +90,8 @@ impl NodeActor {
 
     fn tick(&mut self, context: &mut Context<Self>) {
         let now = time::now();
-        let (load, pressure, counters) = self.components.desk.load();
+        self.components.desk.record_tick(now, self.components.tick);
+        let LoadSample { load, pressure, counters, report, .. } = self.components.desk.sample_load();
         let raft = &self.components.raft;
         let sample = NodeTickMeasurements {
             load,
@@ -102,6 +104,7 @@ impl NodeActor {
             round_trip: raft.group().round_trip(),
         };
         let effects = self.components.cores.tick(now, sample);
+        self.components.cores.on_load_report(now, self.components.shared.member, report);
         self.perform(effects, context);
         self.report_clock_skew();
     }
@@ -190,6 +193,14 @@ pub struct HeartbeatReceived {
     pub at: MonotonicTime,
 }
 
+/// A heartbeat from a peer, with its load report. They form one message, so that no job is placed between the two.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct LoadReportReceived {
+    pub heartbeat: HeartbeatReceived,
+    pub report: LoadReport,
+}
+
 /// A peer's heartbeat connection closed.
 #[derive(Message)]
 #[rtype(result = "()")]
@@ -245,6 +256,16 @@ impl Handler<HeartbeatReceived> for NodeActor {
         self.components.shared.record_heartbeat(heartbeat.member, at);
         let effects = self.components.cores.on_heartbeat(at, heartbeat);
         self.perform(effects, context);
+    }
+}
+
+impl Handler<LoadReportReceived> for NodeActor {
+    type Result = ();
+
+    fn handle(&mut self, LoadReportReceived { heartbeat, report }: LoadReportReceived, context: &mut Self::Context) {
+        let (member, at) = (heartbeat.heartbeat.member, heartbeat.at);
+        Handler::<HeartbeatReceived>::handle(self, heartbeat, context);
+        self.components.cores.on_load_report(at, member, report);
     }
 }
 

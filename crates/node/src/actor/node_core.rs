@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionResult, Heartbeat};
+use image_cloud_base::protocol::load::{CandidateLoadParts, LoadParts, LoadReport};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{self, Election, RaftView};
@@ -34,6 +35,8 @@ pub struct NodeCore {
     /// The most recently reported Raft state.
     pub raft: RaftView,
     last_append: Option<MonotonicTime>,
+    /// The latest parts of each node's load, including this node's.
+    load_parts: BTreeMap<NodeId, LoadParts>,
 }
 
 /// Settings for all state machines.
@@ -94,6 +97,7 @@ impl NodeCore {
             failures: FailureInjector::new(settings.failures, seed.wrapping_add(1), now),
             raft: RaftView::default(),
             last_append: None,
+            load_parts: BTreeMap::new(),
         }
     }
 
@@ -187,6 +191,22 @@ impl NodeCore {
         effects
     }
 
+    /// Handles the load report that supplements a peer's heartbeat or this node's tick. Must be called after them.
+    pub fn on_load_report(&mut self, now: MonotonicTime, member: MemberId, report: LoadReport) {
+        if !self.has_failed() && self.peers.is_current_incarnation(member) {
+            self.load_parts.insert(member.node, report.parts);
+            self.placement.step(now, job_placement::JobPlacementInput::Work(member.node, report.work));
+        }
+    }
+
+    /// Returns the parts of the loads in an election that has just ended, for the candidates that report them.
+    pub fn candidate_load_parts(&self, result: &ElectionResult) -> Vec<CandidateLoadParts> {
+        let parts_of = |CandidateStatus { member, load, .. }: &CandidateStatus| {
+            Some(CandidateLoadParts { node: member.node, parts: self.load_parts.get(&member.node)?.with_total(*load) })
+        };
+        result.standings.iter().filter_map(parts_of).collect()
+    }
+
     /// Handles the loss of the connection that carried `member`'s heartbeats.
     pub fn on_disconnect(&mut self, now: MonotonicTime, member: MemberId) -> Vec<NodeCoreEffect> {
         if self.has_failed() || !self.peers.is_current_incarnation(member) {
@@ -210,6 +230,7 @@ impl NodeCore {
         if nodes.is_empty() {
             return Vec::new();
         }
+        self.load_parts.retain(|node, _| nodes.contains(node));
         let node_id = self.peers.me();
         let peer_ids = nodes.iter().copied().filter(|node| *node != node_id).collect();
         self.placement.step(now, job_placement::JobPlacementInput::Nodes(nodes.into_iter().chain([node_id]).collect()));

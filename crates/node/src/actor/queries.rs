@@ -8,6 +8,7 @@ use actix::{Handler, Message, MessageResult};
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
+use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::{NodeState, NodeStatus};
 use image_cloud_base::time::{self, MonotonicTime};
@@ -15,6 +16,7 @@ use image_cloud_core::job_placement;
 
 use super::NodeActor;
 use crate::actor::process_stats;
+use crate::jobs::LoadSample;
 use crate::state::quorum::{lost_majority, time_without_quorum};
 
 /// A recovering peer's request for the coordinator, the placement table and the log index to catch up to.
@@ -71,7 +73,8 @@ impl Handler<PlaceJobs> for NodeActor {
         let mut responses = Vec::with_capacity(announcement.requests.len());
         for request in announcement.requests {
             let request_id = request.request_id;
-            let placement = if is_coordinator { self.place_job(now) } else { None };
+            let work = JobWork::new(request.operation, request.size_bytes);
+            let placement = if is_coordinator { self.place_job(now, work) } else { None };
             if let Some(node) = placement {
                 verbose!(
                     "node {node_id}: assigned {} {request_id} ({} bytes) to node {node}",
@@ -97,16 +100,19 @@ impl NodeActor {
     }
 
     /// Chooses the node for one job. Called only on the coordinator.
-    fn place_job(&mut self, now: MonotonicTime) -> Option<NodeId> {
-        self.components.cores.placement.step(now, job_placement::JobPlacementInput::Place).into_iter().find_map(
-            |effect| match effect {
+    fn place_job(&mut self, now: MonotonicTime, work: JobWork) -> Option<NodeId> {
+        self.components
+            .cores
+            .placement
+            .step(now, job_placement::JobPlacementInput::PlaceWork(work))
+            .into_iter()
+            .find_map(|effect| match effect {
                 job_placement::JobPlacementEffect::Placed(node) => {
                     self.placements += 1;
                     Some(node)
                 }
                 job_placement::JobPlacementEffect::NoActiveNode => None,
-            },
-        )
+            })
     }
 }
 
@@ -124,7 +130,7 @@ impl Handler<GetStatus> for NodeActor {
     fn handle(&mut self, _: GetStatus, _context: &mut Self::Context) -> Self::Result {
         let now = time::now();
         let shared = &self.components.shared;
-        let (load, _, counters) = self.components.desk.load();
+        let LoadSample { load, counters, report, added, .. } = self.components.desk.sample_load();
         let usage = process_stats::usage();
         let health = shared.signs.lock().clone();
         let view = &self.components.cores.raft;
@@ -148,6 +154,9 @@ impl Handler<GetStatus> for NodeActor {
             without_quorum_ms: without_quorum.map(|elapsed| elapsed.as_millis() as u64),
             cause: coordinator.and_then(|coordinator| self.components.raft.election_cause(coordinator)),
             load,
+            load_parts: Some(report.parts),
+            added_load: added,
+            planned_transfer: self.components.cores.election.planned_transfer(now),
             workers: self.components.workers,
             queued: counters.queued,
             running: counters.running,

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::time;
 
+use crate::jobs::LoadSample;
 use crate::services::Node;
 
 /// Sends a heartbeat to every peer once per `period`, until Raft stops.
@@ -14,16 +16,17 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, workers: u32) {
     let views = raft.views();
     let mut interval = tokio::time::interval(period);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut sends_load_reports = false;
     for sequence in 1.. {
         interval.tick().await;
         // Raft has stopped, e.g. because the local data is stale. Peers must not consider this node available.
         if views.has_changed().is_err() {
             return;
         }
-        let (load, pressure, counters) = node.desk.load();
+        let LoadSample { load, pressure, counters, report, .. } = node.desk.sample_load();
         let view = node.shared.view();
         let last_log = views.borrow().last_log;
-        node.membership.links.heartbeat(Heartbeat {
+        let heartbeat = Heartbeat {
             member: node.shared.member,
             unix_ms: time::unix_millis(),
             sequence,
@@ -35,6 +38,13 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, workers: u32) {
             disk_waits_ms: u32::try_from(raft.disk_wait_time().as_millis()).unwrap_or(u32::MAX),
             last_log,
             coordinator: view.coordinator,
-        });
+        };
+        // The cluster version never decreases, so the replicated state need not be locked again once it is reached.
+        sends_load_reports = sends_load_reports || raft.cluster_version() >= ClusterVersion::LOAD_REPORTS;
+        if sends_load_reports {
+            node.membership.links.heartbeat_with_load(heartbeat, report);
+        } else {
+            node.membership.links.heartbeat(heartbeat);
+        }
     }
 }

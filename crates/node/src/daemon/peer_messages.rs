@@ -5,10 +5,13 @@ use std::sync::Arc;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time;
 
-use crate::actor::{ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerConnectionClosed};
+use crate::actor::{
+    ElectionMessageReceived, GetSyncState, HeartbeatReceived, LoadReportReceived, PeerConnectionClosed,
+};
 use crate::services::Node;
 use crate::transport::listener::PeerMessageHandler;
 
@@ -25,6 +28,13 @@ impl InboundPeerHandler {
 impl PeerMessageHandler for InboundPeerHandler {
     fn heartbeat(&self, heartbeat: Heartbeat) {
         if self.0.actor.try_send(HeartbeatReceived { heartbeat, at: time::now() }).is_err() {
+            self.log_dropped("a heartbeat");
+        }
+    }
+
+    fn heartbeat_with_load(&self, heartbeat: Heartbeat, report: LoadReport) {
+        let heartbeat = HeartbeatReceived { heartbeat, at: time::now() };
+        if self.0.actor.try_send(LoadReportReceived { heartbeat, report }).is_err() {
             self.log_dropped("a heartbeat");
         }
     }

@@ -7,7 +7,9 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use futures::FutureExt;
+use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::protocol::load::LoadParts;
 use image_cloud_base::protocol::status::{NodeStatus, RaftRole};
 use image_cloud_base::signals::ShutdownSignalListener;
 use tokio::sync::Notify;
@@ -27,9 +29,13 @@ pub async fn standby_status(node: &Node) -> Result<Arc<StandbyState>, NodeError>
     // Clear the fields that are unknown in standby.
     let status = NodeStatus {
         stands_by: true,
+        load: NodeLoad::default(),
+        load_parts: Some(LoadParts::default()),
         role: RaftRole::Follower,
         coordinator: None,
         cause: None,
+        added_load: None,
+        planned_transfer: None,
         without_quorum_ms: None,
         lost_majority: Vec::new(),
         faults: Vec::new(),

@@ -154,8 +154,8 @@ fn extract_token(request: &HttpRequest) -> Option<(String, ProblemCode)> {
 }
 
 /// A response extension that describes an admin request for the event log, if its effect depends on the request body.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct AdminAction(pub &'static str);
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct AdminAction(pub String);
 
 /// Middleware for admin routes: rejects requests without the admin token.
 async fn require_admin(
@@ -169,8 +169,8 @@ async fn require_admin(
         Ok(()) => {
             let response = next.call(request).await?;
             if let Some(node) = node.filter(|_| response.status().is_success()) {
-                let reported = response.response().extensions().get::<AdminAction>().copied();
-                let what = reported.map_or(action, |AdminAction(text)| text.to_owned());
+                let reported = response.response().extensions().get::<AdminAction>().cloned();
+                let what = reported.map_or(action, |AdminAction(text)| text);
                 node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: client_ip });
             }
             Ok(response.map_into_left_body())

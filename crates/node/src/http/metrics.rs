@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::load::LoadParts;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::{NodeResources, NodeState, NodeStatus, RaftRole, ResourceWarningKind};
 use prometheus::core::Collector;
@@ -65,7 +66,14 @@ fn encode_metrics(
     gauge("image_cloud_without_quorum_seconds", "Time since a quorum last confirmed a leader.", without_quorum)?;
     gauge("image_cloud_log_committed_entries", "Number of log entries known to be committed.", status.commit as f64)?;
     gauge("image_cloud_log_applied_entries", "Number of log entries applied.", status.applied as f64)?;
-    gauge("image_cloud_load", "Image jobs per worker.", status.load.into())?;
+    gauge("image_cloud_load", "The node's load, in image jobs per worker.", status.load.into())?;
+    let load_parts = GaugeVec::new(Opts::new("image_cloud_load_part", "The parts of the node's load."), &["part"])?;
+    let LoadParts { jobs, cpu_starvation, simulated, added } = status.load_parts.unwrap_or_default();
+    for (name, load) in [("jobs", jobs), ("cpu_starvation", cpu_starvation), ("simulated", simulated), ("added", added)]
+    {
+        load_parts.with_label_values(&[name]).set(load.into());
+    }
+    register(Box::new(load_parts))?;
     gauge("image_cloud_jobs_queued", "Image jobs waiting for a worker.", status.queued.into())?;
     gauge("image_cloud_jobs_running", "Image jobs currently running.", status.running.into())?;
     counter("image_cloud_jobs_done_total", "Image jobs completed.", status.jobs_done as f64)?;

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use actix_web::http::header::{ACCEPT, USER_AGENT};
 use actix_web::{HttpRequest, HttpResponse, web};
-use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
+use image_cloud_base::protocol::load::{AddLoadRequest, ElectionDetails};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::{NodeControlResponse, NodeState, NodeStatus};
+use image_cloud_base::units::format::format_duration;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -118,9 +119,10 @@ fn is_legacy_event(kind: &NodeEventKind) -> bool {
 
 /// List the elections recorded in the log
 #[utoipa::path(get, path = route::ELECTIONS, operation_id = "cluster_elections", tag = "cluster",
-    responses((status = 200, description = "Up to 64 elections, oldest first", body = [ElectionResult]), CommonErrors))]
+    responses((status = 200, description = "Up to 64 elections, oldest first", body = [ElectionDetails]), CommonErrors))]
 pub async fn elections(node: web::Data<Node>) -> HttpResponse {
-    HttpResponse::Ok().json(node.ledger.raft.elections())
+    let elections = node.ledger.raft.elections().into_iter().map(|result| node.shared.election_details(result));
+    HttpResponse::Ok().json(elections.collect::<Vec<_>>())
 }
 
 /// Simulate a node failure
@@ -142,6 +144,35 @@ pub async fn fail(
     }
     node.fail(Duration::from_millis(duration_ms)).await?;
     Ok(HttpResponse::Accepted().json(command))
+}
+
+/// Add temporary load to the node
+///
+/// The load counts in job placement and elections, but uses no CPU. It replaces any load that was added before, and a
+/// load of zero clears it.
+#[utoipa::path(post, path = route::LOAD, operation_id = "node_load", tag = "node", security(("admin_token" = [])),
+    request_body = AddLoadRequest,
+    responses((status = 200, description = "The load is in effect", body = AddLoadRequest), CommandErrors))]
+pub async fn add_load(node: web::Data<Node>, command: SmallJsonBody<AddLoadRequest>) -> Result<HttpResponse, ApiError> {
+    let AddLoadRequest { load, duration_ms } = command.0;
+    let (duration, is_clearing) = (Duration::from_millis(duration_ms), load == AddLoadRequest::CLEAR.load);
+    if load > AddLoadRequest::MAX_LOAD {
+        let detail = format!("load must be at most {}, found {load}", AddLoadRequest::MAX_LOAD);
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
+    }
+    if (duration.is_zero() && !is_clearing) || duration > AddLoadRequest::MAX_DURATION {
+        let max_ms = AddLoadRequest::MAX_DURATION.as_millis();
+        let detail = format!("duration_ms must be between 1 and {max_ms}, found {duration_ms}");
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
+    }
+    node.desk.set_added_load(load, duration);
+    let action = match is_clearing {
+        true => "added load cleared".to_owned(),
+        false => format!("load {load} added for {}", format_duration(duration)),
+    };
+    let mut response = HttpResponse::Ok().json(command.0);
+    response.extensions_mut().insert(AdminAction(action));
+    Ok(response)
 }
 
 /// Shut down the node
@@ -193,7 +224,7 @@ pub async fn set_faults(
 fn faults_set_response(active: &[NetworkLinkFault]) -> HttpResponse {
     let mut response = HttpResponse::Ok().json(active);
     let action = if active.is_empty() { "link faults cleared" } else { "link faults injected" };
-    response.extensions_mut().insert(AdminAction(action));
+    response.extensions_mut().insert(AdminAction(action.to_owned()));
     response
 }
 
@@ -235,9 +266,9 @@ mod tests {
     #[test]
     fn healing_is_recorded_as_clearing_faults() {
         let action =
-            |faults: &[NetworkLinkFault]| faults_set_response(faults).extensions().get::<AdminAction>().copied();
+            |faults: &[NetworkLinkFault]| faults_set_response(faults).extensions().get::<AdminAction>().cloned();
         let cut = NetworkLinkFault { cut_in: true, ..NetworkLinkFault::none(NodeId(2)) };
-        assert_eq!(action(&[cut]), Some(AdminAction("link faults injected")));
-        assert_eq!(action(&[]), Some(AdminAction("link faults cleared")));
+        assert_eq!(action(&[cut]), Some(AdminAction("link faults injected".to_owned())));
+        assert_eq!(action(&[]), Some(AdminAction("link faults cleared".to_owned())));
     }
 }

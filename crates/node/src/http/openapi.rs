@@ -34,7 +34,7 @@ use super::{
         inbox::list, inbox::write, share_links::list, share_links::make, share_links::close, blobs::put, blobs::get, relay::joint,
         log_tail::log, members::members, members::change, backup::backup, upgrade::finish,
         node_control::elections, node_control::status, node_control::events, node_control::faults, node_control::set_faults, node_control::fail,
-        node_control::shutdown, node_control::restart, document, metrics::metrics, node_control::livez, node_control::readyz,
+        node_control::add_load, node_control::shutdown, node_control::restart, document, metrics::metrics, node_control::livez, node_control::readyz,
     ),
     components(schemas(ProblemDetails, KvWatchEvent)),
     security((), ("admin_token" = [])),
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn small_json_bodies_are_documented() {
         let document = document();
-        for path in ["/api/v1/cluster/members", "/api/v1/faults", "/api/v1/node/fail"] {
+        for path in ["/api/v1/cluster/members", "/api/v1/faults", "/api/v1/node/fail", "/api/v1/node/load"] {
             let content = &document["paths"][path]["post"]["requestBody"]["content"];
             assert!(content["application/json"]["schema"].is_object(), "{path}: {content}");
         }

@@ -72,6 +72,7 @@ pub fn all() -> Vec<ApiRoute> {
         read_only(endpoint::<node_control::__path_faults, _, _>(node_control::faults)),
         admin_only(endpoint::<node_control::__path_set_faults, _, _>(node_control::set_faults)),
         admin_only(endpoint::<node_control::__path_fail, _, _>(node_control::fail)),
+        admin_only(endpoint::<node_control::__path_add_load, _, _>(node_control::add_load)),
         admin_only(endpoint::<node_control::__path_shutdown, _, _>(node_control::shutdown)),
         admin_only(endpoint::<node_control::__path_restart, _, _>(node_control::restart)),
         public(endpoint::<openapi::__path_document, _, _>(openapi::document)),

@@ -4,6 +4,6 @@ mod queue;
 mod workers;
 
 pub(crate) use queue::ResponseMemoryGuard;
-pub use queue::{JobAdmissionRequest, JobAdmissionResult, JobQueue};
+pub use queue::{JobAdmissionRequest, JobAdmissionResult, JobQueue, LoadSample};
 pub(crate) use workers::random_bytes;
 pub use workers::{WorkerContext, start_workers};

@@ -1,21 +1,26 @@
 //! The image job queue: admits jobs (`crates/core/src/job_admission.rs`), dispatches them to the workers and caches
-//! responses for retried requests.
+//! responses for retried requests. It also measures the node's load.
 //!
 //! The admission state is behind a mutex, because an actor would cost each upload two thread switches for a few map
 //! operations. The workers' mailbox is unbounded, so admission control also bounds the queue length.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use actix::{Message, Recipient};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{NodeLoad, RequestId};
+use image_cloud_base::protocol::job::ImageJobKind;
+use image_cloud_base::protocol::load::{AddedLoad, JobWork, LoadParts, LoadReport};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_core::external_load::ExternalLoad;
 use image_cloud_core::job_admission::{
     AdmissionController, CompletedJob, JobAdmissionDecision, JobAdmissionSettings, JobCounters, JobPhase,
     OverloadRejection,
 };
+use image_cloud_core::service_time::ServiceTimeEstimator;
 use image_cloud_image::{ImageSizeLimits, ImageTask};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -31,6 +36,16 @@ pub struct JobAdmissionRequest {
     pub work: ImageTask,
     /// Size of the image in bytes.
     pub bytes: u64,
+}
+
+impl JobAdmissionRequest {
+    fn size(&self) -> JobWork {
+        let operation = match self.work {
+            ImageTask::Seal { .. } => ImageJobKind::Seal,
+            ImageTask::Label { .. } => ImageJobKind::Label,
+        };
+        JobWork::new(operation, self.bytes)
+    }
 }
 
 /// The admission result for a [`JobAdmissionRequest`].
@@ -60,10 +75,30 @@ pub struct QueuedImageJob {
     pub permit: OwnedSemaphorePermit,
 }
 
+/// A node's load at one instant.
+#[derive(Clone, Copy, Debug)]
+pub struct LoadSample {
+    /// The smoothed load, for elections.
+    pub load: NodeLoad,
+    /// The instantaneous load, for job placement.
+    pub pressure: NodeLoad,
+    pub counters: JobCounters,
+    pub report: LoadReport,
+    pub added: Option<AddedLoad>,
+}
+
+/// The state machines of a [`JobQueue`]. They share one mutex, so that a [`LoadSample`] is consistent.
+struct JobQueueState {
+    admission: AdmissionController<CachedJobResponse>,
+    service_time: ServiceTimeEstimator,
+    external_load: ExternalLoad,
+}
+
 /// A node's job queue. Clones share the same state.
 #[derive(Clone)]
 pub struct JobQueue {
-    jobs: Arc<Mutex<AdmissionController<CachedJobResponse>>>,
+    state: Arc<Mutex<JobQueueState>>,
+    simulated_load: NodeLoad,
     finished: Arc<Notify>,
     decode_memory: Arc<Semaphore>,
     decode_bytes: u64,
@@ -81,7 +116,12 @@ impl JobQueue {
         workers: Recipient<QueuedImageJob>,
     ) -> Self {
         JobQueue {
-            jobs: Arc::new(Mutex::new(AdmissionController::new(settings, time::now()))),
+            simulated_load: NodeLoad::from(settings.simulated_load),
+            state: Arc::new(Mutex::new(JobQueueState {
+                admission: AdmissionController::new(settings, time::now()),
+                service_time: ServiceTimeEstimator::default(),
+                external_load: ExternalLoad::default(),
+            })),
             finished: Arc::new(Notify::new()),
             decode_memory: Arc::new(Semaphore::new((decode_bytes / BYTES_PER_PERMIT) as usize)),
             decode_bytes,
@@ -92,8 +132,40 @@ impl JobQueue {
 
     /// Returns the smoothed load, the instantaneous load and the counters.
     pub fn load(&self) -> (NodeLoad, NodeLoad, JobCounters) {
-        let mut jobs = self.jobs();
-        (jobs.load(time::now()), jobs.pressure(), jobs.counters())
+        let LoadSample { load, pressure, counters, .. } = self.sample_load();
+        (load, pressure, counters)
+    }
+
+    /// Returns the load with all its details.
+    pub fn sample_load(&self) -> LoadSample {
+        let mut state = self.state();
+        let now = time::now();
+        let added = state.external_load.added(now);
+        let parts_with = |admission_load: NodeLoad, cpu_starvation| LoadParts {
+            cpu_starvation,
+            added: added.map(|added| added.load).unwrap_or_default(),
+            // The admission controller's load consists of the jobs and the simulated load.
+            ..LoadParts { simulated: self.simulated_load, ..LoadParts::default() }.with_total(admission_load)
+        };
+        let cpu_starvation = state.external_load.cpu_starvation();
+        let parts = parts_with(state.admission.load(now), cpu_starvation);
+        LoadSample {
+            load: parts.total(),
+            pressure: parts_with(state.admission.pressure(), cpu_starvation).total(),
+            counters: state.admission.counters(),
+            report: LoadReport { parts, work: state.service_time.report(now) },
+            added,
+        }
+    }
+
+    /// Records a tick of a timer that should fire once per `interval`. Late ticks indicate CPU starvation.
+    pub fn record_tick(&self, now: MonotonicTime, interval: Duration) {
+        self.state().external_load.record_tick(now, interval);
+    }
+
+    /// Adds `load` for `duration`, replacing any load that was added before.
+    pub fn set_added_load(&self, load: NodeLoad, duration: Duration) {
+        self.state().external_load.set_added(time::now(), load, duration);
     }
 
     /// Admits a job, returns the cached response for a retry, or rejects the job.
@@ -104,8 +176,7 @@ impl JobQueue {
         loop {
             // Subscribe before checking, to avoid a lost wakeup.
             let finished = self.finished.notified();
-            let admission = self.jobs().try_admit(time::now(), request.id, request.bytes);
-            match admission {
+            match self.try_admit(&request) {
                 JobAdmissionDecision::Admitted => break,
                 JobAdmissionDecision::Repeated(CachedJobResponse { output: done, task: work, bytes, checksum })
                     if work == request.work && bytes == request.bytes =>
@@ -120,6 +191,15 @@ impl JobQueue {
         let job_permit = JobPermit::new(self.clone(), &request);
         let queue = self.clone();
         Ok(JobAdmissionResult::Admitted(Box::new(move |image| Box::pin(queue.execute(job_permit, request, image)))))
+    }
+
+    fn try_admit(&self, request: &JobAdmissionRequest) -> JobAdmissionDecision<CachedJobResponse> {
+        let mut state = self.state();
+        let decision = state.admission.try_admit(time::now(), request.id, request.bytes);
+        if matches!(decision, JobAdmissionDecision::Admitted) {
+            state.service_time.admit(request.size());
+        }
+        decision
     }
 
     async fn execute(
@@ -154,7 +234,7 @@ impl JobQueue {
         loop {
             // Subscribe before checking, to avoid a lost wakeup.
             let finished = self.finished.notified();
-            let counters = self.jobs().counters();
+            let counters = self.state().admission.counters();
             if counters.queued + counters.running == 0 {
                 return;
             }
@@ -164,12 +244,12 @@ impl JobQueue {
 
     /// Accounts for a response's memory until the returned guard is dropped.
     pub fn track_response(&self, bytes: u64) -> ResponseMemoryGuard {
-        self.jobs().begin_sending(bytes);
+        self.state().admission.begin_sending(bytes);
         ResponseMemoryGuard { queue: self.clone(), bytes }
     }
 
-    fn jobs(&self) -> MutexGuard<'_, AdmissionController<CachedJobResponse>> {
-        self.jobs.lock()
+    fn state(&self) -> MutexGuard<'_, JobQueueState> {
+        self.state.lock()
     }
 }
 
@@ -181,7 +261,7 @@ pub struct ResponseMemoryGuard {
 
 impl Drop for ResponseMemoryGuard {
     fn drop(&mut self) {
-        self.queue.jobs().end_sending(self.bytes);
+        self.queue.state().admission.end_sending(self.bytes);
     }
 }
 
@@ -191,6 +271,7 @@ pub struct JobPermit {
     queue: JobQueue,
     id: RequestId,
     bytes: u64,
+    work: JobWork,
     admitted_at: MonotonicTime,
     started_at: Option<MonotonicTime>,
     cached: Option<CachedJobResponse>,
@@ -202,6 +283,7 @@ impl JobPermit {
             queue,
             id: request.id,
             bytes: request.bytes,
+            work: request.size(),
             admitted_at: time::now(),
             started_at: None,
             cached: None,
@@ -212,7 +294,9 @@ impl JobPermit {
     pub fn start(&mut self) {
         let now = time::now();
         self.started_at = Some(now);
-        self.queue.jobs().start(now);
+        let mut state = self.queue.state();
+        state.admission.start(now);
+        state.service_time.start(now, self.id, self.work);
     }
 
     /// Marks the job as complete and caches the output for retries with the same input.
@@ -233,7 +317,10 @@ impl Drop for JobPermit {
             let size = cached.output.image.len() as u64;
             (cached, size)
         });
-        self.queue.jobs().finish(now, self.id, self.bytes, phase, cached);
+        let mut state = self.queue.state();
+        state.service_time.finish(now, self.id, self.work, cached.is_some());
+        state.admission.finish(now, self.id, self.bytes, phase, cached);
+        drop(state);
         self.queue.finished.notify_waiters();
     }
 }

@@ -8,7 +8,9 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{MemberId, NodeId, Term};
+use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::load::{CandidateLoadParts, ElectionDetails};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeHealthWarning, NodeResources, NodeState};
 use image_cloud_base::time::{self, MonotonicTime};
@@ -44,11 +46,16 @@ pub struct SharedNodeState {
     /// Arrival time of each peer's last heartbeat.
     last_heartbeats: Mutex<BTreeMap<MemberId, MonotonicTime>>,
     last_auth_failure: Mutex<Option<MonotonicTime>>,
+    /// The parts of the candidates' loads in the latest elections that this node won.
+    load_parts: Mutex<BTreeMap<ElectedCoordinator, Vec<CandidateLoadParts>>>,
     /// The latest resource measurements and the health warnings derived from them.
     pub signs: Mutex<(NodeResources, Vec<NodeHealthWarning>)>,
     /// Number of readiness probes and the time of the last one, used to detect a load balancer.
     pub asked_ready: Mutex<(u64, MonotonicTime)>,
 }
+
+/// Number of elections whose load parts are retained. The log retains as many elections.
+const MAX_ELECTIONS: usize = 64;
 
 const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -67,6 +74,7 @@ impl SharedNodeState {
             leaderless_since,
             last_heartbeats: Mutex::default(),
             last_auth_failure: Mutex::default(),
+            load_parts: Mutex::default(),
             signs: Mutex::default(),
             asked_ready: Mutex::new((0, MonotonicTime(0))),
         }
@@ -120,6 +128,21 @@ impl SharedNodeState {
             .filter(|(_, received_at)| now.since(**received_at) < window)
             .map(|(member, _)| *member);
         reachable.chain([self.member]).collect()
+    }
+
+    /// Records the parts of the candidates' loads in an election.
+    pub fn record_load_parts(&self, winner: ElectedCoordinator, parts: Vec<CandidateLoadParts>) {
+        let mut elections = self.load_parts.lock();
+        elections.insert(winner, parts);
+        if elections.len() > MAX_ELECTIONS {
+            elections.pop_first();
+        }
+    }
+
+    /// Adds the recorded load parts, if any, to an election result.
+    pub fn election_details(&self, result: ElectionResult) -> ElectionDetails {
+        let load_parts = self.load_parts.lock().get(&result.coordinator).cloned().unwrap_or_default();
+        ElectionDetails { result, load_parts }
     }
 
     /// Returns the number of simulated failures so far.

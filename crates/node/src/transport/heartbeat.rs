@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::peer_frame::PeerWireFrame;
 use tokio::sync::watch;
 
@@ -22,7 +21,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) async fn run(
     mut connector: PeerConnector,
     gate: FailureGate,
-    mut latest: watch::Receiver<Option<Heartbeat>>,
+    mut latest: watch::Receiver<Option<PeerWireFrame>>,
 ) {
     while latest.has_changed().is_ok() {
         gate.wait_until_open().await;
@@ -38,7 +37,7 @@ async fn send_heartbeats(
     connection: OutboundPeerConnection,
     gate: &FailureGate,
     mut injector: FaultInjector,
-    latest: &mut watch::Receiver<Option<Heartbeat>>,
+    latest: &mut watch::Receiver<Option<PeerWireFrame>>,
 ) {
     let OutboundPeerConnection { mut reader, mut writer, .. } = connection;
     latest.mark_changed();
@@ -50,7 +49,7 @@ async fn send_heartbeats(
                 }
                 let heartbeat = latest.borrow_and_update().clone();
                 let Some(heartbeat) = heartbeat.filter(|_| !gate.is_closed()) else { continue };
-                let Ok(frame) = encode_frame(&PeerWireFrame::Heartbeat(heartbeat)) else { continue };
+                let Ok(frame) = encode_frame(&heartbeat) else { continue };
                 injector.submit_once(frame)
             }
             delayed = injector.next_delayed() => Some(delayed).filter(|_| !gate.is_closed()),

@@ -17,6 +17,7 @@ use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::peer_frame::{
     self, HandshakeRejection, MAX_HANDSHAKE_BYTES, OpaqueBytes, PeerHandshakeRequest, PeerHandshakeResponse,
@@ -51,6 +52,11 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Handles messages from peers. Methods must not block.
 pub trait PeerMessageHandler: Send + Sync + 'static {
     fn heartbeat(&self, heartbeat: Heartbeat);
+
+    /// Handles a heartbeat that includes a load report. By default, the report is ignored.
+    fn heartbeat_with_load(&self, heartbeat: Heartbeat, _report: LoadReport) {
+        self.heartbeat(heartbeat);
+    }
 
     /// Called when the current heartbeat connection from `member` closes.
     fn closed(&self, member: MemberId);
@@ -404,12 +410,19 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     ) -> Result<Option<InboundPeerRequest>, ConnectionCloseReason> {
         let purpose = hello.purpose;
         match (purpose, frame) {
-            (PeerTrafficClass::Heartbeat, PeerWireFrame::Heartbeat(heartbeat)) if heartbeat.member == hello.member => {
+            (
+                PeerTrafficClass::Heartbeat,
+                PeerWireFrame::Heartbeat(heartbeat) | PeerWireFrame::HeartbeatWithLoad(heartbeat, _),
+            ) if heartbeat.member != hello.member => {
+                Err(ConnectionCloseReason::IdentityMismatch { claimed: heartbeat.member, authenticated: hello.member })
+            }
+            (PeerTrafficClass::Heartbeat, PeerWireFrame::Heartbeat(heartbeat)) => {
                 self.handler.heartbeat(heartbeat);
                 Ok(None)
             }
-            (PeerTrafficClass::Heartbeat, PeerWireFrame::Heartbeat(heartbeat)) => {
-                Err(ConnectionCloseReason::IdentityMismatch { claimed: heartbeat.member, authenticated: hello.member })
+            (PeerTrafficClass::Heartbeat, PeerWireFrame::HeartbeatWithLoad(heartbeat, report)) => {
+                self.handler.heartbeat_with_load(heartbeat, report);
+                Ok(None)
             }
             (PeerTrafficClass::Control, PeerWireFrame::Election(message)) => {
                 self.handler.election(hello.member, message);
@@ -469,7 +482,7 @@ fn is_request(frame: &PeerWireFrame) -> bool {
 
 fn frame_type(frame: &PeerWireFrame) -> &'static str {
     match frame {
-        PeerWireFrame::Heartbeat(_) => "heartbeat",
+        PeerWireFrame::Heartbeat(_) | PeerWireFrame::HeartbeatWithLoad(..) => "heartbeat",
         PeerWireFrame::Election(_) => "election message",
         PeerWireFrame::StateSync { .. } => "state sync",
         PeerWireFrame::StateSyncResponse { .. } => "state sync response",

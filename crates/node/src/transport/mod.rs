@@ -41,6 +41,7 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::peer_frame::{OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
@@ -94,7 +95,7 @@ struct PeerPoolState {
     faults: NetworkFaults,
     dialer: PeerDialContext,
     configured_addresses: BTreeMap<NodeId, HostAndPort>,
-    heartbeat: watch::Sender<Option<Heartbeat>>,
+    heartbeat: watch::Sender<Option<PeerWireFrame>>,
     /// While muted, the time of muting or of the last heartbeat, whichever is later.
     muted_since: Mutex<Option<MonotonicTime>>,
     peers: RwLock<PeerConnectionTable>,
@@ -257,6 +258,15 @@ impl PeerPool {
 
     /// Broadcasts a heartbeat, limited to about one per second while muted. A slow peer receives only the latest one.
     pub fn heartbeat(&self, heartbeat: Heartbeat) {
+        self.broadcast_heartbeat(PeerWireFrame::Heartbeat(heartbeat));
+    }
+
+    /// Like [`PeerPool::heartbeat`], with a load report. Requires [`ClusterVersion::LOAD_REPORTS`].
+    pub fn heartbeat_with_load(&self, heartbeat: Heartbeat, report: LoadReport) {
+        self.broadcast_heartbeat(PeerWireFrame::HeartbeatWithLoad(heartbeat, report));
+    }
+
+    fn broadcast_heartbeat(&self, heartbeat: PeerWireFrame) {
         if let Some(since) = &mut *self.lock_muted_since() {
             let now = time::now();
             if now.since(*since) < MUTED_HEARTBEAT_INTERVAL {
