@@ -11,7 +11,7 @@ use image_cloud_base::cli::{split_hints, with_generators};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 
 use crate::commands::cluster::{backup, dashboard, events, members, raft_log, standby, state_hash, status, upgrade};
-use crate::commands::faults::{fail, heal, partition, slow};
+use crate::commands::faults::{fail, heal, load, partition, slow};
 use crate::commands::images::{decrypt, encrypt, inspect, label, label_capacity, read_label, send};
 use crate::commands::sharing::{album, fetch, inbox, lease, rights, serve, share, share_links, view, view_history};
 use crate::commands::users::{join, keys, manage, register, whoami};
@@ -82,7 +82,7 @@ const COMMAND_GROUPS: [(&str, &str); 7] = [
     ("Users", "join register whoami users invite expel keys"),
     ("Key-value store", "set get delete list cas incr watch"),
     ("Cluster", "status dashboard leader log events explain-election members hash backup upgrade shutdown restart"),
-    ("Faults", "fail partition slow heal"),
+    ("Faults", "fail load partition slow heal"),
     ("Shell", "shell completions"),
 ];
 
@@ -223,11 +223,13 @@ pub enum ClientSubcommand {
     Shell(shell::ShellArguments),
     /// Simulate a temporary node failure
     Fail(fail::FailNodeArguments),
+    /// Add temporary load to a node
+    Load(load::AddLoadArguments),
     /// Simulate a network partition
     Partition(partition::PartitionArguments),
     /// Simulate network latency and packet loss
     Slow(slow::SlowNetworkArguments),
-    /// Clear all simulated link faults
+    /// Clear all simulated link faults and added load
     Heal(heal::HealNetworkArguments),
 }
 
@@ -287,6 +289,7 @@ impl ClientSubcommand {
                 "already in a shell; hint: enter a command, such as `status`",
             )),
             ClientSubcommand::Members(arguments) => members::run(&arguments, target).await,
+            ClientSubcommand::Load(arguments) => load::run(&arguments, target).await,
             ClientSubcommand::Partition(arguments) => partition::run(&arguments, target).await,
             ClientSubcommand::Slow(arguments) => slow::run(&arguments, target).await,
             ClientSubcommand::Join(arguments) => join::run(&arguments, target, reporter).await,
@@ -568,6 +571,8 @@ mod tests {
             "client partition --only 1/2 -o json",
             "client slow 1/2 --delay 50ms --jitter 10ms --loss 5%",
             "client slow 1/2/3 --loss 5% -o json",
+            "client load 2 --add 5 --for 2m",
+            "client load coordinator --clear -o json",
             "client heal",
             "client heal -o json",
         ] {
@@ -676,6 +681,14 @@ mod tests {
             "client slow 1/2 --jitter 5ms",
             "client slow 1/2 --delay 50",
             "client slow 1/2 --loss 5",
+            "client load 2",
+            "client load 2 --add 5",
+            "client load 2 --for 2m",
+            "client load 2 --add 5 --for 2h",
+            "client load 2 --add 1001 --for 1s",
+            "client load 2 --add NaN --for 1s",
+            "client load 2 --add -1 --for 1s",
+            "client load 2 --clear --add 5 --for 1s",
             "client heal 1",
             "client encrpyt --input cat.jpg",
             "client set color",

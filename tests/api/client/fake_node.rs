@@ -14,7 +14,7 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
 use image_cloud_base::protocol::kv::{KvItem, KvListResponse, StateHashResponse, route as kv_route};
 use image_cloud_base::protocol::ledger::{LedgerTime, VersionedKeyValue};
-use image_cloud_base::protocol::problem_details::ProblemDetails;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::{
     ElectedCoordinator, NodeResources, NodeState, NodeStatus, PeerStatus, RaftRole,
@@ -119,6 +119,7 @@ impl FakeNode {
                     .route(kv_route::KV, web::route().to(handle_kv))
                     .route(kv_route::KEY, web::get().to(handle_kv))
                     .route(kv_route::HASH, web::get().to(handle_hash))
+                    .route(route::LOAD, web::post().to(handle_unknown_route))
             };
             actix_web::rt::System::new().block_on(async move {
                 let server = HttpServer::new(app).workers(1).disable_signals().listen(listener).unwrap().run();
@@ -239,6 +240,9 @@ async fn handle_status(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
         without_quorum_ms: script.without_quorum_ms,
         cause: None,
         load: NodeLoad::from(script.load),
+        load_parts: None,
+        added_load: None,
+        planned_transfer: None,
         workers: 1,
         queued: 0,
         running: 0,
@@ -290,6 +294,11 @@ async fn handle_fail(
 }
 
 /// Serves a store with a single key, `session`, which expires at the end of 2030.
+/// Responds as a node of an older release does.
+async fn handle_unknown_route() -> HttpResponse {
+    problem_response(&ProblemDetails::new(ProblemCode::NotFound, "no such route"))
+}
+
 async fn handle_kv(node: web::Data<FakeNodeHandlerState>, request: HttpRequest) -> HttpResponse {
     if let Some(problem) = &node.script.lock().unwrap().store_error {
         return problem_response(problem);

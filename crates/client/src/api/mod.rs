@@ -17,6 +17,7 @@ mod kv_watch;
 mod latency_percentile;
 mod leader;
 mod leader_search;
+mod load;
 mod local_address;
 mod members;
 mod network_faults;

@@ -228,7 +228,7 @@ impl Cluster {
     }
 
     /// Posts a command to one node.
-    async fn post_command<T: Serialize + ?Sized>(
+    pub(super) async fn post_command<T: Serialize + ?Sized>(
         &self,
         node: NodeId,
         route: &str,
@@ -296,16 +296,7 @@ impl Cluster {
     /// # Errors
     /// Fails if no node responds.
     pub async fn elections(&self) -> Result<Vec<ElectionResult>, ClientError> {
-        let mut latest: Option<Vec<ElectionResult>> = None;
-        for node in &self.shared.nodes {
-            if let Ok(history) = self.get_list_lenient::<ElectionResult>(&node.url, route::ELECTIONS).await {
-                let last_term = |list: &[ElectionResult]| list.last().map(|result| result.coordinator.term);
-                if latest.as_ref().is_none_or(|latest| last_term(latest) < last_term(&history)) {
-                    latest = Some(history);
-                }
-            }
-        }
-        latest.ok_or_else(|| self.unavailable_error())
+        Ok(self.election_details().await?.into_iter().map(|details| details.result).collect())
     }
 
     /// Like [`events`](Self::events), for the node at `address`.
@@ -317,7 +308,7 @@ impl Cluster {
     }
 
     /// Fetches a list, skipping items that this release cannot parse, since newer nodes may send new variants.
-    async fn get_list_lenient<T: DeserializeOwned>(
+    pub(super) async fn get_list_lenient<T: DeserializeOwned>(
         &self,
         address: &str,
         path: &str,

@@ -1,0 +1,63 @@
+//! Calls that add load to a node and explain the loads in past elections.
+
+use std::time::Duration;
+
+use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::load::{AddLoadRequest, ElectionDetails};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+
+use super::cluster_client::Cluster;
+use super::error::{ClientError, NodeRequestError};
+use super::node_calls::SimulatedFailureTarget;
+
+impl Cluster {
+    /// Adds `load` to a node for `duration`, replacing any load that was added before. Returns the node's ID.
+    ///
+    /// # Errors
+    /// Fails if the target cannot be resolved, does not respond, runs an older release or rejects the values.
+    pub async fn add_load(
+        &self,
+        target: SimulatedFailureTarget,
+        load: NodeLoad,
+        duration: Duration,
+    ) -> Result<NodeId, ClientError> {
+        let node = self.resolve_target(target).await?;
+        let request = AddLoadRequest { load, duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX) };
+        match self.post_command(node, route::LOAD, &request).await {
+            Err(ClientError::Exchange { address, source }) if source.problem_code() == Some(ProblemCode::NotFound) => {
+                let detail = format!("node {node} does not support added load; hint: upgrade it to 0.3.0 or later");
+                let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::NotFound, detail)));
+                Err(ClientError::Exchange { address, source })
+            }
+            result => result.map(|()| node),
+        }
+    }
+
+    /// Clears the load that was added to a node, and returns the node's ID.
+    ///
+    /// # Errors
+    /// See [`add_load`](Cluster::add_load).
+    pub async fn clear_load(&self, target: SimulatedFailureTarget) -> Result<NodeId, ClientError> {
+        self.add_load(target, NodeLoad::default(), Duration::ZERO).await
+    }
+
+    /// Returns the cluster's election history, oldest first, with the load parts that each winner reports.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    pub async fn election_details(&self) -> Result<Vec<ElectionDetails>, ClientError> {
+        let mut histories = Vec::new();
+        for node in &self.shared.nodes {
+            histories.extend(self.get_list_lenient::<ElectionDetails>(&node.url, route::ELECTIONS).await);
+        }
+        histories.sort_by_key(|history| history.last().map(|details| details.result.coordinator.term));
+        let mut latest = histories.pop().ok_or_else(|| self.unavailable_error())?;
+        for other in histories.into_iter().flatten().filter(|other| !other.load_parts.is_empty()) {
+            if let Some(details) = latest.iter_mut().find(|details| details.result == other.result) {
+                details.load_parts = other.load_parts;
+            }
+        }
+        Ok(latest)
+    }
+}
