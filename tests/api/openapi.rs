@@ -231,6 +231,19 @@ async fn responses_match_openapi_document() {
     let removal = json!({"change": "remove", "node": follower});
     contract.check(membership::MEMBERS, change_members(removal).bearer_auth(token.secret()), 200).await;
     contract.check(job::STATUS, get(job::STATUS), 200).await;
+    let add_load = |body: Value| post(job::LOAD, body.to_string().into_bytes());
+    contract.check(job::LOAD, add_load(json!({"load": 5, "duration_ms": 1000})), 401).await;
+    for (body, status) in [
+        (json!({"load": 5}), 400),
+        (json!({"load": -5, "duration_ms": 1000}), 400),
+        (json!({"load": 1e300, "duration_ms": 1000}), 400),
+        (json!({"load": 5, "duration_ms": u64::MAX}), 400),
+        (json!({"load": 0}), 200),
+        (json!({"load": 5, "duration_ms": 1000}), 200),
+    ] {
+        contract.check(job::LOAD, add_load(body).bearer_auth(token.secret()), status).await;
+    }
+    contract.check(job::STATUS, get(job::STATUS), 200).await;
     contract.check(job::FAIL, post(job::FAIL, b"{\"duration_ms\":0}".to_vec()).bearer_auth(token.secret()), 400).await;
     contract
         .check(job::FAIL, post(job::FAIL, b"{\"duration_ms\":200}".to_vec()).bearer_auth(token.secret()), 202)

@@ -7,6 +7,7 @@ mod demo_report;
 mod ledger;
 mod lessons;
 mod linearizability;
+mod load;
 mod log_command;
 mod membership;
 mod node_failures;

@@ -94,8 +94,8 @@ async fn least_loaded_node_wins_and_result_is_logged() {
             tokio::spawn(async move { reqwest::Client::new().post(url).body(image).send().await })
         })
         .collect();
-    wait_for("the busy node's load is above 2", async || {
-        (f64::from(cluster.status(busy).await?.load) > 2.0).then_some(())
+    wait_for("the busy node's jobs cause a load above 3", async || {
+        (f64::from(cluster.status(busy).await?.load_parts?.jobs) > 3.0).then_some(())
     })
     .await;
     cluster.kill(first.node.0);

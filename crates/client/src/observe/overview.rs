@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::election::ElectionCause;
+use image_cloud_base::protocol::load::PlannedTransfer;
 use image_cloud_base::protocol::membership::format_quorum_loss;
 use image_cloud_base::protocol::status::{
     ElectedCoordinator, NodeHealthWarning, NodeState, NodeStatus, PeerStatus, RaftRole,
@@ -95,6 +96,25 @@ impl ClusterOverview {
             .chain(self.warnings())
             .chain(upgrade)
             .collect()
+    }
+
+    /// Returns one line with the parts of each load that does not consist of jobs alone, and one with the countdown to
+    /// a leadership transfer.
+    pub fn load_notes(&self) -> Vec<String> {
+        let statuses = || self.nodes.iter().filter_map(|row| row.status.as_ref());
+        let seconds = |milliseconds: u64| milliseconds.div_ceil(1000);
+        let parts = statuses().filter_map(|status| {
+            let parts = status.load_parts.filter(|parts| parts.jobs != parts.total())?;
+            let expiry = status.added_load.map(|added| format!(" (expires in {} s)", seconds(added.remaining_ms)));
+            Some(format!("node {}: load {} = {parts}{}", status.node, status.load, expiry.unwrap_or_default()))
+        });
+        let is_coordinator = |status: &&NodeStatus| self.coordinator.is_some_and(|leader| leader.node == status.node);
+        let countdown = statuses().filter(is_coordinator).filter_map(|status| {
+            let PlannedTransfer { to, remaining_ms } = status.planned_transfer?;
+            let (node, seconds) = (status.node, seconds(remaining_ms));
+            Some(format!("node {node} transfers leadership to node {to} in {seconds} s unless the loads change"))
+        });
+        parts.chain(countdown).collect()
     }
 
     /// Whether nodes are reachable, and none of them has seen an election.

@@ -88,30 +88,30 @@ pub async fn explain_election(
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
-    let elections = cluster.elections().await?;
+    let elections = cluster.election_details().await?;
     let election = match arguments.term {
         None => elections.last(),
-        Some(term) => elections.iter().find(|result| result.coordinator.term.0 == term),
+        Some(term) => elections.iter().find(|details| details.result.coordinator.term.0 == term),
     };
-    let Some(result) = election else {
+    let Some(details) = election else {
         if elections.is_empty() {
             return Err(CommandError::new(
                 CliExitCode::NotFound,
                 "no elections recorded: the cluster has not started yet",
             ));
         }
-        let terms: Vec<String> = elections.iter().map(|result| result.coordinator.term.to_string()).collect();
+        let terms: Vec<String> = elections.iter().map(|details| details.result.coordinator.term.to_string()).collect();
         let term = arguments.term.map_or(String::new(), |term| format!(" for term {term}"));
         let message = format!("no election recorded{term} (available terms: {})", terms.join(", "));
         return Err(CommandError::new(CliExitCode::NotFound, message));
     };
     if arguments.output == OutputFormat::Json {
-        return print_line(&json_line(result)?);
+        return print_line(&json_line(details)?);
     }
-    print_line(result.to_string().trim_end())?;
+    print_line(details.to_string().trim_end())?;
     // The time comes from the winner's event history, which is lost on restart.
     let events = ClusterObserver::new(cluster).poll().await.events;
-    let is_this_election = |event: &&NodeEvent| matches!(&event.what, NodeEventKind::Elected(elected) if elected.coordinator == result.coordinator);
+    let is_this_election = |event: &&NodeEvent| matches!(&event.what, NodeEventKind::Elected(elected) if elected.coordinator == details.result.coordinator);
     let date_line =
         events.iter().find(is_this_election).map(|event| format!("  Time: {}", format_local(event.at_unix_ms)));
     date_line.map_or(Ok(()), |date_line| print_line(&date_line))

@@ -26,8 +26,8 @@ Examples:
   client status -o json | jq '.nodes[] | select(.answers)'
 
 LAG is the number of committed entries that a node has not applied yet. For an unreachable node, STATE, LOAD and \
-LAST SEEN are the last values observed by its peers. Cut, slow and lossy links are listed below the table. Exits \
-with code 4 if no node responds.")]
+LAST SEEN are the last values observed by its peers. Cut, slow and lossy links are listed below the table, as are \
+the parts of any LOAD that includes CPU starvation, simulated load or added load. Exits with code 4 if no node responds.")]
 pub struct StatusArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -105,7 +105,8 @@ fn render(overview: &ClusterOverview, width: Option<u16>) -> String {
         let status = row.status.as_ref().filter(|status| !status.faults.is_empty())?;
         Some(format!("\nnode {}: {}", status.node, network_faults::format_faults(&status.faults)))
     });
-    let footer = problems.chain(faults).chain(overview.advice().into_iter().map(|line| format!("\n{line}")));
+    let notes = overview.load_notes().into_iter().chain(overview.advice());
+    let footer = problems.chain(faults).chain(notes.map(|line| format!("\n{line}")));
     format!("{}\n{table}{}", overview.heading(), split_hints(footer.collect::<String>()))
 }
 

@@ -1,4 +1,8 @@
-//! `client heal`: clears all simulated link faults.
+//! `client heal`: clears all simulated link faults and added load.
+
+use futures::future::join_all;
+use image_cloud_base::id::NodeId;
+use image_cloud_client::SimulatedFailureTarget;
 
 use crate::commands::faults::network_faults::{Faults, LinkFaultEditor, format_node_ids};
 use crate::support::cluster_selection::ClusterConnectionArguments;
@@ -10,8 +14,8 @@ use crate::support::output::OutputFormat;
 Examples:
   client heal
 
-Clears all partitions, delays and packet loss on every reachable node. Exits with code 4 if a node could not be \
-updated.")]
+Clears all partitions, delays, packet loss and added load on every reachable node. Exits with code 4 if a node \
+could not be updated.")]
 pub struct HealNetworkArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -23,9 +27,18 @@ pub async fn run(arguments: &HealNetworkArguments, target: &ClusterConnectionArg
     let mut state = LinkFaultEditor::load(&cluster).await?;
     state.faults = Faults::default();
     let nodes = state.nodes();
+    let loaded_nodes = &state.loaded_nodes;
+    let clear_load = |node: &NodeId| cluster.clear_load(SimulatedFailureTarget::Node(*node));
+    let cleared = join_all(loaded_nodes.iter().map(clear_load)).await;
     state.apply(&cluster, &nodes, "the heal").await?;
+    cleared.into_iter().try_for_each(|result| result.map(drop))?;
+    let load_note = match loaded_nodes.len() {
+        0 => String::new(),
+        1 => format!(", and the added load on node {}", format_node_ids(loaded_nodes)),
+        _ => format!(", and the added load on nodes {}", format_node_ids(loaded_nodes)),
+    };
     state.print_result(
-        &format!("healed: cleared all link faults on nodes {}", format_node_ids(&nodes)),
+        &format!("healed: cleared all link faults on nodes {}{load_note}", format_node_ids(&nodes)),
         arguments.output,
     )
 }

@@ -86,6 +86,8 @@ pub struct LinkFaultEditor {
     nodes: BTreeMap<NodeId, Option<String>>,
     /// Nodes put on standby by `client shutdown`. They have no link faults when they rejoin.
     standby_nodes: BTreeSet<NodeId>,
+    /// Nodes with load added by `client load`.
+    pub loaded_nodes: BTreeSet<NodeId>,
     /// Unreachable addresses whose node ID is unknown.
     unknown_addresses: Vec<String>,
     /// The active faults. Commands modify them before calling [`LinkFaultEditor::apply`].
@@ -109,6 +111,7 @@ impl LinkFaultEditor {
         let mut editor = LinkFaultEditor {
             nodes: BTreeMap::new(),
             standby_nodes: BTreeSet::new(),
+            loaded_nodes: BTreeSet::new(),
             unknown_addresses: Vec::new(),
             faults: Faults::from_reports(reports),
         };
@@ -117,6 +120,7 @@ impl LinkFaultEditor {
                 (Ok(status), _) => {
                     editor.nodes.insert(status.node, None);
                     editor.standby_nodes.extend(status.stands_by.then_some(status.node));
+                    editor.loaded_nodes.extend(status.added_load.map(|_| status.node));
                     for peer in &status.peers {
                         let reason = "not found at any reachable address (specify its address with --nodes)".to_owned();
                         editor.nodes.entry(peer.node).or_insert(Some(reason));

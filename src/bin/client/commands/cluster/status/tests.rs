@@ -3,6 +3,7 @@
 use image_cloud_base::id::{Incarnation, LogPosition, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::ElectionCause;
+use image_cloud_base::protocol::load::{AddedLoad, LoadParts, PlannedTransfer};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::status::{NodeResources, PeerStatus, RaftRole, StaleData};
 use image_cloud_client::NodeStatusResult;
@@ -39,6 +40,9 @@ fn reachable_report(node: u16, applied: u64, coordinator: (u64, u16), peers: Vec
         without_quorum_ms: None,
         cause: Some(if coordinator.0 == 4 { ElectionCause::PlannedStop } else { ElectionCause::Silence }),
         load: NodeLoad::from(0.5),
+        load_parts: None,
+        added_load: None,
+        planned_transfer: None,
         workers: 2,
         queued: 3,
         running: 2,
@@ -89,6 +93,21 @@ fn unreachable_node_shows_last_observed_state() {
     }
     assert_eq!(table.matches("[COORDINATOR]").count(), 1);
     assert!(!table.contains('\u{1b}'), "output should have no color without a terminal");
+}
+
+#[test]
+fn load_parts_and_countdown_are_listed_below_the_table() {
+    let mut reports = [1, 2].map(|node| reachable_report(node, 40, (4, 1), Vec::new()));
+    let parts = LoadParts { jobs: 0.5.into(), ..LoadParts::default() };
+    reports[1].result.as_mut().unwrap().load_parts = Some(parts);
+    let status = reports[0].result.as_mut().unwrap();
+    (status.load, status.load_parts) = (5.5.into(), Some(LoadParts { added: 5.0.into(), ..parts }));
+    status.added_load = Some(AddedLoad { load: 5.0.into(), remaining_ms: 117_400 });
+    status.planned_transfer = Some(PlannedTransfer { to: NodeId(2), remaining_ms: 27_400 });
+    let table = render(&ClusterOverview::from_reports(&reports), None);
+    let expected = "\nnode 1: load 5.50 = jobs 0.50 + CPU starvation 0.00 + added 5.00 (expires in 118 s)\n\
+                    node 1 transfers leadership to node 2 in 28 s unless the loads change";
+    assert!(table.contains(expected), "{table}");
 }
 
 #[test]

@@ -1,0 +1,53 @@
+//! Added load with real processes.
+
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::job::route;
+use serde_json::{Value, json};
+use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
+
+/// Announces `count` jobs to the coordinator and returns the nodes that it assigns them to.
+async fn place(cluster: &TestCluster, coordinator: u16, count: u8) -> Vec<u16> {
+    let request = |number| json!({"request_id": format!("{number:032x}"), "operation": "seal", "size_bytes": u64::MAX});
+    let batch = json!({"requests": (0..count).map(request).collect::<Vec<_>>()});
+    let response = cluster.post_json(coordinator, route::ANNOUNCEMENTS, &batch.to_string()).await;
+    let responses: Vec<Value> = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
+    responses.iter().map(|response| response["placement"].as_u64().unwrap() as u16).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn added_load_diverts_jobs_and_is_explained() {
+    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let first = cluster.wait_until_stable().await;
+    let leader = first.node.0;
+    cluster.run_client_ok("load coordinator --add 50 --for 10m").await;
+    wait_for("the countdown starts", async || cluster.status(leader).await?.planned_transfer).await;
+    assert!(!place(&cluster, leader, 6).await.contains(&leader));
+    let status = cluster.run_client("status").await.1;
+    assert!(status.contains("+ added 50.00 (expires in ") && status.contains("transfers leadership to"), "{status}");
+    let events = cluster.run_client("events").await.1;
+    assert!(events.contains("load 50.00 added for 10m by admin"), "{events}");
+    cluster.run_client_ok("heal").await;
+    assert_eq!(cluster.wait_for_status(leader).await.added_load, None);
+
+    // Load the follower with the lower ID, which would win a tie.
+    let followers: Vec<u16> = cluster.running().into_iter().filter(|id| *id != leader).collect();
+    let (loaded, idle) = (followers[0], followers[1]);
+    wait_for("heartbeats include load reports", async || {
+        (cluster.status(loaded).await?.level >= ClusterVersion::LOAD_REPORTS).then_some(())
+    })
+    .await;
+    cluster.run_client_ok(&format!("load {loaded} --add 20 --for 10m")).await;
+    wait_for("the other follower sees the load", async || {
+        cluster.status(idle).await?.peers.into_iter().find(|peer| peer.node.0 == loaded && peer.load >= 20.0.into())
+    })
+    .await;
+    cluster.kill(leader);
+    let second = cluster.wait_until_stable_after(first.term.0).await;
+    let command = format!("explain-election {}", second.term);
+    let explanation = wait_for("the election is recorded", async || {
+        let (code, stdout, _) = cluster.run_client(&command).await;
+        (code == 0).then_some(stdout)
+    })
+    .await;
+    assert!(explanation.contains("CPU starvation") && explanation.contains("+ added 20.00"), "{explanation}");
+}
