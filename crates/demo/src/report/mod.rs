@@ -3,11 +3,19 @@
 //! `report.json` is this struct serialized. `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
 //! checks that the two agree. The field names and meanings in the `metrics` block are stable across versions.
 
+#[allow(dead_code)]
+pub(crate) mod chart;
+#[allow(dead_code)]
+pub(crate) mod distribution;
 pub mod hdr_histogram;
+#[allow(dead_code)]
+pub(crate) mod headline;
 pub mod html;
 pub mod json;
 pub mod narrative;
 mod number_format;
+#[allow(dead_code)]
+pub(crate) mod page;
 pub mod summary;
 pub mod svg;
 pub mod text;

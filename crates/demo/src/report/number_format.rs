@@ -18,6 +18,21 @@ pub fn format_thousands(number: u64) -> String {
     text
 }
 
+/// Formats a number with three significant digits, but at most two decimals.
+pub fn format_significant(value: f64) -> String {
+    match value {
+        value if value < 10.0 => format!("{value:.2}"),
+        value if value < 100.0 => format!("{value:.1}"),
+        _ => format!("{value:.0}"),
+    }
+}
+
+/// Formats a fraction as a percentage. Only exactly 1 is shown as 100%.
+pub fn format_percent(fraction: f64) -> String {
+    let percent = if fraction < 1.0 { (fraction * 10_000.0).floor() / 100.0 } else { 100.0 };
+    format!("{percent:.2}%")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use crate::outages::{Election, NodeFailureReport};
-pub use crate::report::number_format::{format_count, format_thousands};
+pub use crate::report::number_format::{format_count, format_percent, format_significant, format_thousands};
 use image_cloud_base::units::format::{format_size, pluralize};
 
 use crate::report::{HostMachineSpecs, LoadTestReport, LoadTestSettings, ThresholdResult, ToolVersion, narrative};
@@ -517,21 +517,6 @@ fn sustainable_rate(requests_per_sec: f64) -> f64 {
 /// Formats a size in whole MiB.
 fn format_mib(bytes: u64) -> String {
     format!("{} MiB", bytes >> 20)
-}
-
-/// Formats a number with three significant digits, but at most two decimals.
-pub fn format_significant(value: f64) -> String {
-    match value {
-        value if value < 10.0 => format!("{value:.2}"),
-        value if value < 100.0 => format!("{value:.1}"),
-        _ => format!("{value:.0}"),
-    }
-}
-
-/// Formats a fraction as a percentage. Only exactly 1 is shown as 100%.
-pub fn format_percent(fraction: f64) -> String {
-    let percent = if fraction < 1.0 { (fraction * 10_000.0).floor() / 100.0 } else { 100.0 };
-    format!("{percent:.2}%")
 }
 
 #[cfg(test)]
