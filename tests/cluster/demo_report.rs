@@ -74,6 +74,42 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     for name in ["report.html", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl", "node-1.log"] {
         assert!(fs::metadata(sandbox.output_dir().join(name)).unwrap().len() > 0, "{name}");
     }
+    assert_csv_matches_report(&sandbox);
+    sandbox.assert_cleaned_up();
+}
+
+/// Recomputes the request count and the percentiles from `requests.csv`.
+fn assert_csv_matches_report(sandbox: &DemoSandbox) {
+    let (report, csv) = (sandbox.report(), fs::read_to_string(sandbox.output_dir().join("requests.csv")).unwrap());
+    let rows: Vec<Vec<&str>> = csv.lines().map(|line| line.split(',').collect()).collect();
+    let (header, rows) = rows.split_first().unwrap();
+    let column = |name: &str| header.iter().position(|cell| *cell == name).unwrap();
+    assert_eq!(report["totals"]["requests"], rows.len());
+    let successes = rows.iter().filter(|row| row[column("outcome")] == "success");
+    let mut latencies: Vec<f64> = successes.map(|row| row[column("latency_ms")].parse().unwrap()).collect();
+    latencies.sort_by(f64::total_cmp);
+    for (name, percent) in [("p50", 50), ("p90", 90), ("p95", 95), ("p99", 99), ("max", 100)] {
+        let exact = latencies[(latencies.len() * percent).div_ceil(100) - 1];
+        let reported = report["metrics"]["latency_ms"][name].as_f64().unwrap();
+        assert!((reported - exact).abs() <= exact / 1000.0, "{name}: {reported} in the report, {exact} in the file");
+    }
+}
+
+#[test]
+fn timed_run_applies_and_reports_its_conditions() {
+    let sandbox = DemoSandbox::new();
+    let args = "--duration 1s --rate 20 --delay 0,0,200ms --workers 1,2,8 --placement round-robin --failures none";
+    let output = sandbox.demo_command(&args.split(' ').collect::<Vec<_>>()).output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
+    let report = sandbox.report();
+    assert_eq!(find_violation(&report_schema(), &report), None);
+    assert_eq!([&report["totals"]["successful"], &report["totals"]["planned"]], [20, 20]);
+    assert_eq!(report["conditions"]["nodes"][2], serde_json::json!({"node": 3, "workers": 8, "delay_ms": 200}));
+    assert_eq!(report["conditions"]["placement"], "round-robin");
+    assert_eq!(report["load_balancing"]["by_coordinator"], 0);
+    assert!(report["by_node"]["3"]["latency_ms"]["min"].as_f64() >= Some(200.0), "{}", report["by_node"]);
+    assert!(report["node_load"]["by_node"]["3"].is_array(), "{}", report["node_load"]);
+    assert_csv_matches_report(&sandbox);
     sandbox.assert_cleaned_up();
 }
 
@@ -237,12 +273,16 @@ fn demo_attaches_to_running_cluster() {
         "Ctrl-C after the report should exit successfully: {}",
         combined_output(&output)
     );
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let (_, after_interrupt) = stdout.split_once("\nstopping\n").unwrap();
+    assert!(after_interrupt.contains("report.html"), "Ctrl-C should repeat the summary: {after_interrupt}");
     first_sandbox.assert_cleaned_up();
 }
 
 #[test]
 fn invalid_arguments_are_usage_errors() {
-    let cases: [(&[&str], i32, &str); 5] = [
+    let cases: [(&[&str], i32, &str); 6] = [
+        (&["--delay", "50,500"], 2, "--delay has 2 values"),
         (&["--threshold", "p95<250"], 2, "\"250\" is not a duration"),
         (&["--attach", "127.0.0.1:9", "--cluster-key", "no/such.key"], 2, "--cluster-key"),
         (&["--images", "no/such/directory"], 2, "--images no/such/directory"),

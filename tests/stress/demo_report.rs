@@ -1,6 +1,8 @@
-//! Long-running demo tests: the tour, and the sharing workload that verifies that no view is lost.
+//! Long-running demo tests: the tour, the sharing workload that verifies that no view is lost, and the load
+//! generator's limits.
 
 use std::fs;
+use std::process::{Command, Output};
 
 use testkit::demo::{DemoSandbox, combined_output, report_schema};
 use testkit::json_schema::find_violation;
@@ -68,4 +70,60 @@ fn racing_views_are_conserved_under_failures() {
     assert!(words.contains("Permissions: 12 images, ") && words.contains(" 0 overspent, 0 lost; "), "{stdout}");
     assert!(fs::read_to_string(sandbox.output_dir().join("report.html")).unwrap().contains("0 overspent, 0 lost"));
     sandbox.assert_cleaned_up();
+}
+
+/// Runs the demo in a shell that first executes `ulimit` with the given arguments.
+fn run_with_ulimit(sandbox: &DemoSandbox, ulimit: &str, arguments: &str) -> Output {
+    let demo = sandbox.demo_command(&arguments.split(' ').collect::<Vec<_>>());
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("ulimit {ulimit} && exec \"$0\" \"$@\"")]).arg(demo.get_program()).args(demo.get_args());
+    shell.current_dir(sandbox.directory.path()).env("TMPDIR", sandbox.directory.path().join("tmp")).output().unwrap()
+}
+
+#[test]
+fn thousand_clients_have_thousand_jobs_at_the_node() {
+    let _shared = testkit::HOST_LOCK.blocking_read();
+    let sandbox = DemoSandbox::new();
+    // Each job takes so long that all of them arrive before the first one completes.
+    let arguments = "--clients 1000 --requests 1 --nodes 1 --workers 250 --delay 4s --failures none --verify none";
+    let output = run_with_ulimit(&sandbox, "-Sn 256", arguments);
+    assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
+    let report = sandbox.report();
+    assert_eq!(report["generator_limits"], serde_json::json!([]));
+    assert_eq!(report["nodes"][0]["jobs_refused"], 0);
+    assert!(report["nodes"][0]["load_max"].as_f64() > Some(3.5), "expected 4 jobs per worker: {}", report["nodes"]);
+}
+
+#[test]
+fn low_open_file_limit_is_rejected_or_reported() {
+    let _shared = testkit::HOST_LOCK.blocking_read();
+    let sandbox = DemoSandbox::new();
+    let output = run_with_ulimit(&sandbox, "-n 200", "--clients 1000");
+    let text = combined_output(&output);
+    assert!(output.status.code() == Some(2) && text.contains("the limit is 200\nhint: "), "{text}");
+    assert!(!sandbox.output_dir().exists());
+
+    let output =
+        run_with_ulimit(&sandbox, "-n 200", "--rate 200 --duration 2s --workers 20 --delay 900 --failures none");
+    let report = sandbox.report();
+    assert_eq!(report["generator_limits"][0]["name"], "in_flight", "{}", combined_output(&output));
+    assert_eq!(find_violation(&report_schema(), &report), None);
+}
+
+#[test]
+fn unwritable_csv_fails_the_run_but_keeps_the_report() {
+    let _shared = testkit::HOST_LOCK.blocking_read();
+    let sandbox = DemoSandbox::new();
+    fs::create_dir(sandbox.output_dir()).unwrap();
+    std::os::unix::fs::symlink("/dev/full", sandbox.output_dir().join("requests.csv")).unwrap();
+    let output = sandbox.demo_command(&["--clients", "2", "--duration", "3s", "--fail-for", "700ms"]).output().unwrap();
+    let text = combined_output(&output);
+    assert!(output.status.code() == Some(1) && text.contains("requests.csv is incomplete: "), "{text}");
+    let report = sandbox.report();
+    let failure = &report["failures"][0];
+    let seconds = failure["until_s"].as_f64().unwrap() - failure["from_s"].as_f64().unwrap();
+    assert!(failure["was_coordinator"] == true && seconds >= 0.69, "{failure}");
+    let periods = report["periods"].as_array().unwrap();
+    let responses: u64 = periods.iter().map(|period| period["answers"].as_u64().unwrap()).sum();
+    assert!(Some(responses) >= report["totals"]["successful"].as_u64(), "{periods:?}");
 }

@@ -1,11 +1,14 @@
 //! Pure comparison of client-visible metrics in normal operation and during each failure.
 
+use std::time::Duration;
+
 use image_cloud_base::id::NodeId;
 use serde::Serialize;
 
-use crate::outages::{NodeFailureReport, ResponseTimestamps};
-use crate::request_record::LoadRequestRecord;
-use crate::write_probe::WriteProbeSample;
+use crate::outages::{NodeFailureReport, ResponseGapMeter};
+use crate::request_record::{LoadRequestRecord, RequestSample};
+use crate::statistics::LatencyDistribution;
+use crate::write_probe::{WriteProbeGroup, WriteProbeSample};
 
 /// Metrics for normal operation, or for one failure up to the node becoming Active again.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -46,12 +49,26 @@ pub fn compute_periods(
     records: &[LoadRequestRecord],
     writes: &[WriteProbeSample],
 ) -> Vec<FailurePeriodMetrics> {
-    let timeline = ResponseTimestamps::from_records(records);
+    let end = records.iter().map(|record| record.finished).max().unwrap_or_default();
+    let writes: Vec<WriteProbeGroup> = writes.iter().copied().map(WriteProbeGroup::from).collect();
+    measure_periods(failures, RequestSample::in_completion_order(records), end, &writes)
+}
+
+/// Like [`compute_periods`], in one pass over a stream of requests in order of completion. `end` is when the last one
+/// completed.
+///
+/// A response counts in the period in which it arrived. A request's latency counts in every failure it overlaps, or in
+/// normal operation if it overlaps none.
+pub fn measure_periods(
+    failures: &[NodeFailureReport],
+    samples: impl IntoIterator<Item = RequestSample>,
+    end: Duration,
+    writes: &[WriteProbeGroup],
+) -> Vec<FailurePeriodMetrics> {
+    let end_s = end.as_secs_f64();
     let outages: Vec<(NodeId, TimeRangeSecs)> = failures
         .iter()
-        .map(|failure| {
-            (failure.node, (failure.from_s.max(0.0), failure.active_again_s.unwrap_or(timeline.end).min(timeline.end)))
-        })
+        .map(|failure| (failure.node, (failure.from_s.max(0.0), failure.active_again_s.unwrap_or(end_s).min(end_s))))
         .filter(|(_, (from, until))| from < until)
         .collect();
     let mut normal = Vec::new();
@@ -62,75 +79,110 @@ pub fn compute_periods(
         }
         covered = until.max(covered);
     }
-    if timeline.end > covered {
-        normal.push((covered, timeline.end));
+    if end_s > covered {
+        normal.push((covered, end_s));
     }
-    let overlaps_failure = |start: f64, finished: f64| outages.iter().any(|(_, span)| overlaps(*span, start, finished));
-    let mut periods = vec![summarize_period(None, &normal, &timeline, records, writes, |start, finished| {
-        !overlaps_failure(start, finished)
-    })];
-    periods.extend(outages.iter().map(|(node, span)| {
-        let overlaps_period = |start, finished| overlaps(*span, start, finished);
-        summarize_period(Some(*node), &[*span], &timeline, records, writes, overlaps_period)
-    }));
-    periods
+    let mut periods = vec![PeriodMeter::new(None, normal)];
+    periods.extend(outages.iter().map(|(node, span)| PeriodMeter::new(Some(*node), vec![*span])));
+    for sample in samples.into_iter().filter(|sample| sample.successful_node.is_some()) {
+        let finished_s = sample.finished.as_secs_f64();
+        periods.iter_mut().for_each(|period| period.count_response(finished_s));
+        let span = (finished_s - sample.latency.as_secs_f64(), finished_s);
+        for_each_overlapped(&mut periods, span, |period| period.latencies.record(sample.latency));
+    }
+    for group in writes {
+        let WriteProbeSample { sent, finished, .. } = group.slowest;
+        // Count each write once, in the period in which it started.
+        for period in periods.iter_mut().filter(|period| period.contains(sent.as_secs_f64())) {
+            period.writes_done += group.done;
+            period.writes_failed += group.failed;
+        }
+        for_each_overlapped(&mut periods, (sent.as_secs_f64(), finished.as_secs_f64()), |period| {
+            period.longest_write = period.longest_write.max(Some(finished.saturating_sub(sent)));
+        });
+    }
+    periods.iter().map(|period| period.metrics(end_s)).collect()
 }
 
-fn overlaps((from, until): TimeRangeSecs, start: f64, finished: f64) -> bool {
-    start <= until && finished >= from
+/// Calls `visit` for each failure that overlaps the time range, or for normal operation if none does.
+fn for_each_overlapped(
+    periods: &mut [PeriodMeter],
+    (start, finished): TimeRangeSecs,
+    mut visit: impl FnMut(&mut PeriodMeter),
+) {
+    let Some((normal, failures)) = periods.split_first_mut() else { return };
+    let mut overlaps_failure = false;
+    for failure in failures {
+        if failure.spans.iter().any(|(from, until)| start <= *until && finished >= *from) {
+            overlaps_failure = true;
+            visit(failure);
+        }
+    }
+    if !overlaps_failure {
+        visit(normal);
+    }
 }
 
-/// Computes the metrics for one period. `overlaps_period` tests whether a time span overlaps it. A response counts in
-/// the period in which it arrived. A request's latency counts in every failure it overlaps, or in normal operation if
-/// it overlaps none.
-fn summarize_period(
+/// Accumulates the metrics of one period.
+struct PeriodMeter {
     failed: Option<NodeId>,
-    spans: &[TimeRangeSecs],
-    timeline: &ResponseTimestamps,
-    records: &[LoadRequestRecord],
-    writes: &[WriteProbeSample],
-    overlaps_period: impl Fn(f64, f64) -> bool,
-) -> FailurePeriodMetrics {
-    let successes = || records.iter().filter(|record| record.successful_node().is_some());
-    let is_within = |at: f64| spans.iter().any(|(from, until)| (*from..=*until).contains(&at));
-    let response_count = successes().filter(|record| is_within(record.finished.as_secs_f64())).count() as u64;
-    let seconds: f64 = spans.iter().map(|(from, until)| until - from).sum();
-    let was_pending = |record: &&LoadRequestRecord| {
-        let finished = record.finished.as_secs_f64();
-        overlaps_period(finished - record.latency().as_secs_f64(), finished)
-    };
-    let mut latencies: Vec<f64> =
-        successes().filter(was_pending).map(|record| record.latency().as_secs_f64() * 1000.0).collect();
-    latencies.sort_by(f64::total_cmp);
-    let gaps = spans.iter().filter_map(|(from, until)| timeline.longest_gap_ms(*from, *until));
-    let write_overlaps =
-        |write: &&WriteProbeSample| overlaps_period(write.sent.as_secs_f64(), write.finished.as_secs_f64());
-    let longest_write =
-        writes.iter().filter(write_overlaps).map(|write| write.finished.saturating_sub(write.sent)).max();
-    // Count each write once, in the period in which it started.
-    let started_writes: Vec<&WriteProbeSample> =
-        writes.iter().filter(|write| is_within(write.sent.as_secs_f64())).collect();
-    let done = started_writes.iter().filter(|write| write.is_done).count() as u64;
-    FailurePeriodMetrics {
-        failed,
-        seconds,
-        answers: response_count,
-        answers_per_sec: if seconds > 0.0 { response_count as f64 / seconds } else { 0.0 },
-        p50_ms: latencies.get(latencies.len().div_ceil(2).saturating_sub(1)).copied(),
-        max_ms: latencies.last().copied(),
-        longest_silence_ms: gaps.reduce(f64::max),
-        writes: longest_write.map(|longest| ProbeWriteStats {
-            done,
-            failed: started_writes.len() as u64 - done,
-            max_ms: longest.as_secs_f64() * 1000.0,
-        }),
+    spans: Vec<TimeRangeSecs>,
+    /// One meter per span.
+    gaps: Vec<ResponseGapMeter>,
+    responses: u64,
+    latencies: LatencyDistribution,
+    writes_done: u64,
+    writes_failed: u64,
+    longest_write: Option<Duration>,
+}
+
+impl PeriodMeter {
+    fn new(failed: Option<NodeId>, spans: Vec<TimeRangeSecs>) -> PeriodMeter {
+        PeriodMeter {
+            failed,
+            gaps: spans.iter().map(|(from, until)| ResponseGapMeter::new(*from, *until)).collect(),
+            spans,
+            responses: 0,
+            latencies: LatencyDistribution::compact(),
+            writes_done: 0,
+            writes_failed: 0,
+            longest_write: None,
+        }
+    }
+
+    fn contains(&self, at_s: f64) -> bool {
+        self.spans.iter().any(|(from, until)| (*from..=*until).contains(&at_s))
+    }
+
+    fn count_response(&mut self, at_s: f64) {
+        if self.contains(at_s) {
+            self.responses += 1;
+            self.gaps.iter_mut().for_each(|gap| gap.record(at_s));
+        }
+    }
+
+    fn metrics(&self, end_s: f64) -> FailurePeriodMetrics {
+        let seconds: f64 = self.spans.iter().map(|(from, until)| until - from).sum();
+        let latency = self.latencies.summary();
+        FailurePeriodMetrics {
+            failed: self.failed,
+            seconds,
+            answers: self.responses,
+            answers_per_sec: if seconds > 0.0 { self.responses as f64 / seconds } else { 0.0 },
+            p50_ms: latency.as_ref().map(|latency| latency.p50),
+            max_ms: latency.as_ref().map(|latency| latency.max),
+            longest_silence_ms: self.gaps.iter().filter_map(|gap| gap.longest_ms(end_s)).reduce(f64::max),
+            writes: self.longest_write.map(|longest| ProbeWriteStats {
+                done: self.writes_done,
+                failed: self.writes_failed,
+                max_ms: longest.as_secs_f64() * 1000.0,
+            }),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::outages;
     use crate::test_fixtures::{self, START_UNIX_MS};

@@ -2,6 +2,7 @@
 //!
 //! The coordinator fails from 25% to 45% of the requests. From 65%, once every node is Active again, another node fails
 //! for the same fraction of the requests. Each failure lasts one to five seconds, and failures never overlap.
+//! A timed run uses the same percentages of its duration. A fixed failure duration overrides the 20% span.
 //!
 //! A node that simulates a failure ignores the network, so the demo's own nodes receive the recover command on stdin.
 //! That is not possible for an attached cluster, so the fail command includes a duration estimated from the progress so
@@ -19,6 +20,10 @@ use rand::{RngExt, SeedableRng};
 pub const MIN_FAILURE_DURATION: Duration = Duration::from_secs(1);
 /// Maximum duration of a scenario failure.
 pub const MAX_FAILURE_DURATION: Duration = Duration::from_secs(5);
+/// Minimum duration of a failure in a timed run. It is long enough for the other nodes to detect the failure.
+const MIN_TIMED_FAILURE_DURATION: Duration = Duration::from_millis(500);
+/// Percentage of a timed run after which no failure starts, because too few requests would be affected.
+const LAST_TIMED_START_PERCENT: u64 = 90;
 /// Percentage of completed requests at which the first failure starts.
 const FIRST_FAILURE_PERCENT: u64 = 25;
 /// Percentage of completed requests after which the second failure can start.
@@ -86,12 +91,30 @@ pub struct FailureScenario {
     settings: FailureScenarioSettings,
     phase: FailureScenarioPhase,
     last_failed: Option<NodeId>,
+    /// The duration of a timed run, in which progress is elapsed time.
+    run_duration: Option<Duration>,
+    /// The duration of every failure, if it does not depend on progress.
+    fixed_duration: Option<Duration>,
 }
 
 impl FailureScenario {
     /// Creates a scenario with no failures yet.
     pub fn new(settings: FailureScenarioSettings) -> Self {
-        FailureScenario { settings, phase: FailureScenarioPhase::Waiting { completed_failures: 0 }, last_failed: None }
+        let phase = FailureScenarioPhase::Waiting { completed_failures: 0 };
+        FailureScenario { settings, phase, last_failed: None, run_duration: None, fixed_duration: None }
+    }
+
+    /// Follows elapsed time instead of completed requests if `run_duration` is set, and makes every failure last
+    /// exactly `fail_for` if that is set.
+    pub fn with_timing(self, run_duration: Option<Duration>, fail_for: Option<Duration>) -> Self {
+        let span = |run: Duration| {
+            (run * FAILURE_SPAN_PERCENT as u32 / 100).clamp(MIN_TIMED_FAILURE_DURATION, MAX_FAILURE_DURATION)
+        };
+        let fixed_duration = fail_for.or(run_duration.map(span));
+        // With a known duration, the node ends its own failure.
+        let ending = if fixed_duration.is_some() { FailureEndTrigger::Estimated } else { self.settings.ending };
+        let settings = FailureScenarioSettings { ending, ..self.settings };
+        FailureScenario { settings, run_duration, fixed_duration, ..self }
     }
 
     /// Returns whether an injected failure is still in progress.
@@ -131,7 +154,9 @@ impl FailureScenario {
     fn try_start_failure(&mut self, completed_failures: u64, observed: &ScenarioObservation) -> Vec<FailureCommand> {
         let is_due = completed_failures < 2 && self.percent_done(observed) >= Self::start_percent(completed_failures);
         // A failure would have no effect once all requests have completed.
-        if !is_due || !observed.all_active() || observed.done >= self.settings.total {
+        let is_too_late = observed.done >= self.settings.total
+            || (self.run_duration.is_some() && self.percent_done(observed) >= LAST_TIMED_START_PERCENT);
+        if !is_due || is_too_late || !observed.all_active() {
             return Vec::new();
         }
         let victim = if completed_failures == 0 {
@@ -143,7 +168,7 @@ impl FailureScenario {
         let Some(node) = victim else { return Vec::new() };
         let duration = match self.settings.ending {
             FailureEndTrigger::OnCommand => MAX_FAILURE_DURATION,
-            FailureEndTrigger::Estimated => self.estimate_duration(observed),
+            FailureEndTrigger::Estimated => self.fixed_duration.unwrap_or_else(|| self.estimate_duration(observed)),
         };
         self.phase = FailureScenarioPhase::Failing { completed_failures, node, since: observed.now, duration };
         vec![FailureCommand::Fail { node, duration }]
@@ -154,7 +179,10 @@ impl FailureScenario {
     }
 
     fn percent_done(&self, observed: &ScenarioObservation) -> u64 {
-        observed.done * 100 / self.settings.total.max(1)
+        match self.run_duration {
+            Some(duration) => (observed.now.as_millis() * 100 / duration.as_millis().max(1)) as u64,
+            None => observed.done * 100 / self.settings.total.max(1),
+        }
     }
 
     /// Estimates how long the next 20% of the requests will take at the current rate with one node down.
@@ -297,6 +325,33 @@ mod tests {
             ],
         );
         assert_eq!(commands, [fail(1, 2400), vec![], vec![], fail(3, 3000)]);
+    }
+
+    /// Steps a healthy cluster every 100 ms for a minute, at 10 requests per step. Returns each failure's start and
+    /// duration in milliseconds.
+    fn failure_times(total: u64, run_s: Option<u64>, fail_for_ms: Option<u64>) -> Vec<(u64, u128)> {
+        let mut scenario =
+            FailureScenario::new(FailureScenarioSettings { total, ending: FailureEndTrigger::OnCommand })
+                .with_timing(run_s.map(Duration::from_secs), fail_for_ms.map(Duration::from_millis));
+        let step = |tick: u64| match scenario.step(&observe(tick * 100, tick * 10, 1, [ACTIVE; 3])).pop()? {
+            FailureCommand::Fail { duration, .. } => Some((tick * 100, duration.as_millis())),
+            FailureCommand::Recover { .. } => panic!("a failure of fixed duration should end by itself"),
+        };
+        (0..600).filter_map(step).collect()
+    }
+
+    #[test]
+    fn timed_run_follows_elapsed_time_and_scales_its_failures() {
+        assert_eq!(failure_times(u64::MAX, Some(2), None), [(500, 500), (1300, 500)]);
+        assert_eq!(failure_times(u64::MAX, Some(10), None), [(2500, 2000), (6500, 2000)]);
+        assert_eq!(failure_times(u64::MAX, Some(60), None), [(15_000, 5000), (39_000, 5000)]);
+    }
+
+    #[test]
+    fn fixed_failure_duration_is_exact_and_delays_or_skips_the_second_failure() {
+        assert_eq!(failure_times(4000, None, Some(300)), [(10_000, 300), (26_000, 300)]);
+        assert_eq!(failure_times(4000, None, Some(20_000)), [(10_000, 20_000), (30_100, 20_000)]);
+        assert_eq!(failure_times(u64::MAX, Some(10), Some(7000)), [(2500, 7000)]);
     }
 
     #[test]

@@ -27,12 +27,19 @@ impl ProcessUsageMeter {
         ProcessUsageMeter { started_at: now(), cpu_before: process_stats::usage().cpu }
     }
 
-    /// Returns the usage so far. Memory is sampled only here, since it peaks at the end when all records are held.
+    /// Returns the usage so far. Memory is the process's peak, or its current size if the peak is unavailable.
     pub fn usage(&self) -> ResourceUsage {
-        let process_stats::ResourceUsage { cpu, memory_bytes: memory_max_bytes } = process_stats::usage();
+        let process_stats::ResourceUsage { cpu, memory_bytes } = process_stats::usage();
+        let memory_max_bytes = peak_memory_bytes().unwrap_or(memory_bytes);
         let cpu_ms = cpu.saturating_sub(self.cpu_before).as_millis() as u64;
         let seconds = now().since(self.started_at).as_secs_f64();
         let cpu_cores = if seconds > 0.0 { cpu_ms as f64 / 1000.0 / seconds } else { 0.0 };
         ResourceUsage { cpu_ms, cpu_cores, memory_max_bytes }
     }
+}
+
+fn peak_memory_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?.split_whitespace().next()?;
+    Some(kib.parse::<u64>().ok()? * 1024)
 }

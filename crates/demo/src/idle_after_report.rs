@@ -1,12 +1,12 @@
-//! Keeps the cluster running after the report in interactive use, injecting random failures and printing events until
-//! Ctrl-C.
+//! Keeps the cluster running after the report in interactive use, injecting random failures and showing events until
+//! Ctrl-C. A terminal shows only the latest event, on one line, so that the summary stays on the screen.
 
 use std::time::Duration;
 
 use image_cloud_base::time::{now, unix_millis};
 
 use crate::failure_scenario::RandomFailureScheduler;
-use crate::observer::format_event;
+use crate::observer::{PolledClusterState, format_event};
 use crate::options::FailureInjectionMode;
 use crate::outages::seconds_since;
 use crate::report::text;
@@ -14,8 +14,10 @@ use crate::scenario_driver::{POLL_INTERVAL, build_observation, execute_command};
 use crate::setup::PreparedLoadTest;
 use crate::terminal;
 
-/// Idle time after which the node states are printed.
+/// Idle time after which the node states are printed to a file or pipe.
 const STATE_LINE_INTERVAL: Duration = Duration::from_secs(30);
+/// Moves the cursor to the start of the line and clears the line.
+const ERASE_LINE: &str = "\r\u{1b}[K";
 
 /// Injects failures and prints events until the output is closed. The caller drops the future on Ctrl-C. Printed times
 /// are relative to `start_unix_ms`, the start of the load.
@@ -36,29 +38,92 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
         return;
     }
     let mut random_failures = RandomFailureScheduler::new(options.seed, Duration::ZERO);
-    let mut next_state_line = STATE_LINE_INTERVAL;
+    let mut output = match terminal::is_terminal() {
+        true => EventOutput::StatusLine { latest_event: String::new(), shown: String::new() },
+        false => EventOutput::Log { next_state_line: STATE_LINE_INTERVAL },
+    };
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut is_output_open = true;
-    while is_output_open {
+    loop {
         ticks.tick().await;
-        for event in observer.poll().await {
-            if let Some(text) = format_event(&event, start_unix_ms) {
-                is_output_open &= terminal::print(&format!("{}\n", text.trim_end()));
-                next_state_line = now().since(start);
-            }
-        }
+        let mut events: Vec<String> =
+            observer.poll().await.iter().filter_map(|event| format_event(event, start_unix_ms)).collect();
         let (elapsed, snapshot) = (now().since(start), observer.snapshot());
         let timestamp = text::format_offset(seconds_since(start_unix_ms, unix_millis()));
         if injects_failures {
             for command in random_failures.step(&build_observation(elapsed, 0, &snapshot)) {
                 let (Ok(line) | Err(line)) = execute_command(cluster, inputs.as_ref(), &command).await;
-                is_output_open &= terminal::print(&format!("{timestamp}  {line}\n"));
+                events.push(format!("{timestamp}  {line}"));
             }
         }
-        if elapsed >= next_state_line {
-            is_output_open &= terminal::print(&format!("{timestamp}  nodes {}\n", snapshot.line()));
-            next_state_line = elapsed + STATE_LINE_INTERVAL;
+        if !terminal::print(&output.update(&events, &snapshot, elapsed, &timestamp, terminal::columns())) {
+            return;
         }
+    }
+}
+
+/// How events and node states are shown.
+enum EventOutput {
+    /// One line that is rewritten in place.
+    StatusLine { latest_event: String, shown: String },
+    /// One line per event, followed by the node states.
+    Log { next_state_line: Duration },
+}
+
+impl EventOutput {
+    /// Returns the text to print after one poll.
+    fn update(
+        &mut self,
+        events: &[String],
+        snapshot: &PolledClusterState,
+        elapsed: Duration,
+        timestamp: &str,
+        columns: usize,
+    ) -> String {
+        match self {
+            EventOutput::StatusLine { latest_event, shown } => {
+                if let Some(event) = events.last().and_then(|event| event.lines().next()) {
+                    *latest_event = event.replace(char::is_control, " ");
+                }
+                let line = format!("nodes {}   {latest_event}", snapshot.compact_line());
+                // A line that wraps cannot be erased.
+                let line: String = line.trim_end().chars().take(columns.saturating_sub(1)).collect();
+                if line == *shown {
+                    return String::new();
+                }
+                *shown = line;
+                format!("{ERASE_LINE}{shown}")
+            }
+            EventOutput::Log { next_state_line } => {
+                let mut text: String = events.iter().flat_map(|event| [event.trim_end(), "\n"]).collect();
+                if !events.is_empty() || elapsed >= *next_state_line {
+                    text += &format!("{timestamp}  nodes {}\n", snapshot.line());
+                    *next_state_line = elapsed + STATE_LINE_INTERVAL;
+                }
+                text
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn terminal_never_scrolls_and_a_log_keeps_every_event() {
+        let snapshot = PolledClusterState { nodes: [(NodeId(1), None)].into(), coordinator: None };
+        let events = ["first".to_owned(), "second event, which is long\n  details".to_owned()];
+        let update = |output: &mut EventOutput, events| output.update(events, &snapshot, Duration::ZERO, "t", 35);
+
+        let mut status = EventOutput::StatusLine { latest_event: String::new(), shown: String::new() };
+        assert_eq!(update(&mut status, &events[..]), format!("{ERASE_LINE}nodes 1 unreachable   second event"));
+        assert_eq!(update(&mut status, &[]), "");
+
+        let mut log = EventOutput::Log { next_state_line: STATE_LINE_INTERVAL };
+        assert_eq!(update(&mut log, &[]), "");
+        assert_eq!(update(&mut log, &events[..]), format!("first\n{}\nt  nodes 1 unreachable\n", events[1]));
     }
 }

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`options`], [`threshold`] | Command line |
 //! | [`request_plan`], [`input_images`] | Requests and test images, derived from the seed |
+//! | [`conditions`], [`generator_limits`] | Conditions of an experiment; the generator's own limits |
 //! | [`failure_scenario`] | Pure failure schedule, driven by progress and node states |
 //! | [`local_cluster`], [`observer`], [`scenario_driver`] | Start local nodes; poll nodes; inject failures |
 //! | [`load_clients`], [`verification_workers`], [`response_check`] | Client actors; verification workers; verification rules |
@@ -14,17 +15,21 @@
 //! | [`lesson`] | Five guided experiments for learners |
 //! | [`replica_check`] | Replica consistency check, used by the tour and the lessons |
 //! | [`write_probe`] | Write-availability probe for the key-value store |
+//! | [`request_csv`], [`node_load`] | One row per request, streamed to disk; each node's load over time |
 //! | [`request_record`] → [`statistics`], [`outages`], [`failure_impact`] → [`report`] | Pure pipeline from raw results to the report |
 //! | [`compare_runs`] | Comparison of two runs |
 //! | [`run`] | The phases of a run: [`setup`], [`load_phase`], report and [`idle_after_report`] |
 //! | [`run_directory`], [`progress`], [`terminal`] | Output files, progress bar, stdout |
 //! | [`interrupt`], [`host_info`] | Signal handling; host information |
 
+mod bounded_series;
 pub mod compare_runs;
+pub mod conditions;
 pub mod dashboard;
 mod deprecated;
 pub mod failure_impact;
 pub mod failure_scenario;
+pub mod generator_limits;
 pub mod host_info;
 pub mod idle_after_report;
 pub mod input_images;
@@ -33,14 +38,17 @@ pub mod lesson;
 pub mod load_clients;
 pub mod load_phase;
 pub mod local_cluster;
+pub mod node_load;
 pub mod observer;
 pub mod options;
 pub mod outages;
 pub mod progress;
 pub mod replica_check;
 pub mod report;
+pub mod request_csv;
 pub mod request_plan;
 pub mod request_record;
+mod request_recorder;
 pub mod response_check;
 pub mod run;
 pub mod run_directory;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use actix::{Actor, Context, Handler, Message, ResponseFuture};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::{Cluster, Job, JobAttempt, JobOutput};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::input_images::InputImage;
@@ -43,7 +43,7 @@ pub enum RequestArrivalModel {
     },
 }
 
-/// Per-client limit on in-flight requests in the open-loop model. Further requests wait for a free slot.
+/// Open-loop limit on in-flight requests for a client without [`SharedClientLimits`].
 pub const MAX_IN_FLIGHT_PER_CLIENT: usize = 8;
 /// In the open-loop model, a request that falls this far behind schedule is dropped.
 pub const MAX_SEND_DELAY: Duration = Duration::from_secs(30);
@@ -79,15 +79,73 @@ pub struct LoadTestContext<S> {
     pub share: Option<Arc<ShareWorkload>>,
 }
 
+/// Limits that apply to all clients of a run together.
+#[derive(Debug)]
+pub struct SharedClientLimits {
+    /// The time after which no request is sent, in a timed run.
+    duration: Option<Duration>,
+    /// One permit per open-loop request in flight.
+    slots: Arc<Semaphore>,
+    /// Number of open-loop requests that found no free slot.
+    delayed: AtomicU64,
+    /// Number of responses selected for verification, if a timed run verifies a sample.
+    sampled: AtomicU64,
+}
+
+impl SharedClientLimits {
+    /// Stops sending after `duration`, if set, and allows `max_in_flight` requests in the open-loop model.
+    pub fn new(duration: Option<Duration>, max_in_flight: usize) -> Arc<SharedClientLimits> {
+        let slots = Arc::new(Semaphore::new(max_in_flight));
+        Arc::new(SharedClientLimits { duration, slots, delayed: AtomicU64::new(0), sampled: AtomicU64::new(0) })
+    }
+
+    /// Returns the number of open-loop requests that were late or dropped because too many were in flight.
+    pub fn delayed_requests(&self) -> u64 {
+        self.delayed.load(Ordering::Relaxed)
+    }
+
+    fn is_over(&self, elapsed: Duration) -> bool {
+        self.duration.is_some_and(|duration| elapsed >= duration)
+    }
+
+    /// Takes a slot for a request that was due at `intended`. Waits for one until the request is too late or a timed
+    /// run is over.
+    async fn take_slot(&self, start: MonotonicTime, intended: MonotonicTime) -> Option<OwnedSemaphorePermit> {
+        if let Ok(slot) = self.slots.clone().try_acquire_owned() {
+            return Some(slot);
+        }
+        self.delayed.fetch_add(1, Ordering::Relaxed);
+        let too_late = intended + MAX_SEND_DELAY;
+        let deadline = self.duration.map_or(too_late, |duration| too_late.min(start + duration));
+        let time_left = Some(deadline.since(now())).filter(|time_left| !time_left.is_zero())?;
+        tokio::time::timeout(time_left, self.slots.clone().acquire_owned()).await.ok()?.ok()
+    }
+
+    /// Returns whether to verify a response. A timed run does not know its number of requests, so it spreads a sample
+    /// over its duration.
+    fn selects(&self, verify: ResponseVerifyMode, record: &LoadRequestRecord, total: u64) -> bool {
+        let (ResponseVerifyMode::Sample(size), Some(duration)) = (verify, self.duration) else {
+            return verify.includes(record.index, total);
+        };
+        let due = ((record.finished.div_duration_f64(duration) * size as f64).ceil() as u64).min(size);
+        let take_one = |sampled: u64| (sampled < due).then_some(sampled + 1);
+        self.sampled.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_one).is_ok()
+    }
+}
+
 pub struct LoadTestClient<S> {
-    client_index: u32,
-    load: Arc<LoadTestContext<S>>,
+    sender: Arc<RequestSender<S>>,
 }
 
 impl<S: LoadTestTarget> LoadTestClient<S> {
     /// Creates the client with the given zero-based index.
     pub fn new(client_index: u32, load: Arc<LoadTestContext<S>>) -> Self {
-        LoadTestClient { client_index, load }
+        Self::with_limits(client_index, load, SharedClientLimits::new(None, MAX_IN_FLIGHT_PER_CLIENT))
+    }
+
+    /// Creates a client that shares `limits` with the other clients of the run.
+    pub fn with_limits(client_index: u32, load: Arc<LoadTestContext<S>>, limits: Arc<SharedClientLimits>) -> Self {
+        LoadTestClient { sender: Arc::new(RequestSender { client_index, load, limits }) }
     }
 }
 
@@ -104,64 +162,115 @@ impl<S: LoadTestTarget> Handler<SendAllRequests> for LoadTestClient<S> {
     type Result = ResponseFuture<()>;
 
     fn handle(&mut self, _: SendAllRequests, _: &mut Self::Context) -> Self::Result {
-        let (load, client_index) = (self.load.clone(), self.client_index);
+        let sender = self.sender.clone();
         Box::pin(async move {
-            match load.model {
-                RequestArrivalModel::Closed => run_closed_loop(load, client_index).await,
-                RequestArrivalModel::Open { rate } => run_open_loop(load, client_index, rate).await,
+            match sender.load.model {
+                RequestArrivalModel::Closed => sender.run_closed_loop().await,
+                RequestArrivalModel::Open { rate } => sender.run_open_loop(rate).await,
             }
         })
     }
 }
 
-/// Runs a closed-loop client with one request in flight, or several with `--op share` so that recipients race for
-/// views.
-async fn run_closed_loop<S: LoadTestTarget>(load: Arc<LoadTestContext<S>>, client_index: u32) {
-    let lanes = if load.share.is_some() { share_workload::REQUESTS_IN_FLIGHT_PER_CLIENT } else { 1 };
-    futures::future::join_all((0..lanes).map(|lane| send_sequentially(load.clone(), client_index, lane, lanes))).await;
+/// The state of one client, shared with the tasks of its requests.
+struct RequestSender<S> {
+    client_index: u32,
+    load: Arc<LoadTestContext<S>>,
+    limits: Arc<SharedClientLimits>,
 }
 
-/// Sends requests `first`, `first + step`, `first + 2 * step` and so on, one at a time.
-async fn send_sequentially<S: LoadTestTarget>(load: Arc<LoadTestContext<S>>, client_index: u32, first: u32, step: u32) {
-    for sequence in (first..load.plan.requests_each).step_by(step as usize) {
-        if *load.stop.borrow() {
-            return;
-        }
-        let planned = load.plan.request(client_index, sequence);
-        // Send from the thread pool to keep image copies off the actor thread.
-        let task = tokio::spawn(load.clone().send(planned, sequence, None));
-        let abort = task.abort_handle();
-        until_done_or_stopped(&load, async { drop(task.await) }).await;
-        abort.abort();
+impl<S: LoadTestTarget> RequestSender<S> {
+    /// Keeps one request in flight, or several with `--op share` so that recipients race for views.
+    async fn run_closed_loop(self: Arc<Self>) {
+        let lanes = if self.load.share.is_some() { share_workload::REQUESTS_IN_FLIGHT_PER_CLIENT } else { 1 };
+        futures::future::join_all((0..lanes).map(|lane| self.clone().send_sequentially(lane, lanes))).await;
     }
-}
 
-async fn run_open_loop<S: LoadTestTarget>(load: Arc<LoadTestContext<S>>, client_index: u32, rate: f64) {
-    let mut in_flight = JoinSet::new();
-    for sequence in 0..load.plan.requests_each {
-        let planned = load.plan.request(client_index, sequence);
-        let intended = load.start + Duration::from_secs_f64(planned.index as f64 / rate);
-        let mut stop = load.stop.clone();
-        let is_stopped = tokio::select! {
-            () = tokio::time::sleep(intended.since(now())) => *load.stop.borrow(),
-            _ = stop.wait_for(|stopped| *stopped) => true,
-        };
-        if is_stopped {
-            break;
+    /// Sends requests `first`, `first + step`, `first + 2 * step` and so on, one at a time.
+    async fn send_sequentially(self: Arc<Self>, first: u32, step: u32) {
+        let load = &self.load;
+        for sequence in (first..load.plan.requests_each).step_by(step as usize) {
+            if *load.stop.borrow() || self.limits.is_over(now().since(load.start)) {
+                return;
+            }
+            let planned = load.plan.request(self.client_index, sequence);
+            // Send from the thread pool to keep image copies off the actor thread.
+            let task = tokio::spawn(self.clone().send(planned, sequence, None));
+            let abort = task.abort_handle();
+            until_done_or_stopped(load, async { drop(task.await) }).await;
+            abort.abort();
         }
-        while in_flight.len() >= MAX_IN_FLIGHT_PER_CLIENT && !*load.stop.borrow() {
-            let time_left = (intended + MAX_SEND_DELAY).since(now());
-            if tokio::time::timeout(time_left, in_flight.join_next()).await.is_err() {
+    }
+
+    async fn run_open_loop(self: Arc<Self>, rate: f64) {
+        let (load, mut stop) = (&self.load, self.load.stop.clone());
+        let mut in_flight = JoinSet::new();
+        for sequence in 0..load.plan.requests_each {
+            let planned = load.plan.request(self.client_index, sequence);
+            let offset = Duration::from_secs_f64(planned.index as f64 / rate);
+            if self.limits.is_over(offset) {
                 break;
             }
+            let intended = load.start + offset;
+            let slot = tokio::select! {
+                biased;
+                _ = stop.wait_for(|stopped| *stopped) => break,
+                slot = async {
+                    sleep_until(intended).await;
+                    self.limits.take_slot(load.start, intended).await
+                } => slot,
+            };
+            while in_flight.try_join_next().is_some() {}
+            match slot.filter(|_| now().since(intended) <= MAX_SEND_DELAY) {
+                Some(slot) => {
+                    let request = self.clone().send(planned, sequence, Some(intended));
+                    in_flight.spawn(async move {
+                        request.await;
+                        drop(slot);
+                    });
+                }
+                None => {
+                    let timestamp = now();
+                    self.complete(load.new_record(&planned, intended, timestamp, timestamp), None).await;
+                }
+            }
         }
-        if in_flight.len() >= MAX_IN_FLIGHT_PER_CLIENT || now().since(intended) > MAX_SEND_DELAY {
-            load.record_not_sent(&planned, intended).await;
-        } else {
-            in_flight.spawn(load.clone().send(planned, sequence, Some(intended)));
+        until_done_or_stopped(load, async { while in_flight.join_next().await.is_some() {} }).await;
+    }
+
+    /// Sends one request and records its result. `intended` is the scheduled send time in the open-loop model, and
+    /// `None` in the closed-loop model.
+    async fn send(self: Arc<Self>, planned: PlannedRequest, sequence: u32, intended: Option<MonotonicTime>) {
+        let (record, check) = match &self.load.share {
+            Some(share) => self.load.run_share_request(share, planned, sequence, intended).await,
+            None => self.load.run_job(planned, intended).await,
+        };
+        self.complete(record, check).await;
+    }
+
+    /// Counts and records a result, and queues the response for verification if it is selected.
+    async fn complete(&self, record: LoadRequestRecord, check: Option<VerificationJob>) {
+        let LoadTestContext { plan, verify, queue, counters, records, .. } = &*self.load;
+        counters.done.fetch_add(1, Ordering::Relaxed);
+        counters.failed.fetch_add(record.failure().is_some().into(), Ordering::Relaxed);
+        let check = check.filter(|_| self.limits.selects(*verify, &record, plan.total()));
+        if check.is_some() {
+            queue.verdicts.announce(record.index);
+        }
+        let _ = records.send(record).await;
+        if let Some(check) = check {
+            let wait_time = queue.submit(check).await;
+            counters.waited_for_checks_micros.fetch_add(wait_time.as_micros() as u64, Ordering::Relaxed);
         }
     }
-    until_done_or_stopped(&load, async { while in_flight.join_next().await.is_some() {} }).await;
+}
+
+/// Sleeps until `time`. If it has passed, only yields: a timer would limit a client to one request per millisecond.
+async fn sleep_until(time: MonotonicTime) {
+    match time.since(now()) {
+        Duration::ZERO => tokio::task::yield_now().await,
+        remaining => tokio::time::sleep(remaining).await,
+    }
 }
 
 /// Awaits `work`. After a stop signal, `work` gets a one-second grace period and is then dropped.
@@ -178,12 +287,12 @@ async fn until_done_or_stopped<S>(load: &LoadTestContext<S>, work: impl Future<O
 }
 
 impl<S: LoadTestTarget> LoadTestContext<S> {
-    /// Sends one request, records the result and queues the response for verification. `intended` is the scheduled send
-    /// time in the open-loop model, and `None` in the closed-loop model.
-    async fn send(self: Arc<Self>, planned: PlannedRequest, sequence: u32, intended: Option<MonotonicTime>) {
-        if let Some(share) = self.share.clone() {
-            return self.send_share_request(&share, planned, sequence, intended).await;
-        }
+    /// Runs one job. Returns its record, and the response to verify if it succeeded.
+    async fn run_job(
+        &self,
+        planned: PlannedRequest,
+        intended: Option<MonotonicTime>,
+    ) -> (LoadRequestRecord, Option<VerificationJob>) {
         let image = &self.pictures[planned.picture];
         let job =
             Job { id: planned.id, image: image.bytes.clone(), name: image.name.clone(), work: planned.work.clone() };
@@ -202,36 +311,22 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
             Err(failure) => {
                 record.attempts = failure.attempts.iter().map(attempt_record).collect();
                 record.outcome = LoadRequestOutcome::Failed { reason: failure.reason, detail: failure.detail };
-                self.counters.failed.fetch_add(1, Ordering::Relaxed);
                 None
             }
         };
-        self.counters.done.fetch_add(1, Ordering::Relaxed);
-        let _ = self.records.send(record).await;
-        if let Some(output_image) = output_image
-            && self.verify.includes(planned.index, self.plan.total())
-        {
-            let check = VerificationJob {
-                index: planned.index,
-                work: planned.work,
-                picture: image.clone(),
-                answer: output_image,
-                key: None,
-            };
-            let wait_time = self.queue.submit(check).await;
-            self.counters.waited_for_checks_micros.fetch_add(wait_time.as_micros() as u64, Ordering::Relaxed);
-        }
+        let PlannedRequest { index, work, .. } = planned;
+        (record, output_image.map(|answer| VerificationJob { index, work, picture: image.clone(), answer, key: None }))
     }
 
-    /// Like [`send`](LoadTestContext::send), for `--op share`. A recipient may have to wait for the first image; that
-    /// wait precedes the recorded send time.
-    async fn send_share_request(
+    /// Like [`run_job`](LoadTestContext::run_job), for `--op share`. A recipient may have to wait for the first image;
+    /// that wait precedes the recorded send time.
+    async fn run_share_request(
         &self,
         share: &ShareWorkload,
         planned: PlannedRequest,
         sequence: u32,
         intended: Option<MonotonicTime>,
-    ) {
+    ) -> (LoadRequestRecord, Option<VerificationJob>) {
         let next = share.next(planned.client, sequence).await;
         let sent_at = now();
         let result = match next {
@@ -250,26 +345,16 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
             Err(failure) => {
                 record.attempts = failure.attempts.iter().map(attempt_record).collect();
                 record.outcome = LoadRequestOutcome::Failed { reason: failure.reason, detail: failure.detail };
-                self.counters.failed.fetch_add(1, Ordering::Relaxed);
             }
         }
-        self.counters.done.fetch_add(1, Ordering::Relaxed);
-        let _ = self.records.send(record).await;
-        if let Some(SealedImageCheck { sealed, picture, work, key }) = to_check
-            && self.verify.includes(planned.index, self.plan.total())
-        {
-            let check = VerificationJob { index: planned.index, work, picture, answer: sealed, key };
-            let wait_time = self.queue.submit(check).await;
-            self.counters.waited_for_checks_micros.fetch_add(wait_time.as_micros() as u64, Ordering::Relaxed);
-        }
-    }
-
-    /// Records an open-loop request that was dropped for being too late.
-    async fn record_not_sent(&self, planned: &PlannedRequest, intended: MonotonicTime) {
-        let timestamp = now();
-        self.counters.done.fetch_add(1, Ordering::Relaxed);
-        self.counters.failed.fetch_add(1, Ordering::Relaxed);
-        let _ = self.records.send(self.new_record(planned, intended, timestamp, timestamp)).await;
+        let check = to_check.map(|SealedImageCheck { sealed, picture, work, key }| VerificationJob {
+            index: planned.index,
+            work,
+            picture,
+            answer: sealed,
+            key,
+        });
+        (record, check)
     }
 
     /// Returns a record with [`LoadRequestOutcome::NotSent`] and no attempts, for the caller to complete.

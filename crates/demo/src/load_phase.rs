@@ -8,27 +8,30 @@ use std::time::Duration;
 use actix::Actor;
 use anyhow::{Context, Result};
 use image_cloud_base::time::{now, unix_millis};
-use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use crate::failure_scenario::{FailureEndTrigger, FailureScenario, FailureScenarioSettings};
+use crate::generator_limits::{GeneratorLimitHit, OpenFileGuard};
 use crate::host_info::ProcessUsageMeter;
 use crate::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
-use crate::load_clients::{LoadTestClient, LoadTestContext, LoadTestCounters, RequestArrivalModel, SendAllRequests};
+use crate::load_clients::{
+    LoadTestClient, LoadTestContext, LoadTestCounters, RequestArrivalModel, SendAllRequests, SharedClientLimits,
+};
 use crate::options::FailureInjectionMode;
 use crate::report::{ResourceUsage, VerificationStats};
 use crate::request_plan::{LoadTestPlan, OperationMix};
-use crate::request_record::{LoadRequestOutcome, LoadRequestRecord};
+use crate::request_record::LoadRequestRecord;
+use crate::request_recorder::{RecordSink, RequestRecorder};
 use crate::response_check::ImageChecker;
 use crate::scenario_driver::{FailureScenarioDriver, POLL_INTERVAL, watch_nodes};
 use crate::setup::PreparedLoadTest;
 use crate::share_workload;
 use crate::share_workload::reconcile::ViewReconciliationTotals;
-use crate::verification_workers::{self, VerificationResults};
-use crate::write_probe::{WriteProbe, WriteProbeSample};
+use crate::verification_workers;
+use crate::write_probe::{WriteProbe, WriteProbeGroup, WriteProbeSample};
 
-/// How long to wait after the load for every node to become Active again.
+/// How long to wait after the load for every node to become Active again, in addition to any `--fail-for`.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The results of the load phase.
@@ -52,18 +55,42 @@ pub struct LoadTestResult {
     pub rights: Option<ViewReconciliationTotals>,
 }
 
-/// Sends the planned requests until all complete or the user interrupts.
+/// The results of a load phase whose records went to a sink.
+pub(crate) struct RecordedLoad<S> {
+    /// Its `records` and `writes` are empty.
+    pub result: LoadTestResult,
+    pub sink: S,
+    pub writes: Vec<WriteProbeGroup>,
+    pub generator_limits: Vec<GeneratorLimitHit>,
+}
+
+/// Sends the planned requests until all complete or the user interrupts, keeping every record in memory.
 ///
 /// # Errors
 /// Fails if a thread cannot be spawned or a task panics.
 pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalWatcher) -> Result<LoadTestResult> {
+    let RecordedLoad { mut result, sink, writes, .. } = run_load_into(prepared, signals, Vec::new()).await?;
+    result.records = sink;
+    result.records.sort_by_key(|record| record.index);
+    result.writes = writes.iter().map(|group| group.slowest).collect();
+    Ok(result)
+}
+
+/// Like [`run_load`], but passes the records to `sink` as they arrive.
+pub(crate) async fn run_load_into<S: RecordSink>(
+    prepared: &mut PreparedLoadTest,
+    signals: &ShutdownSignalWatcher,
+    sink: S,
+) -> Result<RecordedLoad<S>> {
     let PreparedLoadTest { options, run, host, pictures, progress, cluster, observer, share, answers, own, .. } =
         &*prepared;
+    let (duration, fail_for) = (options.arguments.conditions.duration, options.arguments.conditions.fail_for);
     let plan = LoadTestPlan {
         seed: options.seed,
         run_id: run.id.clone(),
         clients: run.clients,
-        requests_each: run.requests_each,
+        // A timed run ends before its plan does.
+        requests_each: if duration.is_some() { u32::MAX } else { run.requests_each },
         mix: options.arguments.op,
         pictures: pictures.len(),
         labelled: (0..pictures.len()).filter(|&index| pictures[index].takes_label).collect(),
@@ -75,13 +102,16 @@ pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalW
     let verify_workers = (host.cores / 2).max(1);
     let checker = Arc::new(ImageChecker { cluster_key, limits: ImageSizeLimits::default() });
     let (queue, workers) = verification_workers::spawn_workers(checker, verify_workers)?;
-    let (records, receiver) = mpsc::channel(1024);
-    let collector = tokio::spawn(collect_records(receiver, answers.clone()));
+    let verdicts = queue.verdicts.clone();
+    let (records, recorder) = RequestRecorder::start(sink, verdicts.clone(), answers.clone())?;
+    let limits = SharedClientLimits::new(duration, prepared.max_in_flight as usize);
+    let open_files = OpenFileGuard::start();
     let (stop_sender, stop) = watch::channel(false);
     let counters = Arc::new(LoadTestCounters::default());
 
     observer.poll().await;
     observer.start_measuring();
+    progress.start_clock();
     let usage_meter = ProcessUsageMeter::start();
     let (start, start_unix_ms) = (now(), unix_millis());
     let context = Arc::new(LoadTestContext {
@@ -97,7 +127,8 @@ pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalW
         start,
         share: share.clone(),
     });
-    let clients: Vec<_> = (0..run.clients).map(|index| LoadTestClient::new(index, context.clone()).start()).collect();
+    let start_client = |index| LoadTestClient::with_limits(index, context.clone(), limits.clone()).start();
+    let clients: Vec<_> = (0..run.clients).map(start_client).collect();
     drop(context);
 
     // Never write keys to an attached cluster.
@@ -105,7 +136,7 @@ pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalW
     let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
     let ending = if inputs.is_some() { FailureEndTrigger::OnCommand } else { FailureEndTrigger::Estimated };
     let scenario = (options.failures == FailureInjectionMode::Scenario)
-        .then(|| FailureScenario::new(FailureScenarioSettings { total, ending }));
+        .then(|| FailureScenario::new(FailureScenarioSettings { total, ending }).with_timing(duration, fail_for));
     let mut driver = FailureScenarioDriver {
         cluster: cluster.clone(),
         inputs,
@@ -133,13 +164,16 @@ pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalW
         clients_done.await;
     }
     drop(clients);
-    let records = collector.await.context("the record collector failed")?;
+    let delayed = limits.delayed_requests();
+    let in_flight_limit = (delayed > 0).then(|| GeneratorLimitHit::in_flight(prepared.max_in_flight, delayed));
+    let generator_limits = in_flight_limit.into_iter().chain(open_files.finish()).collect();
     let demo_process = usage_meter.usage();
-    let writes = writer.map(WriteProbe::finish).unwrap_or_default();
+    let writes = writer.map(WriteProbe::finish_grouped).unwrap_or_default();
 
+    let recovery_timeout = RECOVERY_TIMEOUT + fail_for.unwrap_or_default();
     // After an interrupt, `run_until_interrupted` skips this work entirely.
     let recovery_phase = signals.run_until_interrupted(async {
-        let all_back = wait_for_recovery(&mut driver, options.failures, total).await;
+        let all_back = wait_for_recovery(&mut driver, options.failures, total, recovery_timeout).await;
         let rights = match share {
             Some(share) => Some(share.prove().await),
             None => None,
@@ -148,71 +182,53 @@ pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalW
     });
     let recovery_phase = recovery_phase.await;
     watcher.abort();
-    let findings = tokio::task::spawn_blocking(|| workers.finish()).await.context("the verification workers failed")?;
+    let finish = tokio::task::spawn_blocking(|| (workers.finish(), recorder.finish()));
+    let (findings, sink) = finish.await.context("the verification workers failed")?;
+    let sink = sink.context("the request recorder failed")?;
 
     let cut_short_by = recovery_phase.as_ref().err().copied();
     let (all_back, rights) = recovery_phase.unwrap_or_default();
-    let mut notes = report_notes(&driver, prepared, total, cut_short_by.is_some());
+    let mut notes = report_notes(&driver, prepared, cut_short_by.is_some());
     if !all_back && cut_short_by.is_none() {
         notes.push(format!(
             "not all nodes became Active within {} s of the end of the load test",
-            RECOVERY_TIMEOUT.as_secs()
+            recovery_timeout.as_secs()
         ));
     }
     let clients_waited = Duration::from_micros(counters.waited_for_checks_micros.load(Ordering::Relaxed));
     let verification = VerificationStats {
         checked: findings.checked,
-        wrong: findings.wrong.len() as u64,
+        wrong: verdicts.wrong_count(),
         work_s: findings.work.as_secs_f64(),
         clients_waited_s: clients_waited.as_secs_f64(),
         workers: verify_workers,
     };
-    let records = apply_findings(records, findings);
-    Ok(LoadTestResult {
-        records,
+    let result = LoadTestResult {
+        records: Vec::new(),
         verification,
         start_unix_ms,
-        writes,
+        writes: Vec::new(),
         demo_process,
         notes,
         cut_short_by,
         all_back,
         rights,
-    })
-}
-
-async fn collect_records(
-    mut receiver: mpsc::Receiver<LoadRequestRecord>,
-    live_stats: SharedRequestStats,
-) -> Vec<LoadRequestRecord> {
-    let mut records = Vec::new();
-    while let Some(record) = receiver.recv().await {
-        live_stats.record(record.successful_node().map(|node| (node, record.latency())));
-        records.push(record);
-    }
-    records
-}
-
-/// Sorts the records into plan order and marks the responses that failed verification.
-fn apply_findings(mut records: Vec<LoadRequestRecord>, findings: VerificationResults) -> Vec<LoadRequestRecord> {
-    records.sort_by_key(|record| record.index);
-    for (index, why) in findings.wrong {
-        if let Ok(position) = records.binary_search_by_key(&index, |record| record.index)
-            && let LoadRequestOutcome::Answered { node, .. } = records[position].outcome
-        {
-            records[position].outcome = LoadRequestOutcome::Wrong { node, why };
-        }
-    }
-    records
+    };
+    Ok(RecordedLoad { result, sink, writes, generator_limits })
 }
 
 /// Waits until every node is Active again, so that the report includes the last recovery. Returns `false` on timeout.
-async fn wait_for_recovery(driver: &mut FailureScenarioDriver, failures: FailureInjectionMode, total: u64) -> bool {
+async fn wait_for_recovery(
+    driver: &mut FailureScenarioDriver,
+    failures: FailureInjectionMode,
+    total: u64,
+    timeout: Duration,
+) -> bool {
     if failures == FailureInjectionMode::None {
         driver.observer.poll().await;
         return true;
     }
-    let deadline = now() + RECOVERY_TIMEOUT;
+    let deadline = now() + timeout;
     loop {
         let snapshot = driver.observer.snapshot();
         driver.step(total, &snapshot).await;
@@ -228,12 +244,7 @@ async fn wait_for_recovery(driver: &mut FailureScenarioDriver, failures: Failure
     }
 }
 
-fn report_notes(
-    driver: &FailureScenarioDriver,
-    prepared: &mut PreparedLoadTest,
-    total: u64,
-    is_interrupted: bool,
-) -> Vec<String> {
+fn report_notes(driver: &FailureScenarioDriver, prepared: &mut PreparedLoadTest, is_interrupted: bool) -> Vec<String> {
     let PreparedLoadTest { options, run, host, notes, own, .. } = prepared;
     let mut notes = std::mem::take(notes);
     match own {
@@ -245,9 +256,14 @@ fn report_notes(
     }
     let expected = if run.nodes > 1 { 2 } else { 1 };
     if driver.scenario.is_some() && driver.commanded < expected && !is_interrupted {
+        let next_step = if options.arguments.conditions.duration.is_some() {
+            "use a longer --duration"
+        } else {
+            "send more requests"
+        };
         notes.push(format!(
-            "only {} of the scenario's {expected} failures were injected: all {total} requests completed before \
-             every node was Active again with a known coordinator; send more requests to run the full scenario",
+            "only {} of the scenario's {expected} failures were injected: the load ended before every node was Active \
+             again with a known coordinator; {next_step} to run the full scenario",
             driver.commanded
         ));
     }

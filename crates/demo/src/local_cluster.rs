@@ -136,6 +136,17 @@ impl LocalCluster {
     /// # Errors
     /// Fails if there are no free ports, or a directory or process cannot be created.
     pub fn start(plan: &LocalClusterSettings) -> Result<LocalCluster, LocalClusterError> {
+        Self::start_with_jobs(plan, &[])
+    }
+
+    /// Like [`start`](LocalCluster::start), with individual job settings for the first `node_jobs.len()` nodes.
+    ///
+    /// # Errors
+    /// Fails if there are no free ports, or a directory or process cannot be created.
+    pub fn start_with_jobs(
+        plan: &LocalClusterSettings,
+        node_jobs: &[JobsConfig],
+    ) -> Result<LocalCluster, LocalClusterError> {
         let node = |id: u16| {
             let addresses = find_free_addresses().ok_or(LocalClusterError::NoPorts)?;
             Ok(ConfiguredNode { id: NodeId(id), http: addresses.http, peer: Some(addresses.peer) })
@@ -166,10 +177,11 @@ impl LocalCluster {
         // From here on, an early return drops the cluster, which cleans up.
         let (plan, processes) = (plan.clone(), NodeProcesses::default());
         let mut cluster = LocalCluster { directory, config, plan, program, log, secrets, processes };
-        let text =
-            toml::to_string(&cluster.config).map_err(std::io::Error::other).map_err(system_error(CONFIG_FILE))?;
-        let path = cluster.directory.join(CONFIG_FILE);
-        fs::write(&path, text).map_err(system_error(path.display().to_string()))?;
+        write_config(&cluster.directory.join(CONFIG_FILE), &cluster.config)?;
+        for (id, jobs) in (1..).map(NodeId).zip(node_jobs) {
+            let config = ClusterConfig { jobs: jobs.clone(), ..cluster.config.clone() };
+            write_config(&node_config_path(&cluster.directory, id), &config)?;
+        }
         for id in (1..=cluster.plan.nodes).map(NodeId) {
             let file = cluster.log_path(id);
             File::create(&file).map_err(system_error(file.display().to_string()))?;
@@ -268,6 +280,16 @@ impl Drop for LocalCluster {
     }
 }
 
+/// Returns the path of the configuration that replaces the shared one for a node with individual settings.
+fn node_config_path(directory: &Path, id: NodeId) -> PathBuf {
+    directory.join(format!("cluster-{id}.toml"))
+}
+
+fn write_config(path: &Path, config: &ClusterConfig) -> Result<(), LocalClusterError> {
+    let text = toml::to_string(config).map_err(std::io::Error::other);
+    text.and_then(|text| fs::write(path, text)).map_err(system_error(path.display().to_string()))
+}
+
 fn remove_directory(directory: &Path) {
     if let Err(error) = fs::remove_dir_all(directory)
         && error.kind() != std::io::ErrorKind::NotFound
@@ -304,7 +326,8 @@ pub fn run_as_node(arguments: &[String]) -> ExitCode {
 }
 
 fn run_node(directory: &Path, id: NodeId, seed: u64) -> ExitCode {
-    let config = ClusterConfig::load(Some(&directory.join(CONFIG_FILE)));
+    let individual = Some(node_config_path(directory, id)).filter(|path| path.exists());
+    let config = ClusterConfig::load(Some(&individual.unwrap_or_else(|| directory.join(CONFIG_FILE))));
     let config = config.and_then(|config| Ok((config.node(id)?.addresses(), config)));
     let (addresses, config) = match config {
         Ok(loaded) => loaded,

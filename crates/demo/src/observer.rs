@@ -11,12 +11,14 @@ use image_cloud_client::observe::{self, ClusterPollResult};
 use image_cloud_client::{ClientError, ClientSettings, Cluster};
 use parking_lot::Mutex;
 
+use crate::conditions::NodeConditions;
 use crate::local_cluster::LocalClusterError;
+use crate::node_load::{NodeLoadHistory, NodeLoadRecorder};
 use crate::outages::{self, UnresponsivePeriod};
 use crate::report::{NodeReportRow, ResourceUsage, text};
 
 /// Maximum number of events retained for the report. Later events are still printed.
-const MAX_EVENTS: usize = 100_000;
+const MAX_EVENTS: usize = 50_000;
 /// Minimum time without a response for a node to count as down. A healthy node on a busy machine may pause for less.
 const MIN_UNRESPONSIVE_MS: u64 = 2000;
 
@@ -109,6 +111,7 @@ struct AccumulatedObservations {
     /// Wall-clock time of the last poll.
     last_poll_unix_ms: u64,
     load_started_at: Option<MonotonicTime>,
+    node_load: NodeLoadRecorder,
 }
 
 /// Observes the nodes of one cluster for the demo.
@@ -141,6 +144,12 @@ impl DemoClusterObserver {
         events.splice(..0, observations.killed.drain(..));
         for observed in observations.nodes.values_mut() {
             observed.state = None;
+        }
+        if let Some(started_at) = observations.load_started_at {
+            let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
+            observations
+                .node_load
+                .record(polled_at.since(started_at), statuses.map(|status| (status.node, status.load)));
         }
         for report in reports {
             if let Ok(status) = report.result {
@@ -224,13 +233,14 @@ impl DemoClusterObserver {
     pub fn start_measuring(&self) {
         let mut observations = self.observations();
         observations.load_started_at = Some(now());
+        observations.node_load = NodeLoadRecorder::default();
         for observed in observations.nodes.values_mut() {
             (observed.sums, observed.load_sum, observed.samples) = (AccumulatedNodeCounters::default(), 0.0, 0);
             (observed.load_max, observed.memory_max) = (NodeLoad::default(), 0);
         }
     }
 
-    /// Returns the events so far, up to 100,000.
+    /// Returns the events so far, up to 50,000.
     pub fn events(&self) -> Vec<NodeEvent> {
         self.observations().events.clone()
     }
@@ -243,6 +253,20 @@ impl DemoClusterObserver {
             .iter()
             .filter_map(|(node, observed)| observed.unresponsive_period(*node, observations.last_poll_unix_ms));
         observations.unresponsive_periods.iter().copied().chain(ongoing).collect()
+    }
+
+    /// Returns each node's load since [`start_measuring`](Self::start_measuring).
+    pub fn node_load(&self) -> NodeLoadHistory {
+        self.observations().node_load.history()
+    }
+
+    /// Returns the capacity that each node reports in its status.
+    pub fn node_conditions(&self) -> Vec<NodeConditions> {
+        let observations = self.observations();
+        let statuses = observations.nodes.values().filter_map(|observed| observed.last.as_ref());
+        statuses
+            .map(|(status, _)| NodeConditions { node: status.node, workers: status.workers, delay_ms: None })
+            .collect()
     }
 
     /// Returns one report row per node, with the response counts left at zero.

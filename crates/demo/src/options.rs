@@ -10,10 +10,11 @@ use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::ClientCredentials;
 use thiserror::Error;
 
+use crate::conditions::{ConditionArguments, Placement};
 use crate::request_plan::OperationMix;
 use crate::threshold::MetricThreshold;
 use crate::verification_workers::ResponseVerifyMode;
-use crate::{compare_runs, lesson, tour};
+use crate::{compare_runs, generator_limits, lesson, share_workload, tour};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,6 +24,12 @@ Examples:
   demo compare runs/A runs/B       compare two runs
   demo --clients 10 --requests 20 --seed 7
                                    start a small, reproducible run
+  demo --duration 30s --fail-for 3s
+                                   run for 30 s, with two failures of 3 s
+  demo --delay 50,50,500 --placement round-robin --duration 10s
+                                   slow down node 3, and ignore the nodes' load
+  demo --workers 1,2,8 --delay 200 --duration 10s
+                                   give the nodes unequal capacity
   demo --op mix --images DIR       encrypt and label your own images
   demo --op share                  race recipients for views while nodes fail
   demo --failures none --verify none
@@ -71,6 +78,8 @@ pub struct DemoArguments {
     /// Failure injection mode [default: scenario, or none with --attach]
     #[arg(long, value_enum)]
     pub failures: Option<FailureInjectionMode>,
+    #[command(flatten)]
+    pub conditions: ConditionArguments,
     /// Random seed, printed at the start of the run [default: generated]
     #[arg(long, value_name = "SEED")]
     pub seed: Option<u64>,
@@ -131,7 +140,7 @@ pub enum DemoSubcommand {
 pub enum FailureInjectionMode {
     /// No failures
     None,
-    /// The coordinator fails at 25% of the requests, and another node at 65%
+    /// The coordinator fails at 25% of the run, and another node at 65%
     Scenario,
     /// Every 30 s, each node has a 20% chance of failing for 10 to 20 s
     Random,
@@ -142,10 +151,9 @@ pub enum FailureInjectionMode {
 pub enum CliUsageError {
     #[error("--rate {0} is out of range; hint: use a rate from 0.1 to 100000 req/s")]
     Rate(String),
-    /// The run's records would not fit in memory.
     #[error(
         "--clients {clients} × --requests {requests} is {total} requests, but a run is limited to {}; hint: lower \
-         --clients or --requests",
+         --clients or --requests, or use --duration",
         DemoRunOptions::MAX_TOTAL_REQUESTS
     )]
     TooMany { clients: u32, requests: u32, total: u64 },
@@ -163,6 +171,17 @@ pub enum CliUsageError {
     Address(String),
     #[error("{flag}: {why}")]
     Secret { flag: &'static str, why: String },
+    #[error(
+        "{flag} has {values} values, but --nodes is {nodes}; hint: specify one value for all nodes, or one per node"
+    )]
+    ListLength { flag: &'static str, values: usize, nodes: u16 },
+    #[error("{flag} cannot be used with {other}; hint: {hint}")]
+    Conflict { flag: &'static str, other: &'static str, hint: &'static str },
+    #[error(
+        "--clients {clients} needs {needed} open files, but the limit is {limit}; hint: use fewer clients, or raise \
+         the hard limit to {needed} (ulimit -Hn)"
+    )]
+    OpenFiles { clients: u32, needed: u64, limit: u64 },
 }
 
 /// The cluster to run against.
@@ -180,7 +199,12 @@ pub enum ClusterTarget {
 }
 
 impl DemoArguments {
-    /// Returns the total number of requests across all clients.
+    /// Returns the number of requests that the clients keep in flight in the closed-loop model.
+    pub fn concurrent_requests(&self) -> u32 {
+        self.clients * if self.op == OperationMix::Share { share_workload::REQUESTS_IN_FLIGHT_PER_CLIENT } else { 1 }
+    }
+
+    /// Returns the total number of requests across all clients, unless the run has a `--duration`.
     pub fn total(&self) -> u64 {
         u64::from(self.clients) * u64::from(self.requests)
     }
@@ -201,7 +225,7 @@ pub struct DemoRunOptions {
 }
 
 impl DemoRunOptions {
-    /// Maximum requests per run, bounded by the memory needed to hold their records until the report.
+    /// Maximum requests in a run without `--duration`.
     pub const MAX_TOTAL_REQUESTS: u64 = 5_000_000;
     /// Default cluster key path for a cluster on this machine.
     pub const DEFAULT_KEY: &str = "data/cluster/cluster.key";
@@ -219,7 +243,7 @@ impl DemoRunOptions {
             return Err(CliUsageError::Rate(rate.to_string()));
         }
         let total = arguments.total();
-        if total > Self::MAX_TOTAL_REQUESTS {
+        if total > Self::MAX_TOTAL_REQUESTS && arguments.conditions.duration.is_none() {
             return Err(CliUsageError::TooMany { clients: arguments.clients, requests: arguments.requests, total });
         }
         if arguments.op == OperationMix::Share && arguments.clients < 2 {
@@ -234,6 +258,9 @@ impl DemoRunOptions {
         };
         let is_attached = matches!(target, ClusterTarget::Attached { .. });
         let default_failures = if is_attached { FailureInjectionMode::None } else { FailureInjectionMode::Scenario };
+        let failures = arguments.failures.unwrap_or(default_failures);
+        check_conditions(&arguments, failures)?;
+        check_open_files(&arguments, generator_limits::max_open_files())?;
         let needs_cluster_key = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
         let cluster_key = if is_attached && needs_cluster_key {
             let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(Self::DEFAULT_KEY));
@@ -248,13 +275,65 @@ impl DemoRunOptions {
         };
         Ok(DemoRunOptions {
             target,
-            failures: arguments.failures.unwrap_or(default_failures),
+            failures,
             seed: arguments.seed.unwrap_or(fresh_seed),
             cluster_key,
             credentials: if is_attached { load_credentials(&arguments)? } else { ClientCredentials::default() },
             arguments,
         })
     }
+}
+
+/// Checks that the conditions fit each other and the cluster.
+fn check_conditions(arguments: &DemoArguments, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
+    let ConditionArguments { duration, fail_for, delay, workers, placement } = &arguments.conditions;
+    let (is_attached, is_share) = (!arguments.attach.is_empty(), arguments.op == OperationMix::Share);
+    let conflicts = [
+        (
+            is_attached && !delay.is_empty(),
+            ("--delay", "--attach", "start each node with `cloud-node N --simulated-delay MS` instead"),
+        ),
+        (
+            is_attached && !workers.is_empty(),
+            ("--workers", "--attach", "start each node with `cloud-node N --workers COUNT` instead"),
+        ),
+        (
+            is_share && duration.is_some(),
+            ("--duration", "--op share", "use --requests, which determines the number of views to grant"),
+        ),
+        (
+            is_share && *placement != Placement::Load,
+            ("--placement", "--op share", "use --op seal, label or mix, because views always go to the coordinator"),
+        ),
+        (
+            fail_for.is_some() && is_attached && failures != FailureInjectionMode::Scenario,
+            ("--fail-for", "--attach unless the demo injects failures", "add --failures scenario"),
+        ),
+        (
+            fail_for.is_some() && failures == FailureInjectionMode::None,
+            ("--fail-for", "--failures none", "omit one of the two options"),
+        ),
+        (
+            fail_for.zip(*duration).is_some_and(|(fail_for, duration)| fail_for >= duration),
+            ("--fail-for", "a --duration that is not longer", "shorten --fail-for or lengthen --duration"),
+        ),
+    ];
+    if let Some((_, (flag, other, hint))) = conflicts.into_iter().find(|(is_conflict, _)| *is_conflict) {
+        return Err(CliUsageError::Conflict { flag, other, hint });
+    }
+    for (flag, values) in [("--delay", delay.len()), ("--workers", workers.len())] {
+        if values > 1 && values != usize::from(arguments.nodes) {
+            return Err(CliUsageError::ListLength { flag, values, nodes: arguments.nodes });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that all clients of a closed loop can connect. An open loop adapts its number of requests in flight instead.
+fn check_open_files(arguments: &DemoArguments, limit: u64) -> Result<(), CliUsageError> {
+    let in_flight = if arguments.rate.is_some() { 1 } else { arguments.concurrent_requests() };
+    let needed = generator_limits::files_needed(in_flight, arguments.attach.len().max(arguments.nodes.into()));
+    if needed > limit { Err(CliUsageError::OpenFiles { clients: arguments.clients, needed, limit }) } else { Ok(()) }
 }
 
 /// Loads the CA certificate and admin token for an attached cluster. Explicitly specified files must exist; the default
@@ -346,6 +425,60 @@ mod tests {
             let error = DemoArguments::try_parse_from(["demo", line[0], line[1]]).unwrap_err();
             assert!(error.exit_code() == 2 && error.to_string().contains(line[0]), "{error}");
         }
+    }
+
+    fn words(line: &str) -> Vec<&str> {
+        line.split(' ').collect()
+    }
+
+    #[test]
+    fn conditions_accept_units_and_lists() {
+        let line = "--duration 1m30s --fail-for 2s --delay 50,50ms,0.5s --workers 2 --placement round-robin";
+        let conditions = resolve(&words(line)).unwrap().arguments.conditions;
+        assert_eq!([conditions.duration, conditions.fail_for].map(|time| time.unwrap().as_secs()), [90, 2]);
+        assert_eq!((conditions.delay, conditions.workers), (vec![50, 50, 500], vec![2]));
+        assert_eq!(conditions.placement.name(), "round-robin");
+    }
+
+    #[test]
+    fn conflicting_conditions_name_both_flags() {
+        for (line, expected) in [
+            ("--delay 1,2", "--delay has 2 values, but --nodes is 3; hint: "),
+            ("--workers 1,2,8 --nodes 5", "--workers has 3 values, but --nodes is 5; hint: "),
+            ("--delay 5 --attach 127.0.0.1:8001", "--delay cannot be used with --attach; hint: "),
+            ("--workers 5 --attach 127.0.0.1:8001", "--workers cannot be used with --attach; hint: "),
+            ("--duration 5s --op share", "--duration cannot be used with --op share; hint: "),
+            ("--placement single --op share", "--placement cannot be used with --op share; hint: "),
+            ("--fail-for 1s --failures none", "--fail-for cannot be used with --failures none; hint: "),
+            ("--fail-for 1s --attach 127.0.0.1:8001", "hint: add --failures scenario"),
+            ("--fail-for 5s --duration 5s", "hint: shorten --fail-for"),
+        ] {
+            let error = resolve(&words(line)).unwrap_err().to_string();
+            assert!(error.contains(expected), "{line}: {error}");
+        }
+        for line in [
+            "--duration 5s --requests 200",
+            "--duration 10",
+            "--duration 0s",
+            "--duration 2d",
+            "--fail-for 0s",
+            "--delay 30s",
+            "--delay 50,,50",
+            "--workers 0",
+            "--placement random",
+        ] {
+            let error = DemoArguments::try_parse_from(words(&format!("demo {line}"))).unwrap_err();
+            assert!(error.exit_code() == 2 && error.to_string().contains(words(line)[0]), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn closed_loop_must_fit_the_open_file_limit() {
+        let check = |line, limit| check_open_files(&DemoArguments::try_parse_from(words(line)).unwrap(), limit);
+        assert_eq!(check("demo", 256), Ok(()));
+        assert_eq!(check("demo --clients 1000 --rate 50", 256), Ok(()));
+        let error = CliUsageError::OpenFiles { clients: 1000, needed: 2084, limit: 1024 };
+        assert_eq!(check("demo --clients 1000", 1024), Err(error));
     }
 
     #[test]

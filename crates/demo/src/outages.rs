@@ -15,7 +15,7 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::NodeState;
 use serde::Serialize;
 
-use crate::request_record::LoadRequestRecord;
+use crate::request_record::{LoadRequestRecord, RequestSample};
 
 /// A confirmed election. Times are seconds since the load started, so the first election's time is negative.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -138,6 +138,16 @@ pub fn extract_failures(
     records: &[LoadRequestRecord],
     start_unix_ms: u64,
 ) -> Vec<NodeFailureReport> {
+    measure_failures(events, unresponsive, RequestSample::in_completion_order(records), start_unix_ms)
+}
+
+/// Like [`extract_failures`], in one pass over a stream of requests in order of completion.
+pub fn measure_failures(
+    events: &[NodeEvent],
+    unresponsive: &[UnresponsivePeriod],
+    samples: impl IntoIterator<Item = RequestSample>,
+    start_unix_ms: u64,
+) -> Vec<NodeFailureReport> {
     let mut sorted: Vec<&NodeEvent> = events.iter().collect();
     sorted.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
     let mut outages: Vec<NodeOutage> = sorted.iter().filter_map(|event| reported_outage(event, &sorted)).collect();
@@ -156,8 +166,8 @@ pub fn extract_failures(
     outages.retain(|outage| outage.active_again.is_none_or(|at| at > start_unix_ms));
     outages.sort_by_key(|outage| (outage.from, outage.node));
 
-    let timeline = ResponseTimestamps::from_records(records);
-    outages.into_iter().map(|outage| measure_impact(outage, &sorted, &timeline, records, start_unix_ms)).collect()
+    let failures = outages.into_iter().map(|outage| describe_outage(outage, &sorted, start_unix_ms)).collect();
+    measure_impact(failures, samples)
 }
 
 /// A period during which a node was unavailable. Times are Unix milliseconds.
@@ -256,18 +266,12 @@ fn unreported_outage(period: UnresponsivePeriod, sorted: &[&NodeEvent]) -> NodeO
     }
 }
 
-/// Computes the impact of an outage on requests.
-fn measure_impact(
-    outage: NodeOutage,
-    sorted: &[&NodeEvent],
-    timeline: &ResponseTimestamps,
-    records: &[LoadRequestRecord],
-    start_unix_ms: u64,
-) -> NodeFailureReport {
+/// Converts an outage to a report without its impact on requests.
+fn describe_outage(outage: NodeOutage, sorted: &[&NodeEvent], start_unix_ms: u64) -> NodeFailureReport {
     let seconds = |at: u64| seconds_since(start_unix_ms, at);
     let NodeOutage { node, kind: loss, reason: why, from, until, active_again, recovery } = outage;
     let (from_s, active_again_s) = (seconds(from), active_again.map(seconds));
-    let mut failure = NodeFailureReport {
+    NodeFailureReport {
         node,
         loss,
         was_coordinator: coordinator_at(sorted, from) == Some(node),
@@ -275,14 +279,41 @@ fn measure_impact(
         from_s,
         until_s: until.map(seconds),
         active_again_s,
-        cluster_window_ms: timeline.longest_gap_ms(from_s, active_again_s.unwrap_or(f64::INFINITY)),
+        cluster_window_ms: None,
         touched: 0,
         touched_and_failed: 0,
         longest_wait_ms: None,
         recovery,
+    }
+}
+
+/// Fills in the impact of each failure on requests.
+fn measure_impact(
+    mut failures: Vec<NodeFailureReport>,
+    samples: impl IntoIterator<Item = RequestSample>,
+) -> Vec<NodeFailureReport> {
+    if failures.is_empty() {
+        return failures;
+    }
+    let new_meter = |failure: &NodeFailureReport| {
+        ResponseGapMeter::new(failure.from_s, failure.active_again_s.unwrap_or(f64::INFINITY))
     };
-    count_affected(&mut failure, records);
-    failure
+    let mut meters: Vec<ResponseGapMeter> = failures.iter().map(new_meter).collect();
+    let mut end_s: f64 = 0.0;
+    for sample in samples {
+        let finished_s = sample.finished.as_secs_f64();
+        end_s = end_s.max(finished_s);
+        if sample.successful_node.is_some() {
+            meters.iter_mut().for_each(|meter| meter.record(finished_s));
+        }
+        if !sample.failed_nodes.is_empty() {
+            failures.iter_mut().for_each(|failure| count_if_affected(failure, &sample));
+        }
+    }
+    for (failure, meter) in failures.iter_mut().zip(meters) {
+        failure.cluster_window_ms = meter.longest_ms(end_s);
+    }
+    failures
 }
 
 /// Returns the coordinator with the highest term in all events up to the given time, including the failed node's
@@ -320,38 +351,53 @@ impl ResponseTimestamps {
     /// Returns the longest gap between responses from `from_s` to `until_s` or the end of the load, whichever is
     /// earlier. Returns `None` if the load ended before `from_s`.
     pub fn longest_gap_ms(&self, from_s: f64, until_s: f64) -> Option<f64> {
-        let until_s = until_s.min(self.end);
-        if from_s >= until_s {
-            return None;
-        }
-        let in_range = self.timestamps.iter().copied().filter(|at| (from_s..until_s).contains(at));
-        let mut previous = from_s;
-        let mut longest: f64 = 0.0;
-        for at in in_range.chain([until_s]) {
-            longest = longest.max(at - previous);
-            previous = at;
-        }
-        Some(longest * 1000.0)
+        let mut meter = ResponseGapMeter::new(from_s, until_s);
+        self.timestamps.iter().for_each(|at| meter.record(*at));
+        meter.longest_ms(self.end)
     }
 }
 
-fn count_affected(failure: &mut NodeFailureReport, records: &[LoadRequestRecord]) {
-    let until = failure.until_s.unwrap_or(f64::INFINITY);
-    for record in records {
-        let (sent, finished) = (record.sent.as_secs_f64(), record.finished.as_secs_f64());
-        let overlaps = sent <= until && finished >= failure.from_s;
-        let failed_at_node =
-            record.attempts.iter().any(|attempt| attempt.node == Some(failure.node) && attempt.failure.is_some());
-        if !overlaps || !failed_at_node {
-            continue;
+/// Measures the longest gap between responses in a time range. Times are seconds since the load started.
+pub(crate) struct ResponseGapMeter {
+    from_s: f64,
+    until_s: f64,
+    previous_s: f64,
+    longest_s: f64,
+}
+
+impl ResponseGapMeter {
+    pub fn new(from_s: f64, until_s: f64) -> ResponseGapMeter {
+        ResponseGapMeter { from_s, until_s, previous_s: from_s, longest_s: 0.0 }
+    }
+
+    /// Records a response. Responses must be recorded in order of arrival.
+    pub fn record(&mut self, at_s: f64) {
+        if (self.previous_s..self.until_s).contains(&at_s) {
+            self.longest_s = self.longest_s.max(at_s - self.previous_s);
+            self.previous_s = at_s;
         }
-        failure.touched += 1;
-        if record.successful_node().is_some() {
-            let wait_ms = (finished - sent.max(failure.from_s)) * 1000.0;
-            failure.longest_wait_ms = Some(failure.longest_wait_ms.unwrap_or(0.0).max(wait_ms));
-        } else {
-            failure.touched_and_failed += 1;
-        }
+    }
+
+    /// Returns the longest gap before the load ended at `end_s`, or `None` if it ended before the range.
+    pub fn longest_ms(&self, end_s: f64) -> Option<f64> {
+        let until_s = self.until_s.min(end_s);
+        (self.from_s < until_s).then(|| self.longest_s.max(until_s - self.previous_s) * 1000.0)
+    }
+}
+
+fn count_if_affected(failure: &mut NodeFailureReport, sample: &RequestSample) {
+    let sent = sample.finished.saturating_sub(sample.service_time).as_secs_f64();
+    let finished = sample.finished.as_secs_f64();
+    let overlaps = sent <= failure.until_s.unwrap_or(f64::INFINITY) && finished >= failure.from_s;
+    if !overlaps || !sample.failed_nodes.contains(&failure.node) {
+        return;
+    }
+    failure.touched += 1;
+    if sample.successful_node.is_some() {
+        let wait_ms = (finished - sent.max(failure.from_s)) * 1000.0;
+        failure.longest_wait_ms = Some(failure.longest_wait_ms.unwrap_or(0.0).max(wait_ms));
+    } else {
+        failure.touched_and_failed += 1;
     }
 }
 

@@ -18,19 +18,36 @@ pub enum ProgressBarVisibility {
 #[derive(Clone, Debug)]
 pub struct ProgressDisplay {
     bar: ProgressBar,
+    /// The duration of a timed run, whose bar shows time instead of requests.
+    duration: Option<Duration>,
 }
 
 impl ProgressDisplay {
     /// Creates a progress bar for `total` requests.
     pub fn new(total: u64, visibility: ProgressBarVisibility) -> ProgressDisplay {
+        Self::with_length(total, None, visibility)
+    }
+
+    /// Creates a progress bar for a run that sends requests for `duration`.
+    pub fn timed(duration: Duration, visibility: ProgressBarVisibility) -> ProgressDisplay {
+        Self::with_length(duration.as_millis() as u64, Some(duration), visibility)
+    }
+
+    fn with_length(total: u64, duration: Option<Duration>, visibility: ProgressBarVisibility) -> ProgressDisplay {
         let target = match visibility {
             ProgressBarVisibility::Shown => ProgressDrawTarget::stderr(),
             ProgressBarVisibility::Hidden => ProgressDrawTarget::hidden(),
         };
         let bar = ProgressBar::with_draw_target(Some(total), target);
-        let template = "{bar:20} {pos}/{len}  {wide_msg}";
+        let template =
+            if duration.is_some() { "{bar:20} {prefix}  {wide_msg}" } else { "{bar:20} {pos}/{len}  {wide_msg}" };
         bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()));
-        ProgressDisplay { bar }
+        ProgressDisplay { bar, duration }
+    }
+
+    /// Marks the start of the load, from which a timed run's progress is measured.
+    pub fn start_clock(&self) {
+        self.bar.reset_elapsed();
     }
 
     /// Prints a line, above the bar if there is one.
@@ -38,9 +55,19 @@ impl ProgressDisplay {
         self.bar.suspend(|| eprintln!("{}", text.trim_end()));
     }
 
-    /// Sets the bar's position to `done` and shows `message` next to it.
+    /// Updates the bar for `done` completed requests and shows `message` next to it.
     pub fn show(&self, done: u64, message: String) {
-        self.bar.set_position(done);
+        match self.duration {
+            None => self.bar.set_position(done),
+            Some(duration) => {
+                let elapsed = self.bar.elapsed();
+                self.bar.set_position(elapsed.min(duration).as_millis() as u64);
+                self.bar.set_prefix(match elapsed < duration {
+                    true => format!("{}/{} s  {done} done", elapsed.as_secs(), duration.as_secs_f64()),
+                    false => format!("finishing  {done} done"),
+                });
+            }
+        }
         self.bar.set_message(message);
     }
 

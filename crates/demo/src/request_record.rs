@@ -127,6 +127,11 @@ impl LoadRequestRecord {
         }
     }
 
+    /// Returns the node of each failed attempt.
+    pub fn failed_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.attempts.iter().filter(|attempt| attempt.failure.is_some()).filter_map(|attempt| attempt.node)
+    }
+
     /// Returns the failure code, or `None` if the request succeeded.
     pub fn failure(&self) -> Option<&str> {
         match &self.outcome {
@@ -135,6 +140,39 @@ impl LoadRequestRecord {
             LoadRequestOutcome::Failed { reason, .. } => Some(reason),
             LoadRequestOutcome::NotSent => Some("not_sent"),
         }
+    }
+}
+
+/// The part of a record that is needed after the load, when the failures are known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RequestSample {
+    pub kind: LoadRequestKind,
+    /// When the result arrived, relative to the start of the load.
+    pub finished: Duration,
+    /// See [`LoadRequestRecord::latency`].
+    pub latency: Duration,
+    /// See [`LoadRequestRecord::service_time`].
+    pub service_time: Duration,
+    /// The node that responded, if the request succeeded.
+    pub successful_node: Option<NodeId>,
+    /// The node of each failed attempt.
+    pub failed_nodes: Vec<NodeId>,
+}
+
+impl RequestSample {
+    /// Returns the samples of `records`, in order of completion.
+    pub fn in_completion_order(records: &[LoadRequestRecord]) -> Vec<RequestSample> {
+        let sample = |record: &LoadRequestRecord| RequestSample {
+            kind: record.kind,
+            finished: record.finished,
+            latency: record.latency(),
+            service_time: record.service_time(),
+            successful_node: record.successful_node(),
+            failed_nodes: record.failed_nodes().collect(),
+        };
+        let mut samples: Vec<RequestSample> = records.iter().map(sample).collect();
+        samples.sort_by_key(|sample| sample.finished);
+        samples
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::CommandFactory;
 use image_cloud_base::cli::{format_error, run_generator, with_generators};
 use image_cloud_base::protocol::event::NodeEvent;
@@ -11,20 +11,23 @@ use image_cloud_base::{config, thread_scheduling};
 use image_cloud_client::web::dashboard::with_report_path;
 
 use crate::input_images::InputImage;
-use crate::load_phase::{LoadTestResult, run_load};
+use crate::load_phase::{LoadTestResult, RecordedLoad, run_load_into};
 use crate::local_cluster::{NODE_ARGUMENT, run_as_node};
 use crate::options::{DemoArguments, DemoRunOptions, DemoSubcommand};
-use crate::report::{InputImageStats, LoadTestReport, LoadTestSettings, ReportInputs, summary, text};
-use crate::request_record::LoadRequestRecord;
+use crate::report::{InputImageStats, LoadTestReport, LoadTestSettings, ReportInputs, RunDetails, summary, text};
+use crate::request_csv::{self, RequestCsv};
+use crate::request_recorder::StreamingSink;
 use crate::setup::{PreparedLoadTest, SetupError, prepare};
 use crate::share_workload::reconcile::ViewReconciliationTotals;
-use crate::statistics::RequestStatistics;
+use crate::statistics::{RequestStatistics, StatisticsBuilder};
 use crate::threshold::ThresholdMetric;
 use crate::{
     compare_runs, failure_impact, idle_after_report, interrupt, lesson, outages, run_directory, terminal, tour,
 };
 
 const EXIT_THRESHOLD_MISSED: u8 = 99;
+/// A timed run gets a note if its last responses extend it beyond this multiple of its duration.
+const MAX_UNNOTED_OVERRUN: f64 = 1.1;
 
 /// Entry point of the `demo` binary.
 pub fn main() -> ExitCode {
@@ -76,23 +79,29 @@ async fn run(options: DemoRunOptions) -> Result<u8> {
         Ok(prepared) => prepared?,
         Err(signal) => return Ok(signal.exit_code()),
     };
-    let load_result = run_load(&mut prepared, &signals).await?;
-    let (interrupted_by, all_recovered) = (load_result.cut_short_by, load_result.all_back);
-    let LoadTestResults { report, statistics, records, events } = evaluate(&prepared, load_result);
+    let image_names = prepared.pictures.iter().map(|image| image.name.as_str());
+    let csv = RequestCsv::create(&prepared.directory, image_names).map_err(|error| {
+        let path = prepared.directory.join(request_csv::FILE_NAME);
+        anyhow!("cannot create {}: {error}; hint: choose another directory with --out DIR", path.display())
+    })?;
+    let sink = StreamingSink { statistics: StatisticsBuilder::default(), csv };
+    let load = run_load_into(&mut prepared, &signals, sink).await?;
+    let (interrupted_by, all_recovered) = (load.result.cut_short_by, load.result.all_back);
+    let LoadTestResults { report, statistics, csv, events } = evaluate(&prepared, load);
     prepared.progress.end();
     let story = [vec!["The run has finished.".to_owned()], report.story.clone()].concat();
     prepared.answers.finish(with_report_path(story, &prepared.directory));
     // Show a short summary on a terminal and the full report when output is redirected.
-    terminal::print(&match terminal::is_terminal() {
-        true => {
-            summary::render_summary(&report, all_recovered || interrupted_by.is_some(), terminal::detect_color_mode())
-        }
-        false => text::render_body(&report),
-    });
+    let summary =
+        summary::render_summary(&report, all_recovered || interrupted_by.is_some(), terminal::detect_color_mode());
+    terminal::print(&if terminal::is_terminal() { summary.clone() } else { text::render_body(&report) });
     // Print before writing the files, so that the user still gets the results if the disk is full.
-    run_directory::write_report(&prepared.directory, &report, &statistics, &records, &events)?;
+    run_directory::write_report_files(&prepared.directory, &report, &statistics, csv.samples(), &events)?;
     if prepared.options.arguments.out.is_none() {
         run_directory::update_latest_link(&report.run.id);
+    }
+    if let Some(problem) = csv.problem() {
+        bail!("{problem}; hint: free disk space or choose another directory with --out DIR, then repeat the run");
     }
     if let Some(signal) = interrupted_by {
         return Ok(signal.exit_code());
@@ -101,7 +110,7 @@ async fn run(options: DemoRunOptions) -> Result<u8> {
     if arguments.keep_running || (terminal::is_terminal() && !arguments.exit) {
         let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
         if signals.run_until_interrupted(keep_alive).await.is_err() {
-            terminal::print("\nstopping\n");
+            terminal::print(&format!("\nstopping\n{summary}"));
         }
     }
     Ok(exit_code(arguments, &report, all_recovered))
@@ -111,40 +120,58 @@ async fn run(options: DemoRunOptions) -> Result<u8> {
 struct LoadTestResults {
     report: LoadTestReport,
     statistics: RequestStatistics,
-    records: Vec<LoadRequestRecord>,
+    csv: RequestCsv,
     events: Vec<NodeEvent>,
 }
 
-fn evaluate(prepared: &PreparedLoadTest, load_result: LoadTestResult) -> LoadTestResults {
-    let PreparedLoadTest { options, run, host, directory, pictures, observer, own, .. } = prepared;
-    let LoadTestResult {
-        records, verification, start_unix_ms, demo_process, notes, cut_short_by, rights, writes, ..
-    } = load_result;
-    let statistics = RequestStatistics::from_records(&records);
+fn evaluate(prepared: &PreparedLoadTest, load: RecordedLoad<StreamingSink>) -> LoadTestResults {
+    let PreparedLoadTest { options, run, conditions, host, directory, pictures, observer, own, .. } = prepared;
+    let RecordedLoad { result, sink: StreamingSink { statistics, mut csv }, writes, generator_limits } = load;
+    let LoadTestResult { verification, start_unix_ms, demo_process, mut notes, cut_short_by, rights, .. } = result;
+    csv.flush();
+    let (end, statistics) = (statistics.end(), statistics.finish());
     let mut events = observer.events();
-    let failures = outages::extract_failures(&events, &observer.silences(), &records, start_unix_ms);
+    // A failed node reports its failure only after it recovers, so the impact is measured in a second pass.
+    let failures = outages::measure_failures(&events, &observer.silences(), csv.samples(), start_unix_ms);
+    let periods = failure_impact::measure_periods(&failures, csv.samples(), end, &writes);
+    notes.extend(conditions.duration_s.and_then(|duration_s| overrun_note(duration_s, end.as_secs_f64())));
+    notes.extend(generator_limits.iter().map(|limit| limit.message.clone()));
+    notes.extend(csv.problem());
+    let files = run_directory::REPORT_FILES.into_iter().chain([request_csv::FILE_NAME]);
     let inputs = ReportInputs {
         host: host.clone(),
         run: LoadTestSettings { started_unix_ms: start_unix_ms, partial: cut_short_by.is_some(), ..run.clone() },
-        planned: options.arguments.total(),
+        planned: if conditions.duration_s.is_some() { statistics.requests } else { options.arguments.total() },
         pictures: pictures.iter().map(image_row).collect(),
         verification,
         thresholds: options.arguments.threshold.clone(),
         elections: outages::extract_elections(&events, start_unix_ms),
-        periods: failure_impact::compute_periods(&failures, &records, &writes),
+        periods,
         failures,
         nodes: observer.rows(),
         demo_process,
         rights,
         notes,
-        files: run_directory::REPORT_FILES.iter().map(|name| directory.join(name).display().to_string()).collect(),
+        files: files.map(|name| directory.join(name).display().to_string()).collect(),
     };
-    let report = LoadTestReport::new(&statistics, inputs);
+    let details = RunDetails { conditions: conditions.clone(), node_load: observer.node_load(), generator_limits };
+    let report = LoadTestReport::with_details(&statistics, inputs, details);
     // Drop an attached cluster's earlier events. For a local cluster, keep the first election, which precedes the load.
     if own.is_none() {
         events.retain(|event| event.at_unix_ms >= start_unix_ms);
     }
-    LoadTestResults { report, statistics, records, events }
+    LoadTestResults { report, statistics, csv, events }
+}
+
+/// Explains why a timed run took noticeably longer than its duration, if it did.
+fn overrun_note(duration_s: f64, end_s: f64) -> Option<String> {
+    (end_s > duration_s * MAX_UNNOTED_OVERRUN).then(|| {
+        format!(
+            "the last requests completed {:.1} s after sending stopped; throughput includes that time, so use a longer \
+             --duration to measure the steady state",
+            end_s - duration_s
+        )
+    })
 }
 
 fn image_row(image: &InputImage) -> InputImageStats {

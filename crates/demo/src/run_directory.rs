@@ -1,20 +1,20 @@
 //! The run directory: naming, report files and the `runs/latest` symlink.
 
-use std::fmt::Write;
-use std::fs;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use image_cloud_base::protocol::event::NodeEvent;
 
 use crate::report::{LoadTestReport, hdr_histogram, html, json, svg, text};
-use crate::request_record::LoadRequestRecord;
+use crate::request_record::{LoadRequestRecord, RequestSample};
 use crate::statistics::RequestStatistics;
 
 /// Default parent of run directories.
 const RUNS_DIR: &str = "runs";
 
-/// The files written for every report, complete or partial, in the order the report lists them.
+/// The files written after the load for every report, complete or partial, in the order the report lists them.
 pub const REPORT_FILES: [&str; 7] =
     ["report.html", "report.txt", "report.json", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl"];
 
@@ -80,34 +80,44 @@ pub fn write_report(
     records: &[LoadRequestRecord],
     events: &[NodeEvent],
 ) -> Result<()> {
-    let hlog = hdr_histogram::encode_hlog(records, report.run.started_unix_ms)
-        .map_err(anyhow::Error::msg)
-        .context("run.hlog")?;
-    let mut lines = String::new();
-    for event in events {
-        writeln!(lines, "{}", serde_json::to_string(event)?)?;
-    }
-    let contents: [Vec<u8>; REPORT_FILES.len()] = [
-        html::render_html(report).into(),
-        text::render_text(report).into(),
-        json::render_json(report).into(),
-        svg::render_svg_file(report).into(),
-        hdr_histogram::format_hgrm(&statistics.all).into(),
-        hlog,
-        lines.into(),
-    ];
-    for (name, content) in REPORT_FILES.iter().zip(contents) {
-        let path = directory.join(name);
-        if let Err(error) = fs::write(&path, content) {
-            // Remove the partial file so that the run does not appear corrupt.
-            let _ = fs::remove_file(&path);
-            bail!(
-                "cannot write {}: {error}; hint: save the output above; it is the only record of this run",
-                path.display()
-            );
-        }
-    }
-    Ok(())
+    write_report_files(directory, report, statistics, RequestSample::in_completion_order(records), events)
+}
+
+/// Like [`write_report`], for a stream of requests in order of completion.
+///
+/// # Errors
+/// Fails if a file cannot be written.
+pub fn write_report_files(
+    directory: &Path,
+    report: &LoadTestReport,
+    statistics: &RequestStatistics,
+    samples: impl IntoIterator<Item = RequestSample>,
+    events: &[NodeEvent],
+) -> Result<()> {
+    let [html_file, text_file, json_file, svg_file, hgrm_file, hlog_file, events_file] =
+        REPORT_FILES.map(|name| directory.join(name));
+    let write_text = |path: &Path, text: String| write_file(path, |out| out.write_all(text.as_bytes()));
+    write_text(&html_file, html::render_html(report))?;
+    write_text(&text_file, text::render_text(report))?;
+    write_text(&json_file, json::render_json(report))?;
+    write_text(&svg_file, svg::render_svg_file(report))?;
+    write_text(&hgrm_file, hdr_histogram::format_hgrm(&statistics.all))?;
+    write_file(&hlog_file, |out| hdr_histogram::write_hlog(out, samples, report.run.started_unix_ms))?;
+    write_file(&events_file, |out| {
+        events.iter().try_for_each(|event| writeln!(out, "{}", serde_json::to_string(event)?))
+    })
+}
+
+fn write_file(path: &Path, write: impl FnOnce(&mut BufWriter<File>) -> io::Result<()>) -> Result<()> {
+    let result = File::create(path).map(BufWriter::new).and_then(|mut out| write(&mut out).and_then(|()| out.flush()));
+    result.map_err(|error| {
+        // Remove the partial file so that the run does not appear corrupt.
+        let _ = fs::remove_file(path);
+        anyhow!(
+            "cannot write {}: {error}; hint: save the output above; it is the only record of this run",
+            path.display()
+        )
+    })
 }
 
 #[cfg(test)]

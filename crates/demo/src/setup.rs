@@ -11,6 +11,8 @@ use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{ClientSettings, Cluster};
 use thiserror::Error;
 
+use crate::conditions::RunConditions;
+use crate::generator_limits::{self, CONNECTIONS_PER_REQUEST};
 use crate::host_info::host_info;
 use crate::input_images::{self, InputImage, InputImageError};
 use crate::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho, SharedLocalCluster};
@@ -49,6 +51,10 @@ pub struct PreparedLoadTest {
     pub options: DemoRunOptions,
     /// Run settings, for the report.
     pub run: LoadTestSettings,
+    /// The conditions of the experiment, for the report.
+    pub conditions: RunConditions,
+    /// Maximum number of requests in flight.
+    pub max_in_flight: u32,
     pub host: HostMachineSpecs,
     /// Output directory.
     pub directory: PathBuf,
@@ -86,42 +92,53 @@ pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
     } else {
         ProgressBarVisibility::Shown
     };
-    let progress = ProgressDisplay::new(arguments.total(), bar);
+    let progress = match arguments.conditions.duration {
+        Some(duration) => ProgressDisplay::timed(duration, bar),
+        None => ProgressDisplay::new(arguments.total(), bar),
+    };
+    let open_files = generator_limits::raise_open_file_limit();
     let (images, notes) = load_or_generate_images(&options).await?;
     for note in &notes {
         progress.println(note);
     }
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
 
-    let (local_cluster, settings, workers) = match &options.target {
+    let (local_cluster, settings, node_jobs) = match &options.target {
         ClusterTarget::Own { nodes } => {
-            let workers = (host.cores / usize::from(*nodes)).max(1);
-            let random = options.failures == FailureInjectionMode::Random;
+            let node_jobs = arguments.conditions.node_jobs(*nodes, host.cores, arguments.concurrent_requests());
             let plan = LocalClusterSettings {
                 nodes: *nodes,
-                workers: workers as u32,
-                failures: FailureConfig { random, ..FailureConfig::default() },
+                workers: node_jobs.first().map_or(1, |jobs| jobs.workers),
+                failures: random_failure_config(&options),
                 seed: options.seed,
                 run_id: run_id.clone(),
                 logs: directory.clone(),
                 echo,
             };
-            let local_cluster =
-                LocalCluster::start(&plan).map_err(|error| SetupError::Unavailable(error.to_string()))?;
+            let local_cluster = LocalCluster::start_with_jobs(&plan, &node_jobs)
+                .map_err(|error| SetupError::Unavailable(error.to_string()))?;
             let settings = local_cluster.client_settings(options.seed);
-            (Some(SharedLocalCluster::from(local_cluster)), settings, Some(workers))
+            (Some(SharedLocalCluster::from(local_cluster)), settings, node_jobs)
         }
         ClusterTarget::Attached { addresses } => {
             let nodes = addresses.iter().map(|address| address.parse()).collect::<Result<_, _>>()?;
             let credentials = options.credentials.clone();
             let initial_settings = ClientSettings { credentials, ..ClientSettings::new(nodes, options.seed) };
-            (None, discover_nodes(initial_settings).await?, None)
+            (None, discover_nodes(initial_settings).await?, Vec::new())
         }
     };
-    let run = run_settings(&options, run_id, &settings, workers);
+    let conditions = RunConditions::new(&arguments.conditions, &node_jobs);
+    let run = run_settings(&options, run_id, &settings, conditions.uniform_workers());
     terminal::print(&text::render_header(&ToolVersion::current(), &host, &run));
 
-    let cluster = Cluster::new(settings.clone()).context("cannot set up the client")?;
+    let max_in_flight = match arguments.rate {
+        Some(_) => generator_limits::open_loop_in_flight(arguments.clients, run.nodes, open_files),
+        None => arguments.concurrent_requests(),
+    };
+    let upload_limit = (max_in_flight * CONNECTIONS_PER_REQUEST) as usize;
+    let cluster = Cluster::new(ClientSettings { upload_limit, ..settings.clone() })
+        .context("cannot set up the client")?
+        .with_placement(arguments.conditions.placement.policy());
     let live_stats = SharedRequestStats::default();
     let observer = Arc::new(DemoClusterObserver::new(settings.clone()).context("cannot set up the client")?);
     let page = match arguments.no_page {
@@ -131,6 +148,8 @@ pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
     let mut prepared = PreparedLoadTest {
         options,
         run,
+        conditions,
+        max_in_flight,
         host,
         directory,
         pictures: images,
@@ -144,10 +163,22 @@ pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
         own: local_cluster,
     };
     wait_until_ready(&mut prepared).await?;
+    if prepared.own.is_none() {
+        prepared.conditions.nodes = prepared.observer.node_conditions();
+    }
     if prepared.options.arguments.op == OperationMix::Share {
         prepared.share = Some(Arc::new(register_users(&prepared).await?));
     }
     Ok(prepared)
+}
+
+/// Returns the settings for the failures that the demo's nodes simulate by themselves, with `--failures random`.
+fn random_failure_config(options: &DemoRunOptions) -> FailureConfig {
+    let config = FailureConfig { random: options.failures == FailureInjectionMode::Random, ..FailureConfig::default() };
+    match options.arguments.conditions.fail_for.map(|duration| duration.as_secs_f64()) {
+        Some(seconds) => FailureConfig { min_s: seconds, max_s: seconds, ..config },
+        None => config,
+    }
 }
 
 /// Loads images from the user's directory, or generates them. Also returns a note if non-image files were skipped.
@@ -199,7 +230,7 @@ fn run_settings(
         model: if arguments.rate.is_some() { "open" } else { "closed" },
         rate: arguments.rate,
         clients: arguments.clients,
-        requests_each: arguments.requests,
+        requests_each: if arguments.conditions.duration.is_some() { 0 } else { arguments.requests },
         operation: value_name(&arguments.op),
         failures: value_name(&options.failures),
         verify: arguments.verify.to_string(),

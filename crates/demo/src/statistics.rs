@@ -11,7 +11,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use image_cloud_base::id::NodeId;
 use image_cloud_client::JobPlacementSource;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::request_record::{LoadRequestOutcome, LoadRequestRecord};
 
@@ -36,9 +36,17 @@ impl Default for LatencyDistribution {
 }
 
 impl LatencyDistribution {
+    /// Creates a distribution whose memory grows with its largest sample, for callers that need many.
+    pub(crate) fn compact() -> LatencyDistribution {
+        let histogram = Histogram::new(3).expect("three significant digits are a valid precision");
+        LatencyDistribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
+    }
+
     pub fn record(&mut self, latency: Duration) {
         let micros = latency.as_micros() as u64;
-        self.histogram.saturating_record(micros);
+        if self.histogram.record(micros).is_err() {
+            self.histogram.saturating_record(micros);
+        }
         self.sum_micros += u128::from(micros);
         self.min_micros = self.min_micros.min(micros);
         self.max_micros = self.max_micros.max(micros);
@@ -87,7 +95,7 @@ fn micros_to_millis(micros: u64) -> f64 {
 }
 
 /// The report's `metrics` block. Field names and meanings are stable, so scripts can rely on them.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LoadTestMetrics {
     /// Fraction of all requests that got a correct response, from 0 to 1.
     pub success_rate: f64,
@@ -98,7 +106,7 @@ pub struct LoadTestMetrics {
 }
 
 /// Latencies in milliseconds.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LatencyPercentilesMs {
     pub min: f64,
     pub mean: f64,
@@ -111,7 +119,7 @@ pub struct LatencyPercentilesMs {
 }
 
 /// Latency statistics and their sample count.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LatencySummary {
     pub count: u64,
     /// `None` if there are no samples.
@@ -144,6 +152,8 @@ pub struct TimelineBucket {
     pub by_node: BTreeMap<NodeId, u64>,
     /// Median latency of the successful requests in this bucket, in milliseconds.
     pub p50: Option<f64>,
+    /// p95 latency, in milliseconds.
+    pub p95: Option<f64>,
     /// p99 latency, in milliseconds.
     pub p99: Option<f64>,
     /// Maximum latency, in milliseconds.
@@ -196,15 +206,12 @@ impl RequestStatistics {
     const MAX_FAILURE_EXAMPLES: usize = 5;
 
     pub fn from_records(records: &[LoadRequestRecord]) -> RequestStatistics {
-        let mut statistics = RequestStatistics::default();
-        for record in records {
-            statistics.add(record);
-        }
-        let first = records.iter().map(|record| record.intended).min().unwrap_or_default();
-        let last = records.iter().map(|record| record.finished).max().unwrap_or_default();
-        statistics.duration = last.saturating_sub(first);
-        statistics.seconds = build_timeline(records);
-        statistics
+        let mut builder = StatisticsBuilder::default();
+        records.iter().for_each(|record| builder.add_to_totals(record));
+        let mut in_completion_order: Vec<&LoadRequestRecord> = records.iter().collect();
+        in_completion_order.sort_by_key(|record| record.finished);
+        in_completion_order.into_iter().for_each(|record| builder.add_to_timeline(record));
+        builder.finish()
     }
 
     fn add(&mut self, record: &LoadRequestRecord) {
@@ -282,32 +289,72 @@ fn describe_failure(record: &LoadRequestRecord) -> Option<String> {
     }
 }
 
-fn build_timeline(records: &[LoadRequestRecord]) -> Vec<TimelineBucket> {
-    let last = records.iter().map(|record| record.finished.as_secs()).max();
-    let Some(last) = last else { return Vec::new() };
-    let mut seconds: Vec<TimelineBucket> =
-        (0..=last).map(|t| TimelineBucket { t, ..TimelineBucket::default() }).collect();
-    let mut latencies: Vec<Vec<u64>> = vec![Vec::new(); seconds.len()];
-    for record in records {
-        let slot = record.finished.as_secs() as usize;
-        match record.successful_node() {
-            Some(node) => {
-                seconds[slot].completed += 1;
-                *seconds[slot].by_node.entry(node).or_default() += 1;
-                latencies[slot].push(record.latency().as_micros() as u64);
-            }
-            None => seconds[slot].failed += 1,
+/// Builds [`RequestStatistics`] from a stream of records. It keeps the latencies of only the current second.
+#[derive(Debug, Default)]
+pub struct StatisticsBuilder {
+    statistics: RequestStatistics,
+    /// The earliest scheduled send time.
+    first_start: Option<Duration>,
+    end: Duration,
+    /// Latencies of the successful requests in the last timeline bucket, in microseconds.
+    current_latencies: Vec<u64>,
+}
+
+impl StatisticsBuilder {
+    /// Adds a record. Records should arrive in order of completion: a late one is missing from the percentiles of its
+    /// second, but counts everywhere else.
+    pub fn add(&mut self, record: &LoadRequestRecord) {
+        self.add_to_totals(record);
+        self.add_to_timeline(record);
+    }
+
+    /// Returns when the last request completed, relative to the start of the load.
+    pub fn end(&self) -> Duration {
+        self.end
+    }
+
+    pub fn finish(mut self) -> RequestStatistics {
+        self.close_current_second();
+        self.statistics.duration = self.end.saturating_sub(self.first_start.unwrap_or_default());
+        self.statistics
+    }
+
+    fn add_to_totals(&mut self, record: &LoadRequestRecord) {
+        self.statistics.add(record);
+        self.first_start = Some(self.first_start.map_or(record.intended, |first| first.min(record.intended)));
+        self.end = self.end.max(record.finished);
+    }
+
+    fn add_to_timeline(&mut self, record: &LoadRequestRecord) {
+        let (second, known_seconds) = (record.finished.as_secs(), self.statistics.seconds.len() as u64);
+        if second >= known_seconds {
+            self.close_current_second();
+            let new_buckets = (known_seconds..=second).map(|t| TimelineBucket { t, ..TimelineBucket::default() });
+            self.statistics.seconds.extend(new_buckets);
+        }
+        let bucket = &mut self.statistics.seconds[second as usize];
+        let Some(node) = record.successful_node() else {
+            bucket.failed += 1;
+            return;
+        };
+        bucket.completed += 1;
+        *bucket.by_node.entry(node).or_default() += 1;
+        if second + 1 >= known_seconds {
+            self.current_latencies.push(record.latency().as_micros() as u64);
         }
     }
-    for (second, mut sorted) in seconds.iter_mut().zip(latencies) {
-        sorted.sort_unstable();
+
+    fn close_current_second(&mut self) {
+        let Some(bucket) = self.statistics.seconds.last_mut() else { return };
+        let latencies = &mut self.current_latencies;
+        latencies.sort_unstable();
         let percentile = |percent: usize| {
-            let rank = (sorted.len() * percent).div_ceil(100).max(1);
-            sorted.get(rank - 1).map(|micros| micros_to_millis(*micros))
+            let rank = (latencies.len() * percent).div_ceil(100).max(1);
+            latencies.get(rank - 1).map(|micros| micros_to_millis(*micros))
         };
-        (second.p50, second.p99, second.max) = (percentile(50), percentile(99), percentile(100));
+        [bucket.p50, bucket.p95, bucket.p99, bucket.max] = [50, 95, 99, 100].map(percentile);
+        latencies.clear();
     }
-    seconds
 }
 
 #[cfg(test)]
@@ -396,6 +443,18 @@ mod tests {
             [(0, 1), (1, 0), (2, 1)]
         );
         assert_eq!((seconds[1].p99, seconds[2].p99), (None, Some(400.0)));
+    }
+
+    #[test]
+    fn late_record_counts_in_its_own_second() {
+        let mut builder = StatisticsBuilder::default();
+        for (index, finished_ms) in [(0, 100), (1, 1200), (2, 900), (3, 1300)] {
+            builder.add(&test_fixtures::success_record(index, 1, 0, finished_ms));
+        }
+        let statistics = builder.finish();
+        let seconds: Vec<_> = statistics.seconds.iter().map(|second| (second.completed, second.p95)).collect();
+        assert_eq!(seconds, [(2, Some(100.0)), (2, Some(1300.0))]);
+        assert_eq!((statistics.all.count(), statistics.duration.as_millis()), (4, 1300));
     }
 
     #[test]

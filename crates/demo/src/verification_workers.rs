@@ -4,6 +4,7 @@
 //! The work queue is bounded in bytes. When it is full, backpressure delays the client's next request, and the delay is
 //! recorded.
 
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -75,6 +76,8 @@ impl std::fmt::Display for ResponseVerifyMode {
 const MAX_QUEUE_KIB: u32 = 256 * 1024;
 /// Maximum number of queued responses.
 const MAX_QUEUE_LENGTH: usize = 256;
+/// Maximum number of incorrect responses that each worker lists in its results.
+const MAX_LISTED_WRONG: usize = 1000;
 
 /// Verifies that responses are correct.
 pub trait ResponseChecker: Send + Sync + 'static {
@@ -113,10 +116,60 @@ pub struct VerificationJob {
 pub struct VerificationResults {
     /// Number of responses verified.
     pub checked: u64,
-    /// Request index and reason for each incorrect response.
+    /// Request index and reason for each incorrect response, up to 1,000 per worker.
     pub wrong: Vec<(u64, String)>,
     /// Total worker time spent on verification.
     pub work: Duration,
+}
+
+/// The state of one response's verification.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Pending,
+    /// The response is correct, or was not selected for verification.
+    Accepted,
+    Wrong(String),
+}
+
+/// Passes verdicts from the workers to the recorder, by request index. Clones share state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct VerdictBoard(Arc<Mutex<PostedVerdicts>>);
+
+#[derive(Debug, Default)]
+struct PostedVerdicts {
+    /// The verdicts that are pending, or wrong and not yet taken.
+    open: BTreeMap<u64, Verdict>,
+    wrong_count: u64,
+}
+
+impl VerdictBoard {
+    /// Marks a response as pending. Call this before the recorder receives its record.
+    pub fn announce(&self, index: u64) {
+        self.0.lock().open.insert(index, Verdict::Pending);
+    }
+
+    /// Posts the result for an announced response.
+    pub fn post(&self, index: u64, result: Result<(), String>) {
+        let mut verdicts = self.0.lock();
+        if let (Some(_), Err(reason)) = (verdicts.open.remove(&index), result) {
+            verdicts.open.insert(index, Verdict::Wrong(reason));
+            verdicts.wrong_count += 1;
+        }
+    }
+
+    /// Returns a response's verdict, and forgets it unless it is pending.
+    pub fn take(&self, index: u64) -> Verdict {
+        let mut verdicts = self.0.lock();
+        match verdicts.open.get(&index) {
+            Some(Verdict::Pending) => Verdict::Pending,
+            _ => verdicts.open.remove(&index).unwrap_or(Verdict::Accepted),
+        }
+    }
+
+    /// Returns the number of incorrect responses so far.
+    pub fn wrong_count(&self) -> u64 {
+        self.0.lock().wrong_count
+    }
 }
 
 type QueuedVerification = (VerificationJob, OwnedSemaphorePermit);
@@ -126,6 +179,7 @@ type QueuedVerification = (VerificationJob, OwnedSemaphorePermit);
 pub struct VerificationQueue {
     sender: mpsc::Sender<QueuedVerification>,
     memory_budget: Arc<Semaphore>,
+    pub(crate) verdicts: VerdictBoard,
 }
 
 #[derive(Debug)]
@@ -143,16 +197,17 @@ pub fn spawn_workers(
 ) -> std::io::Result<(VerificationQueue, VerificationWorkers)> {
     let (sender, receiver) = mpsc::channel::<QueuedVerification>(MAX_QUEUE_LENGTH);
     let receiver = Arc::new(Mutex::new(receiver));
+    let verdicts = VerdictBoard::default();
     let threads = (0..count)
         .map(|number| {
-            let (checker, receiver) = (checker.clone(), receiver.clone());
+            let (checker, receiver, verdicts) = (checker.clone(), receiver.clone(), verdicts.clone());
             std::thread::Builder::new()
                 .name(format!("check-{}", number + 1))
-                .spawn(move || run_worker(checker.as_ref(), &receiver))
+                .spawn(move || run_worker(checker.as_ref(), &receiver, &verdicts))
         })
         .collect::<Result<_, _>>()?;
     Ok((
-        VerificationQueue { sender, memory_budget: Arc::new(Semaphore::new(MAX_QUEUE_KIB as usize)) },
+        VerificationQueue { sender, memory_budget: Arc::new(Semaphore::new(MAX_QUEUE_KIB as usize)), verdicts },
         VerificationWorkers { threads },
     ))
 }
@@ -160,6 +215,7 @@ pub fn spawn_workers(
 fn run_worker(
     checker: &dyn ResponseChecker,
     receiver: &Mutex<mpsc::Receiver<QueuedVerification>>,
+    verdicts: &VerdictBoard,
 ) -> VerificationResults {
     let mut results = VerificationResults::default();
     loop {
@@ -176,9 +232,12 @@ fn run_worker(
             .unwrap_or_else(|_| Err("the checker panicked on this response".to_owned()));
         results.work += now().since(started_at);
         results.checked += 1;
-        if let Err(reason) = verdict {
-            results.wrong.push((job.index, reason));
+        if let Err(reason) = &verdict
+            && results.wrong.len() < MAX_LISTED_WRONG
+        {
+            results.wrong.push((job.index, reason.clone()));
         }
+        verdicts.post(job.index, verdict);
     }
 }
 

@@ -66,6 +66,18 @@ async fn run(
     model: RequestArrivalModel,
     stop: watch::Receiver<bool>,
 ) -> LoadClientTestResult {
+    let limits = SharedClientLimits::new(None, MAX_IN_FLIGHT_PER_CLIENT);
+    run_with_limits(fake, clients, requests_each, model, stop, &limits).await
+}
+
+async fn run_with_limits(
+    fake: Arc<FakeLoadTestTarget>,
+    clients: u32,
+    requests_each: u32,
+    model: RequestArrivalModel,
+    stop: watch::Receiver<bool>,
+    limits: &Arc<SharedClientLimits>,
+) -> LoadClientTestResult {
     let (queue, workers) = verification_workers::spawn_workers(Arc::new(SameBytesChecker), 1).unwrap();
     let (records, mut receiver) = mpsc::channel(16);
     let image = InputImage {
@@ -97,7 +109,8 @@ async fn run(
         }
         records
     });
-    let actors: Vec<_> = (0..clients).map(|number| LoadTestClient::new(number, load.clone()).start()).collect();
+    let actors: Vec<_> =
+        (0..clients).map(|number| LoadTestClient::with_limits(number, load.clone(), limits.clone()).start()).collect();
     futures::future::join_all(actors.iter().map(|actor| actor.send(SendAllRequests))).await;
     drop((actors, load));
     let records = collector.await.unwrap();
@@ -170,4 +183,44 @@ async fn stop_ends_run_and_keeps_records() {
     let result = run(fake, 2, 100_000, RequestArrivalModel::Closed, stop).await;
     stopper.await.unwrap();
     assert!((8..1000).contains(&result.records.len()), "{} records", result.records.len());
+}
+
+/// Runs for 100 ms against a target that responds after 300 ms. Returns the outcomes, and how many found no slot.
+async fn run_timed(clients: u32, model: RequestArrivalModel, max_in_flight: usize) -> (Vec<LoadRequestRecord>, u64) {
+    let (_sender, stop) = stop_channel();
+    let fake = Arc::new(FakeLoadTestTarget { latency: Duration::from_millis(300), ..FakeLoadTestTarget::default() });
+    let limits = SharedClientLimits::new(Some(Duration::from_millis(100)), max_in_flight);
+    let result = run_with_limits(fake, clients, u32::MAX, model, stop, &limits).await;
+    (result.records, limits.delayed_requests())
+}
+
+#[actix::test]
+async fn timed_closed_loop_stops_sending_and_waits_for_requests_in_flight() {
+    let (records, delayed) = run_timed(3, RequestArrivalModel::Closed, 1).await;
+    assert!(records.len() <= 3 && records.iter().all(|record| record.failure().is_none()), "{records:?}");
+    assert_eq!(delayed, 0);
+}
+
+#[actix::test]
+async fn timed_open_loop_sends_rate_times_duration_without_a_limit_per_client() {
+    let (records, delayed) = run_timed(1, RequestArrivalModel::Open { rate: 2000.0 }, 1000).await;
+    assert_eq!((records.len(), delayed), (200, 0));
+    assert!(records.iter().all(|record| record.failure().is_none()));
+}
+
+#[actix::test]
+async fn requests_without_a_slot_are_counted_and_dropped_when_a_timed_run_ends() {
+    let (records, delayed) = run_timed(2, RequestArrivalModel::Open { rate: 200.0 }, 5).await;
+    let not_sent = records.iter().filter(|record| record.outcome == LoadRequestOutcome::NotSent).count();
+    assert_eq!((records.len(), not_sent, delayed), (20, 15, 15));
+}
+
+#[test]
+fn timed_run_spreads_its_verification_sample_over_time() {
+    let limits = SharedClientLimits::new(Some(Duration::from_secs(10)), 1);
+    let is_selected = |at_ms: &u64| {
+        limits.selects(ResponseVerifyMode::Sample(4), &crate::test_fixtures::success_record(0, 1, 0, *at_ms), u64::MAX)
+    };
+    let selected: Vec<u64> = (1..=150).map(|tick| tick * 100).filter(is_selected).collect();
+    assert_eq!(selected, [100, 2600, 5100, 7600]);
 }
