@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::io;
 use std::time::{Duration, UNIX_EPOCH};
 
-use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;
-use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
+use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, IntervalLogWriterError, Tag};
 
-use crate::request_record::LoadRequestRecord;
+use crate::request_record::{LoadRequestRecord, RequestSample};
 use crate::statistics::LatencyDistribution;
 
 /// Formats the percentile distribution in milliseconds, for the HdrHistogram plotter.
@@ -37,37 +37,48 @@ pub fn format_hgrm(latencies: &LatencyDistribution) -> String {
 /// # Errors
 /// Fails if serialization fails, which should not happen for latency histograms.
 pub fn encode_hlog(records: &[LoadRequestRecord], start_unix_ms: u64) -> Result<Vec<u8>, String> {
-    let mut intervals: BTreeMap<(u64, String), Histogram<u64>> = BTreeMap::new();
-    for record in records {
-        let Some(node) = record.successful_node() else { continue };
-        let micros = record.latency().as_micros() as u64;
-        let second = record.finished.as_secs();
-        for tag in [String::new(), record.kind.name().to_owned(), format!("node{node}")] {
-            let histogram = match intervals.entry((second, tag)) {
-                std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
-                std::collections::btree_map::Entry::Vacant(entry) => {
-                    entry.insert(Histogram::new(3).map_err(|error| error.to_string())?)
-                }
-            };
-            histogram.record(micros).map_err(|error| error.to_string())?;
-        }
-    }
-    let start = UNIX_EPOCH + Duration::from_millis(start_unix_ms);
     let mut bytes = Vec::new();
+    write_hlog(&mut bytes, RequestSample::in_completion_order(records), start_unix_ms)
+        .map_err(|error| error.to_string())?;
+    Ok(bytes)
+}
+
+/// Like [`encode_hlog`], for a stream of requests in order of completion. Holds only one second's histograms.
+///
+/// # Errors
+/// Fails if `out` cannot be written.
+pub fn write_hlog(
+    out: &mut impl io::Write,
+    samples: impl IntoIterator<Item = RequestSample>,
+    start_unix_ms: u64,
+) -> io::Result<()> {
+    let start = UNIX_EPOCH + Duration::from_millis(start_unix_ms);
     let mut serializer = V2DeflateSerializer::new();
     let mut log = IntervalLogWriterBuilder::new()
         .add_comment("latency of successful requests in microseconds, per second; tags: operation and node")
         .with_start_time(start)
         .with_base_time(start)
         .with_max_value_divisor(1000.0)
-        .begin_log_with(&mut bytes, &mut serializer)
-        .map_err(|error| error.to_string())?;
-    for ((second, tag), histogram) in &intervals {
-        let tag = if tag.is_empty() { None } else { Tag::new(tag) };
-        log.write_histogram(histogram, Duration::from_secs(*second), Duration::from_secs(1), tag)
-            .map_err(|error| format!("{error:?}"))?;
+        .begin_log_with(out, &mut serializer)?;
+    let mut samples = samples.into_iter().peekable();
+    while let Some(second) = samples.peek().map(|sample| sample.finished.as_secs()) {
+        let mut by_tag: BTreeMap<String, LatencyDistribution> = BTreeMap::new();
+        while let Some(sample) = samples.next_if(|sample| sample.finished.as_secs() <= second) {
+            let Some(node) = sample.successful_node else { continue };
+            for tag in [String::new(), sample.kind.name().to_owned(), format!("node{node}")] {
+                by_tag.entry(tag).or_insert_with(LatencyDistribution::compact).record(sample.latency);
+            }
+        }
+        for (tag, latencies) in &by_tag {
+            let tag = if tag.is_empty() { None } else { Tag::new(tag) };
+            log.write_histogram(latencies.histogram(), Duration::from_secs(second), Duration::from_secs(1), tag)
+                .map_err(|error| match error {
+                    IntervalLogWriterError::IoError(error) => error,
+                    IntervalLogWriterError::SerializeError(error) => io::Error::other(error),
+                })?;
+        }
     }
-    Ok(bytes)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -26,7 +26,10 @@ use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::status::NodeState;
 use serde::Serialize;
 
+use crate::conditions::RunConditions;
 use crate::failure_impact::FailurePeriodMetrics;
+use crate::generator_limits::GeneratorLimitHit;
+use crate::node_load::NodeLoadHistory;
 use crate::outages::{Election, NodeFailureReport};
 use crate::share_workload::reconcile::ViewReconciliationTotals;
 use crate::statistics::{LatencySummary, LoadTestMetrics, PlacementCounts, RequestStatistics, TimelineBucket};
@@ -42,6 +45,7 @@ pub struct LoadTestReport {
     pub tool: ToolVersion,
     pub host: HostMachineSpecs,
     pub run: LoadTestSettings,
+    pub conditions: RunConditions,
     pub story: Vec<String>,
     /// Headline metrics. Their names and meanings are stable.
     pub metrics: LoadTestMetrics,
@@ -79,6 +83,10 @@ pub struct LoadTestReport {
     pub demo_process: ResourceUsage,
     /// Per-second metrics.
     pub timeline: Vec<TimelineBucket>,
+    /// Each node's load over time.
+    pub node_load: NodeLoadHistory,
+    /// The load generator's own limits that the run reached.
+    pub generator_limits: Vec<GeneratorLimitHit>,
     /// Caveats for interpreting the report.
     pub notes: Vec<String>,
     /// Paths of the files in the run directory.
@@ -126,7 +134,7 @@ pub struct LoadTestSettings {
     /// Requests per second across all clients, in the open-loop model.
     pub rate: Option<f64>,
     pub clients: u32,
-    /// Requests per client.
+    /// Requests per client. 0 in a timed run.
     pub requests_each: u32,
     /// `seal`, `label`, `mix` or `share`.
     pub operation: String,
@@ -135,7 +143,7 @@ pub struct LoadTestSettings {
     /// `all`, `none` or a number.
     pub verify: String,
     pub nodes: usize,
-    /// Image workers per node. `None` for an attached cluster.
+    /// Image workers per node. `None` for an attached cluster, or if the nodes differ.
     pub workers_per_node: Option<usize>,
     /// Node addresses of an attached cluster.
     pub attached: Vec<String>,
@@ -150,7 +158,7 @@ pub struct LoadTestTotals {
     pub duration_s: f64,
     /// Completed requests, including those that were due but never sent.
     pub requests: u64,
-    /// Planned requests. Exceeds `requests` only if the run was interrupted.
+    /// Planned requests. Exceeds `requests` only if a run with a fixed number of requests was interrupted.
     pub planned: u64,
     /// Requests with a correct response.
     pub successful: u64,
@@ -302,9 +310,26 @@ pub struct ReportInputs {
     pub files: Vec<String>,
 }
 
+/// Optional report inputs. The default describes a run without special conditions.
+#[derive(Clone, Debug, Default)]
+pub struct RunDetails {
+    pub conditions: RunConditions,
+    pub node_load: NodeLoadHistory,
+    pub generator_limits: Vec<GeneratorLimitHit>,
+}
+
 impl LoadTestReport {
     /// Builds the report from the statistics and the remaining inputs.
-    pub fn new(statistics: &RequestStatistics, mut inputs: ReportInputs) -> LoadTestReport {
+    pub fn new(statistics: &RequestStatistics, inputs: ReportInputs) -> LoadTestReport {
+        Self::with_details(statistics, inputs, RunDetails::default())
+    }
+
+    /// Like [`new`](LoadTestReport::new), with the run's conditions, node loads and generator limits.
+    pub fn with_details(
+        statistics: &RequestStatistics,
+        mut inputs: ReportInputs,
+        details: RunDetails,
+    ) -> LoadTestReport {
         for (index, row) in inputs.pictures.iter_mut().enumerate() {
             let (responses, bytes) = statistics.by_picture.get(&index).copied().unwrap_or_default();
             row.answers = responses;
@@ -359,6 +384,9 @@ impl LoadTestReport {
             notes: inputs.notes,
             files: inputs.files,
             run: inputs.run,
+            conditions: details.conditions,
+            node_load: details.node_load,
+            generator_limits: details.generator_limits,
             story: Vec::new(),
             metrics,
         };
