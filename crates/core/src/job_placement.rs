@@ -27,6 +27,10 @@ use image_cloud_base::time::MonotonicTime;
 use self::completion_time::JobCostModel;
 use self::pending::PendingPlacements;
 
+/// Completion times that differ by less than this fraction of a mean job are a tie. Predictions are no more precise,
+/// because they ignore how far the running jobs have progressed.
+const TIE_MARGIN: f64 = 0.5;
+
 /// Idle time before each successive trial of a slow node, as a multiple of its service time. A single client thus spends
 /// less than a tenth of its time on trials, and about 1% in the long run.
 const TRIAL_BACKOFF: [u32; 4] = [10, 20, 40, 80];
@@ -235,17 +239,19 @@ impl NodeLoadTable {
         let can_predict = entries().all(|node_entry| node_entry.work.is_some());
         let is_congested =
             entries().all(|node_entry| model.slowdown(node_entry).is_some() || model.queue_time(node_entry) > 1.0);
-        let ranked = self.active_nodes().map(|(node, node_entry)| {
-            let slowdown = model.slowdown(node_entry);
-            let is_trial = slowdown.is_some() && node_entry.is_trial_due(now, is_congested);
-            let completion_time =
-                model.completion_time(node_entry, work) * slowdown.filter(|_| !is_trial).unwrap_or(1.0);
-            // Round, so that negligible differences are ties.
-            let completion_time = can_predict.then_some((completion_time * 100.0).round() as u64);
-            // The last tiebreak is the least recently used node, which gives round-robin among idle nodes.
-            (completion_time, node_entry.expected_load(), node_entry.last_placed_at, *node, is_trial)
-        });
-        ranked.min().map(|(.., node, is_trial)| (node, is_trial))
+        let is_trial = |node_entry: &NodeLoadEntry| {
+            model.slowdown(node_entry).is_some() && node_entry.is_trial_due(now, is_congested)
+        };
+        let completion_time = |node_entry: &NodeLoadEntry| {
+            let slowdown = model.slowdown(node_entry).filter(|_| !is_trial(node_entry)).unwrap_or(1.0);
+            slowdown * model.completion_time(node_entry, work)
+        };
+        let earliest = entries().map(completion_time).fold(f64::INFINITY, f64::min);
+        self.active_nodes()
+            .filter(|(_, node_entry)| !can_predict || completion_time(node_entry) <= earliest + TIE_MARGIN)
+            // The least recently used node gives round-robin among idle nodes, and is likely to be free first.
+            .min_by_key(|(node, node_entry)| (node_entry.expected_load(), node_entry.last_placed_at, **node))
+            .map(|(node, node_entry)| (*node, is_trial(node_entry)))
     }
 }
 

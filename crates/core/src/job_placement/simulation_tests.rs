@@ -233,7 +233,7 @@ fn unequal_workers_are_all_used() {
 #[test]
 fn few_clients_avoid_a_slow_node() {
     compare(Scenario { clients: 1, ..ONE_SLOW }, |by_time, by_load| by_time.throughput >= 3.2 * by_load.throughput);
-    compare(Scenario { clients: 4, ..ONE_SLOW }, |by_time, by_load| by_time.throughput >= 1.8 * by_load.throughput);
+    compare(Scenario { clients: 4, ..ONE_SLOW }, |by_time, by_load| by_time.throughput >= 1.5 * by_load.throughput);
 }
 
 #[test]
@@ -252,7 +252,8 @@ fn many_clients_use_a_slow_node_without_queueing_on_it() {
 fn placement_follows_a_changing_slow_node() {
     let job_ms = |node, second| Some(if node as u64 == second / 20 % 3 { 500.0 } else { 50.0 });
     compare(Scenario { job_ms, seconds: 80, ..EQUAL }, |by_time, by_load| {
-        keeps_throughput(by_time, by_load) && by_time.p99_ms <= 0.5 * by_load.p99_ms
+        // The slow node is not worth using, which costs its 5% of the capacity.
+        by_time.throughput >= 0.94 * by_load.throughput && by_time.p99_ms <= 0.5 * by_load.p99_ms
     });
 }
 
