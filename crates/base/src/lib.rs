@@ -23,6 +23,7 @@ mod deprecated;
 pub mod fs;
 pub mod id;
 pub mod identity;
+pub mod logging;
 pub mod protocol;
 pub mod signals;
 pub mod terminal;

@@ -10,6 +10,7 @@ mod support;
 
 use std::process::ExitCode;
 
+use image_cloud_base::logging::filters_from_env;
 use tokio::signal::unix::SignalKind;
 
 use args::{ClientCli, ClientSubcommand};
@@ -18,7 +19,7 @@ use support::report::Reporter;
 use support::signals::{force_exit_after_signal, listen_for_signal};
 
 fn main() -> ExitCode {
-    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("error")).init();
+    env_logger::Builder::from_default_env().parse_filters(&filters_from_env("error")).init();
     image_cloud_base::config::secrets::disable_core_dumps();
     // The generators do not print JSON, so let the parser reject `--json`.
     if !std::env::args_os().any(|argument| argument == "--json")

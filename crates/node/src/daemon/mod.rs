@@ -26,6 +26,7 @@ use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use image_cloud_base::cli::{format_error, format_warning};
+use image_cloud_base::logging::{filters_from_env, quiet_libraries};
 use log::{Level, LevelFilter};
 
 pub use lan::lan_addresses;
@@ -53,18 +54,12 @@ pub fn init_command_logging(level: Option<LevelFilter>) {
 }
 
 fn init_logger(mut logger: env_logger::Builder, level: Option<LevelFilter>) {
-    // A bare level in `RUST_LOG` applies only to our crates. Dependencies keep their default filters.
     let env_level = std::env::var("RUST_LOG").ok().and_then(|text| text.trim().parse().ok());
     let level = env_level.or(level);
-    // Malformed requests from arbitrary clients are not node errors and must not flood the log. Our `raft` module logs
-    // `openraft` faults. The level can change at run time (`set_log_level`), so the filter passes all of our own
-    // records.
-    let default_filters = "trace,openraft=off,actix_server=warn,actix_http=off,tracing::span=off";
     // Show module names only if `RUST_LOG` filters by module.
     let has_module_filters = is_rust_log_set() && env_level.is_none();
-    if !has_module_filters {
-        logger.parse_filters(default_filters);
-    }
+    // Otherwise the level can change at run time (`set_log_level`), so the filter passes all of our own records.
+    logger.parse_filters(&if has_module_filters { filters_from_env("trace") } else { quiet_libraries("trace") });
     logger.format_timestamp_millis().format_target(has_module_filters).init();
     if !has_module_filters {
         log::set_max_level(level.unwrap_or(LevelFilter::Info));
