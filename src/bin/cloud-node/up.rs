@@ -63,6 +63,7 @@ Examples:
   cloud-node up --detach            run in the background until cloud-node down
   cloud-node up --home              also serve the home network
   cloud-node up --nodes 2,3         start only nodes 2 and 3
+  cloud-node up --failures          let the nodes fail and recover at random
 
 Node output is merged into one log, prefixed by node; with --detach it goes to data/run/nodes.log. A node that \
 exits is restarted unless it was stopped on request, has an invalid configuration or was removed from the cluster. \
@@ -77,6 +78,9 @@ pub struct StartNodesArguments {
     /// Do not restart nodes that crash
     #[arg(long)]
     no_auto_restart: bool,
+    /// Simulate random failures (by default a 20% chance per node every 30 s, lasting 10 to 20 s)
+    #[arg(long)]
+    failures: bool,
     /// Run the nodes in the background and return when they are ready
     #[arg(short, long)]
     detach: bool,
@@ -219,6 +223,11 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
                 }
                 lan::startup_notice(&selected, Some(home)).iter().for_each(|notice| eprintln!("{notice}"));
             }
+            if arguments.failures {
+                let warning = "ignoring --failures: the nodes keep the options of the `cloud-node up` that is already \
+                               running; hint: stop them with `cloud-node down`, then start them with --failures";
+                eprintln!("{}", format_warning(warning));
+            }
             print_next_commands();
             return Ok(if succeeded { 0 } else { EXIT_NOT_READY });
         }
@@ -236,13 +245,13 @@ fn build_runner(
     log: CombinedNodeLog,
 ) -> Result<Arc<NodeRunner>, NodeRunnerError> {
     let (program, file, data) = (std::env::current_exe()?, selected.file.clone(), arguments.paths.data.clone());
-    let home = arguments.home.to_flag();
+    let (home, failures) = (arguments.home.to_flag(), arguments.failures);
     let command = move |node: NodeId| {
         let mut command = Command::new(&program);
         command.arg(node.to_string()).arg("--with-parent");
         command.args(file.iter().flat_map(|file| [Path::new("--config"), file]));
         command.args(data.iter().flat_map(|data| [Path::new("--data"), data]));
-        command.args(&home);
+        command.args(&home).args(failures.then_some("--failures"));
         // Nodes take their addresses from the configuration and their ID from the arguments, so they must not inherit
         // these variables.
         command.env_remove("CLOUD_LISTEN").env_remove("CLOUD_PEER_LISTEN").env_remove(NODE_ID);
@@ -381,6 +390,7 @@ async fn detach(
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["up", "--in-background"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
     command.args(arguments.no_auto_restart.then_some("--no-auto-restart")).args(arguments.home.to_flag());
+    command.args(arguments.failures.then_some("--failures"));
     command.args(selected.file.iter().flat_map(|file| [Path::new("--config"), file]));
     command.args(arguments.paths.data.iter().flat_map(|data| [Path::new("--data"), data]));
     // Wait for the clock here so that the message appears on the terminal, not only in the log.
