@@ -1,7 +1,14 @@
 #!/usr/bin/env bash
-# Runs the demo on a cluster of its own; arguments go to the demo. ./run_demo.sh --help lists them.
-# For figures to quote: cargo run --release --bin demo
+# Builds the binaries and runs the demo with the given arguments; `./run_demo.sh --help` lists them.
+# The demo starts its own cluster. With --attach, it uses the nodes that run_nodes.sh started.
+# Environment, as for run_nodes.sh: PROFILE=release for benchmarks, PROGRAMS=DIR to use prebuilt binaries.
 set -euo pipefail
 cd "$(dirname "$0")"
-[ -e "${CARGO_TARGET_DIR:-target}/debug/demo" ] || echo "The first build takes about three minutes."
-exec cargo run --bin demo -- "$@"
+
+if [ -z "${PROGRAMS:-}" ]; then
+    profile=${PROFILE:-dev}
+    PROGRAMS=${CARGO_TARGET_DIR:-target}/${profile/#dev/debug}
+    [ -e "$PROGRAMS/demo" ] || echo "The first build takes a few minutes." >&2
+    cargo build --profile "$profile" --bins
+fi
+exec "$PROGRAMS/demo" "$@"

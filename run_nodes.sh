@@ -16,18 +16,19 @@ Examples:
   ./run_nodes.sh stop       stop all nodes and keep their data; `stop 2` stops only node 2
   ./run_nodes.sh reset      stop all nodes and delete their data; `reset 2` resets only node 2
 
+To stress the running nodes, use `./run_demo.sh --attach`.
 After a full reset, existing encrypted images can no longer be opened.
 See `cloud-node up --help` for details. Log file: data/run/nodes.log
-Environment: CLOUD_CONFIG=FILE, PROFILE=dev for a debug build, PROGRAMS=DIR to use prebuilt binaries, RUST_LOG=debug.
+Environment: CLOUD_CONFIG=FILE, PROFILE=release for benchmarks, PROGRAMS=DIR to use prebuilt binaries, RUST_LOG=debug.
 TEXT
 }
 
 node() {
     if [ -z "${PROGRAMS:-}" ]; then
-        local profile=${PROFILE:-release}
+        local profile=${PROFILE:-dev} # the same build as run_demo.sh and `cargo run`
+        PROGRAMS=${CARGO_TARGET_DIR:-target}/${profile/#dev/debug}
+        [ -e "$PROGRAMS/cloud-node" ] || echo "The first build takes a few minutes." >&2
         cargo build --quiet --profile "$profile" --bins
-        [ "$profile" != dev ] || profile=debug
-        PROGRAMS=${CARGO_TARGET_DIR:-target}/$profile
     fi
     "$PROGRAMS/cloud-node" "$@"
 }
