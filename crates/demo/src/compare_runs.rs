@@ -14,6 +14,7 @@ use std::process::ExitCode;
 use image_cloud_base::cli::format_error;
 use image_cloud_client::web::dashboard::replay::RecordedRunError;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::report::narrative::format_ms;
@@ -100,12 +101,17 @@ pub fn run(arguments: &CompareArguments) -> ExitCode {
         }
         Err(error) => {
             eprintln!("{}", format_error(&error));
-            ExitCode::from(match error {
-                RecordedRunError::NotFound(_) => 3,
-                RecordedRunError::File { .. } => 1,
-                RecordedRunError::Damaged { .. } | RecordedRunError::OtherFormat { .. } => 6,
-            })
+            ExitCode::from(exit_code(&error))
         }
+    }
+}
+
+/// Returns the exit code for a run that cannot be read.
+pub(crate) fn exit_code(error: &RecordedRunError) -> u8 {
+    match error {
+        RecordedRunError::NotFound(_) => 3,
+        RecordedRunError::File { .. } => 1,
+        RecordedRunError::Damaged { .. } | RecordedRunError::OtherFormat { .. } => 6,
     }
 }
 
@@ -114,6 +120,11 @@ pub fn run(arguments: &CompareArguments) -> ExitCode {
 /// # Errors
 /// Fails if the report is missing, corrupt or has a different schema version.
 pub fn read_report(run: &Path) -> Result<ComparedRunReport, RecordedRunError> {
+    read_report_as(run)
+}
+
+/// Like [`read_report`], for any subset of the report.
+pub(crate) fn read_report_as<T: DeserializeOwned>(run: &Path) -> Result<T, RecordedRunError> {
     let is_report = run.extension().is_some_and(|extension| extension == "json") && run.is_file();
     let path = if is_report { run.to_owned() } else { run.join("report.json") };
     let text = match fs::read_to_string(&path) {
