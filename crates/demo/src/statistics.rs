@@ -42,6 +42,11 @@ impl LatencyDistribution {
         LatencyDistribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
     }
 
+    /// Restores a distribution from its histogram and its exact sum, minimum and maximum, all in microseconds.
+    pub(crate) fn from_histogram(histogram: Histogram<u64>, sum: u128, min: u64, max: u64) -> LatencyDistribution {
+        LatencyDistribution { histogram, sum_micros: sum, min_micros: min, max_micros: max }
+    }
+
     pub fn record(&mut self, latency: Duration) {
         let micros = latency.as_micros() as u64;
         if self.histogram.record(micros).is_err() {
