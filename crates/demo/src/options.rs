@@ -30,13 +30,17 @@ Examples:
                                    slow down node 3, and ignore the nodes' load
   demo --workers 1,2,8 --delay 200 --duration 10s
                                    give the nodes unequal capacity
+  demo -c 1,10,50 --placement load,round-robin -d 10s --repeat 3
+                                   run every combination, and chart the results
+  demo merge runs/A runs/B         combine runs from two client machines
   demo --op mix --images DIR       encrypt and label your own images
   demo --op share                  race recipients for views while nodes fail
   demo --failures none --verify none
                                    measure performance only
   demo --rate 300 --threshold 'p95<250ms'
                                    send 300 req/s; exit 99 if p95 is too high
-  demo --attach 127.0.0.1:8001     use a cluster that is already running";
+  demo --attach                    use the nodes that are running here
+  demo --attach 127.0.0.1:8001     use the cluster of this node";
 
 const EXIT_CODES: &str = "\
 Exit codes:
