@@ -428,7 +428,7 @@ pub mod demo {
     }
 
     pub mod run {
-        pub use image_cloud_demo::run::main;
+        pub use image_cloud_demo::cli::main;
     }
 
     pub mod run_directory {

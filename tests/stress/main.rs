@@ -11,6 +11,7 @@ mod backup;
 mod browser;
 mod client_timeouts;
 mod clock_skew;
+mod demo_experiments;
 mod demo_report;
 mod disk_faults;
 mod disk_use;

@@ -3,7 +3,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`options`], [`threshold`] | Command line |
+//! | [`cli`], [`options`], [`threshold`] | Entry point and command line |
 //! | [`request_plan`], [`input_images`] | Requests and test images, derived from the seed |
 //! | [`conditions`], [`generator_limits`] | Conditions of an experiment; the generator's own limits |
 //! | [`failure_scenario`] | Pure failure schedule, driven by progress and node states |
@@ -17,12 +17,14 @@
 //! | [`write_probe`] | Write-availability probe for the key-value store |
 //! | [`request_csv`], [`node_load`] | One row per request, streamed to disk; each node's load over time |
 //! | [`request_record`] → [`statistics`], [`outages`], [`failure_impact`] → [`report`] | Pure pipeline from raw results to the report |
-//! | [`compare_runs`] | Comparison of two runs |
+//! | [`compare_runs`], `merge` | Comparison of two runs; sum of concurrent runs |
+//! | `sweep` | Every combination of several settings, each as a run in a child process |
 //! | [`run`] | The phases of a run: [`setup`], [`load_phase`], report and [`idle_after_report`] |
 //! | [`run_directory`], [`progress`], [`terminal`] | Output files, progress bar, stdout |
 //! | [`interrupt`], [`host_info`] | Signal handling; host information |
 
 mod bounded_series;
+pub mod cli;
 pub mod compare_runs;
 pub mod conditions;
 pub mod dashboard;
@@ -38,6 +40,7 @@ pub mod lesson;
 pub mod load_clients;
 pub mod load_phase;
 pub mod local_cluster;
+mod merge;
 pub mod node_load;
 pub mod observer;
 pub mod options;
@@ -56,6 +59,7 @@ pub mod scenario_driver;
 pub mod setup;
 pub mod share_workload;
 pub mod statistics;
+mod sweep;
 pub mod terminal;
 pub mod threshold;
 pub mod tour;

@@ -1,79 +1,27 @@
-//! The demo's entry point. Runs the phases in order: setup, load, report, and random failures until Ctrl-C.
-
-use std::process::ExitCode;
+//! A single run and its phases: setup, load, report, and random failures until Ctrl-C.
 
 use anyhow::{Context, Result, anyhow, bail};
-use clap::CommandFactory;
-use image_cloud_base::cli::{format_error, run_generator, with_generators};
 use image_cloud_base::protocol::event::NodeEvent;
-use image_cloud_base::time::unix_millis;
-use image_cloud_base::{config, thread_scheduling};
 use image_cloud_client::web::dashboard::with_report_path;
 
 use crate::input_images::InputImage;
 use crate::load_phase::{LoadTestResult, RecordedLoad, run_load_into};
-use crate::local_cluster::{NODE_ARGUMENT, run_as_node};
-use crate::options::{DemoArguments, DemoRunOptions, DemoSubcommand};
+use crate::options::{DemoArguments, DemoRunOptions};
 use crate::report::{InputImageStats, LoadTestReport, LoadTestSettings, ReportInputs, RunDetails, summary, text};
 use crate::request_csv::{self, RequestCsv};
 use crate::request_recorder::StreamingSink;
-use crate::setup::{PreparedLoadTest, SetupError, prepare};
+use crate::setup::{PreparedLoadTest, prepare};
 use crate::share_workload::reconcile::ViewReconciliationTotals;
 use crate::statistics::{RequestStatistics, StatisticsBuilder};
 use crate::threshold::ThresholdMetric;
-use crate::{
-    compare_runs, failure_impact, idle_after_report, interrupt, lesson, outages, run_directory, terminal, tour,
-};
+use crate::{failure_impact, idle_after_report, interrupt, outages, run_directory, terminal};
 
 const EXIT_THRESHOLD_MISSED: u8 = 99;
 /// A timed run gets a note if its last responses extend it beyond this multiple of its duration.
 const MAX_UNNOTED_OVERRUN: f64 = 1.1;
 
-/// Entry point of the `demo` binary.
-pub fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    if args.get(1).is_some_and(|arg| arg == NODE_ARGUMENT) {
-        return run_as_node(&args[2..]);
-    }
-    let build_command = || with_generators(DemoArguments::command());
-    if let Some(exit_code) = run_generator(build_command) {
-        return exit_code;
-    }
-    let (arguments, _): (DemoArguments, _) = config::parse_with_command(build_command());
-    // Log only the demo's warnings and errors. Nodes log to the run directory.
-    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn"))
-        .format_timestamp_millis()
-        .init();
-    // Keep the seed short so that it is easy to retype.
-    let fresh_seed = (unix_millis() ^ (u64::from(std::process::id()) << 8)) % 1_000_000;
-    let runtime = || {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        builder
-            .enable_all()
-            .on_thread_start(thread_scheduling::set_batch_scheduling)
-            .build()
-            .expect("failed to build the Tokio runtime")
-    };
-    match arguments.command {
-        Some(DemoSubcommand::Tour(tour)) => return runtime().block_on(tour::run(tour)),
-        Some(DemoSubcommand::Lesson(lesson)) => return runtime().block_on(lesson::run(lesson)),
-        Some(DemoSubcommand::Compare(runs)) => return compare_runs::run(&runs),
-        None => {}
-    }
-    let result = DemoRunOptions::resolve(arguments, fresh_seed)
-        .map_err(|error| SetupError::Usage(error.to_string()).into())
-        // The client actors run on this thread; their requests run on the runtime's worker threads.
-        .and_then(|options| actix::System::with_tokio_rt(runtime).block_on(run(options)));
-    match result {
-        Ok(code) => ExitCode::from(code),
-        Err(error) => {
-            eprintln!("{}", format_error(format_args!("{error:#}")));
-            ExitCode::from(error.downcast_ref().map_or(1, SetupError::exit_code))
-        }
-    }
-}
-
-async fn run(options: DemoRunOptions) -> Result<u8> {
+/// Performs the run and returns its exit code.
+pub(crate) async fn run(options: DemoRunOptions) -> Result<u8> {
     let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
     let mut prepared = match signals.run_until_interrupted(prepare(options)).await {
         Ok(prepared) => prepared?,

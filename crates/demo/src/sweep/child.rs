@@ -1,0 +1,63 @@
+//! Runs one run of a sweep as a child `demo` process, so that runs share no memory, connections or threads.
+//!
+//! The child's stdin is a pipe from the sweep. The child stops gracefully when the pipe closes, whether the sweep was
+//! interrupted or killed.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::process::Stdio;
+
+use rustix::process::{Signal, getpid, kill_process};
+use tokio::process::Command;
+
+use crate::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
+
+/// Hidden option that marks a `demo` process as the child of a sweep.
+pub const WITH_PARENT: &str = "with-parent";
+/// The child's stdout and stderr, in its run directory.
+pub const LOG_FILE: &str = "demo.log";
+
+/// Runs `demo` with `flags` until it exits. Returns its exit code, and the signal for which it was stopped, if any.
+pub async fn run(
+    flags: &[OsString],
+    directory: &Path,
+    signals: &ShutdownSignalWatcher,
+) -> io::Result<(u8, Option<ShutdownSignal>)> {
+    fs::create_dir_all(directory)?;
+    // An earlier sweep in the same directory must not supply the results of this run.
+    match fs::remove_file(directory.join("report.json")) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let log = File::create(directory.join(LOG_FILE))?;
+    let mut out = OsString::from("--out=");
+    out.push(directory);
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(flags).arg(out).arg(format!("--{WITH_PARENT}")).args(["--exit", "--no-progress", "--no-page"]);
+    // In a separate process group, the child does not receive the terminal's Ctrl-C as well.
+    let mut child = command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).process_group(0).spawn()?;
+    // `wait` would close a pipe that the child handle still owns.
+    let pipe = child.stdin.take();
+    let signal = signals.run_until_interrupted(child.wait()).await.err();
+    drop(pipe);
+    // A child that was killed or interrupted by someone else is a failed run.
+    let code = child.wait().await?.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code < 128);
+    Ok((code.or(signal.map(ShutdownSignal::exit_code)).unwrap_or(1), signal))
+}
+
+/// Returns the error and hints at the end of a child's log.
+pub fn last_error(directory: &Path) -> Option<String> {
+    let log = fs::read(directory.join(LOG_FILE)).ok()?;
+    let log = format!("\n{}", String::from_utf8_lossy(&log));
+    log.rsplit_once("\nerror: ").map(|(_, error)| error.trim_end().to_owned())
+}
+
+/// In the child: sends SIGTERM to this process when stdin closes.
+pub fn stop_with_parent() {
+    std::thread::spawn(|| {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        let _ = kill_process(getpid(), Signal::TERM);
+    });
+}

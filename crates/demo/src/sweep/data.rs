@@ -1,0 +1,110 @@
+//! A sweep's machine-readable files: `sweep.json` and `runs.csv`.
+
+use serde_json::{Map, Value, json};
+
+use super::plan::{Axis, Combination};
+use super::results::{RunMeasurements, RunOutcome, SweepResults};
+use crate::report::{HostMachineSpecs, ToolVersion};
+
+/// Schema version of `sweep.json`. Increment it when a field is removed or changes meaning.
+const SCHEMA_VERSION: u32 = 1;
+
+pub fn render_json(results: &SweepResults, host: &HostMachineSpecs) -> String {
+    let summaries = results.summaries();
+    let combinations = summaries.iter().map(|summary| with_settings(&summary.combination, json!(summary)));
+    let document = json!({
+        "schema_version": SCHEMA_VERSION,
+        "tool": ToolVersion::current(),
+        "host": host,
+        "id": results.id,
+        "command": results.command,
+        "seed": results.plan.seed,
+        "repeats": results.plan.repeats,
+        "planned_runs": results.plan.runs.len(),
+        "finished_runs": results.finished_runs(),
+        "notes": results.notes,
+        "combinations": combinations.collect::<Vec<_>>(),
+        "runs": results.outcomes.iter().map(|outcome| run_row(results, outcome)).collect::<Vec<_>>(),
+    });
+    format!("{document:#}\n")
+}
+
+/// Renders one row per run. Cells hold only numbers and fixed words, never user text, so none needs quoting or can be
+/// mistaken for a formula.
+pub fn render_csv(results: &SweepResults) -> String {
+    let rows: Vec<_> = results.outcomes.iter().map(|outcome| run_row(results, outcome)).collect();
+    let cell = |value: &Value| match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        number => number.to_string(),
+    };
+    let header = rows.first().map(|row| row.keys().cloned().collect::<Vec<_>>());
+    let lines = header.into_iter().chain(rows.iter().map(|row| row.values().map(cell).collect()));
+    lines.map(|cells| cells.join(",") + "\n").collect()
+}
+
+fn setting_value(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_else(|_| text.into())
+}
+
+/// Returns the combination's values followed by the fields of `object`.
+fn with_settings(combination: &Combination, object: Value) -> Map<String, Value> {
+    let settings = combination.0.iter().map(|(axis, value)| (axis.name().to_owned(), setting_value(value)));
+    settings.chain(into_fields(object)).collect()
+}
+
+fn into_fields(object: Value) -> Map<String, Value> {
+    if let Value::Object(fields) = object { fields } else { Map::new() }
+}
+
+fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Map<String, Value> {
+    let (planned, finished) = (&outcome.planned, outcome.finished());
+    let setting = |axis: Axis| {
+        let swept = results.plan.combinations[planned.combination].value(axis).map(setting_value);
+        let reported = |report: &RunMeasurements| {
+            report.run.others.get(axis.name()).or(report.conditions.get(axis.name())).cloned()
+        };
+        swept.or_else(|| outcome.measurements.as_ref().and_then(reported))
+    };
+    let (totals, metrics) = (finished.map(|run| &run.totals), finished.map(|run| &run.metrics));
+    let latency = metrics.and_then(|metrics| metrics.latency_ms.as_ref());
+    let round = |value: f64| (value * 1000.0).round() / 1000.0;
+    into_fields(json!({
+        "run": planned.number,
+        "repeat": planned.repeat,
+        "nodes": setting(Axis::Nodes),
+        "clients": setting(Axis::Clients),
+        "rate": setting(Axis::Rate),
+        "placement": setting(Axis::Placement),
+        "seed": planned.seed,
+        "status": outcome.status(),
+        "exit_code": outcome.exit_code,
+        "duration_s": totals.map(|totals| round(totals.duration_s)),
+        "requests": totals.map(|totals| totals.requests),
+        "successful": totals.map(|totals| totals.successful),
+        "failed": totals.map(|totals| totals.failed),
+        "success_rate": metrics.map(|metrics| metrics.success_rate),
+        "requests_per_sec": metrics.map(|metrics| round(metrics.requests_per_sec)),
+        "mean_ms": latency.map(|ms| round(ms.mean)),
+        "p50_ms": latency.map(|ms| ms.p50),
+        "p95_ms": latency.map(|ms| ms.p95),
+        "p99_ms": latency.map(|ms| ms.p99),
+        "max_ms": latency.map(|ms| ms.max),
+        "directory": planned.directory,
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sweep::results::tests::sample_results;
+
+    #[test]
+    fn csv_has_one_row_per_run_and_no_results_for_unfinished_runs() {
+        let csv = render_csv(&sample_results());
+        let lines: Vec<&str> = csv.lines().collect();
+        assert!(lines[0].starts_with("run,repeat,nodes,clients,rate,placement,seed,status,exit_code,"), "{csv}");
+        assert!(lines[4].starts_with("4,2,3,50,,single,8,failed requests,1,10.0,100,50,50,0.5,20.0,"), "{csv}");
+        assert_eq!(lines[6..], ["6,3,3,50,,single,9,interrupted,0,,,,,,,,,,,,run-6-placement-single"]);
+    }
+}

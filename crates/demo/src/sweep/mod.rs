@@ -1,0 +1,167 @@
+//! Sweeps: a list in `--clients`, `--rate`, `--nodes` or `--placement`, or `--repeat`, runs every combination.
+//!
+//! [`plan`] orders the runs. Each is an ordinary run in a [`child`] process, with its own run directory. [`results`]
+//! aggregates their reports, and `text`, `html`, `charts` and `data` render the result. Only this module and [`child`]
+//! perform I/O.
+
+mod charts;
+pub mod child;
+mod data;
+mod html;
+pub mod plan;
+mod results;
+mod text;
+
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow};
+use image_cloud_base::cli::format_error;
+use image_cloud_base::time::{now, unix_millis};
+
+use self::plan::{PlannedRun, SweepPlan};
+use self::results::{RunOutcome, SweepResults};
+use crate::host_info::host_info;
+use crate::progress::{ProgressBarVisibility, ProgressDisplay};
+use crate::report::HostMachineSpecs;
+use crate::report::text::{format_count, wrap_text};
+use crate::setup::SetupError;
+use crate::{compare_runs, interrupt, run_directory, terminal};
+
+const SUMMARY_FILE: &str = "sweep.json";
+/// Typical time to start and stop a run's cluster, for the first estimate of the remaining time.
+const RUN_OVERHEAD: Duration = Duration::from_secs(2);
+
+/// A validated sweep.
+#[derive(Debug)]
+pub struct Sweep {
+    pub plan: SweepPlan,
+    /// The flags that all runs have in common.
+    pub flags: Vec<OsString>,
+    /// The command line that reproduces the sweep.
+    pub command: String,
+    /// Notes on the conditions, for the terminal and the report.
+    pub notes: Vec<String>,
+    /// The duration of each run's load, if it is fixed.
+    pub duration: Option<Duration>,
+    pub out: Option<PathBuf>,
+    pub bar: ProgressBarVisibility,
+}
+
+impl Sweep {
+    /// Returns the flags of a single run.
+    pub fn flags_for(&self, run: &PlannedRun) -> Vec<OsString> {
+        let values = self.plan.combinations[run.combination].0.iter();
+        let own =
+            values.map(|(axis, value)| format!("--{}={value}", axis.name())).chain([format!("--seed={}", run.seed)]);
+        self.flags.iter().cloned().chain(own.map(OsString::from)).collect()
+    }
+}
+
+/// Runs the sweep and returns its exit code. The reports are rewritten after every run, so that they survive a crash.
+pub async fn run(sweep: &Sweep) -> Result<u8> {
+    let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
+    let (plan, host) = (&sweep.plan, host_info());
+    let id = run_directory::run_id(unix_millis(), std::process::id());
+    if let Some(out) = sweep.out.as_ref().filter(|out| out.join("report.json").exists()) {
+        let message = format!("{} already contains a single run; hint: choose another --out DIR", out.display());
+        return Err(SetupError::Usage(message).into());
+    }
+    let directory = run_directory::create(sweep.out.as_deref(), &id)?;
+    let (command, notes) = (sweep.command.clone(), sweep.notes.clone());
+    let mut results = SweepResults { id, command, notes, plan: plan.clone(), outcomes: Vec::new() };
+    let (total, mut took) = (plan.runs.len(), Vec::new());
+    let expected = sweep.duration.map(|duration| duration.saturating_add(RUN_OVERHEAD));
+    terminal::print(&render_header(sweep, plan.remaining_time(&took, expected), &directory));
+
+    let progress = ProgressDisplay::new(total as u64, sweep.bar);
+    let mut interrupted_by = None;
+    for planned in &plan.runs {
+        let left = plan.remaining_time(&took, expected).map(|time| format!(" ({} left)", text::format_estimate(time)));
+        let (position, name) = (format!("[{}/{total}]", planned.number), plan.describe(planned));
+        progress.println(&format!("{position} {name}{}", left.unwrap_or_default()));
+        progress.show(took.len() as u64, "press Ctrl-C to stop and keep the finished runs".to_owned());
+
+        let (started, run_directory) = (now(), directory.join(&planned.directory));
+        let exit = child::run(&sweep.flags_for(planned), &run_directory, &signals).await;
+        let (code, signal) = exit.with_context(|| format!("cannot start a run in {}", run_directory.display()))?;
+        took.push(now().since(started));
+        let measurements = compare_runs::read_report_as(&run_directory).ok();
+        let exit_code = if measurements.is_some() { code } else { code.max(1) };
+        let outcome = RunOutcome { planned: planned.clone(), exit_code, measurements, was_stopped: signal.is_some() };
+        progress.println(&format!("{:1$} {2}", "", position.len(), text::describe_outcome(&outcome)));
+        let has_error = outcome.measurements.is_none() && signal.is_none();
+        if has_error {
+            let error =
+                child::last_error(&run_directory).unwrap_or_else(|| "the run did not write a report".to_owned());
+            let log = run_directory.join(child::LOG_FILE);
+            progress.println(&format_error(format!("{error}; hint: see {}", log.display())));
+        }
+        results.outcomes.push(outcome);
+        write_reports(&directory, &results, &host)?;
+        interrupted_by = signal;
+        // If even the first run cannot start, the cause is almost always common to all.
+        if signal.is_some() || (has_error && results.finished_runs() == 0) {
+            break;
+        }
+    }
+    progress.end();
+
+    if results.finished_runs() > 0 {
+        let (report, csv) = (directory.join("report.html"), directory.join("runs.csv"));
+        let summary = text::render_summary(&results);
+        terminal::print(&format!("{summary}\nHTML report: {}\nCSV: {}\n", report.display(), csv.display()));
+        if sweep.out.is_none() {
+            run_directory::update_latest_link(&results.id);
+        }
+    }
+    Ok(interrupted_by.map_or(results.exit_code(), interrupt::ShutdownSignal::exit_code))
+}
+
+fn render_header(sweep: &Sweep, estimate: Option<Duration>, directory: &Path) -> String {
+    let plan = &sweep.plan;
+    let size = format!(
+        "Sweep: {} ({} × {}), seed {}{}",
+        format_count(plan.runs.len() as u64, "run"),
+        format_count(plan.combinations.len() as u64, "combination"),
+        format_count(plan.repeats.into(), "repeat"),
+        plan.seed,
+        estimate.map(|time| format!(", {}", text::format_estimate(time))).unwrap_or_default()
+    );
+    let notes: String = sweep.notes.iter().map(|note| wrap_text("", note, 80) + "\n").collect();
+    format!("{size}\nDirectory: {}\n{notes}\n", directory.display())
+}
+
+fn write_reports(directory: &Path, results: &SweepResults, host: &HostMachineSpecs) -> Result<()> {
+    let files = [
+        (SUMMARY_FILE, data::render_json(results, host)),
+        ("runs.csv", data::render_csv(results)),
+        ("sweep.svg", charts::render_svg_file(results)),
+        ("report.html", html::render_html(results, host)),
+    ];
+    files.into_iter().try_for_each(|(name, content)| {
+        let path = directory.join(name);
+        fs::write(&path, content).map_err(|error| {
+            anyhow!(
+                "cannot write {}: {error}; hint: each finished run has a report in its own directory",
+                path.display()
+            )
+        })
+    })
+}
+
+/// Returns an error message if `path`, which should name a single run, names a sweep.
+pub fn reject_as_run(path: &Path) -> Option<String> {
+    let directory = if path.ends_with(SUMMARY_FILE) { path.parent()? } else { path };
+    let summary = fs::read(directory.join(SUMMARY_FILE)).ok().filter(|_| !directory.join("report.json").exists())?;
+    let summary: serde_json::Value = serde_json::from_slice(&summary).unwrap_or_default();
+    let example = summary["runs"][0]["directory"].as_str().unwrap_or("run-1").escape_debug().to_string();
+    Some(format!(
+        "{} is a sweep, not a single run; hint: specify one of its runs, e.g. {}; hint: open {} to compare all of them",
+        path.display(),
+        directory.join(example).display(),
+        directory.join("report.html").display()
+    ))
+}

@@ -1,0 +1,202 @@
+//! The pure plan of a sweep: every combination of the listed values, and the order of the runs.
+//!
+//! Repeats are interleaved (A B C, A B C), so that a machine that gets slower or busier affects all combinations alike.
+//! The runs of one repeat share a seed, and therefore their images.
+
+use std::time::Duration;
+
+use thiserror::Error;
+
+/// Maximum number of runs in a sweep.
+pub const MAX_RUNS: u32 = 1000;
+
+/// An option that accepts a list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Axis {
+    Nodes,
+    Clients,
+    Rate,
+    Placement,
+}
+
+impl Axis {
+    /// All axes, from the one that changes least often during a sweep.
+    pub const ALL: [Axis; 4] = [Axis::Nodes, Axis::Clients, Axis::Rate, Axis::Placement];
+
+    /// The name of the option, the JSON field and the CSV column.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Axis::Nodes => "nodes",
+            Axis::Clients => "clients",
+            Axis::Rate => "rate",
+            Axis::Placement => "placement",
+        }
+    }
+
+    /// The heading in tables and charts.
+    pub const fn title(self) -> &'static str {
+        match self {
+            Axis::Nodes => "Nodes",
+            Axis::Clients => "Clients",
+            Axis::Rate => "Rate (req/s)",
+            Axis::Placement => "Placement",
+        }
+    }
+
+    /// Describes a value, e.g. `10 clients`.
+    pub fn describe(self, value: &str) -> String {
+        match (self, value) {
+            (Axis::Nodes, "1") => "1 node".to_owned(),
+            (Axis::Clients, "1") => "1 client".to_owned(),
+            (Axis::Rate, _) => format!("rate {value}"),
+            _ => format!("{value} {}", self.name()),
+        }
+    }
+}
+
+/// One value for each swept axis.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Combination(pub Vec<(Axis, String)>);
+
+impl Combination {
+    pub fn value(&self, axis: Axis) -> Option<&str> {
+        self.0.iter().find(|(other, _)| *other == axis).map(|(_, value)| value.as_str())
+    }
+
+    pub fn without(&self, axis: Axis) -> Combination {
+        Combination(self.0.iter().filter(|(other, _)| *other != axis).cloned().collect())
+    }
+
+    /// Describes the combination, e.g. `10 clients, load placement`. Empty if no axis is swept.
+    pub fn describe(&self) -> String {
+        self.0.iter().map(|(axis, value)| axis.describe(value)).collect::<Vec<_>>().join(", ")
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlannedRun {
+    /// Position in the sweep, from 1.
+    pub number: usize,
+    /// Index into [`SweepPlan::combinations`].
+    pub combination: usize,
+    /// Repeat number, from 1.
+    pub repeat: u32,
+    pub seed: u64,
+    /// Name of the run directory inside the sweep's directory.
+    pub directory: String,
+}
+
+#[derive(Debug, Error, PartialEq, Eq)]
+pub enum PlanError {
+    #[error("--{} lists {value} twice; hint: list each value once, and use --repeat N for repeats", .axis.name())]
+    Duplicate { axis: Axis, value: String },
+    #[error("the sweep has {0} runs, but the limit is {MAX_RUNS}; hint: shorten the lists or lower --repeat")]
+    TooManyRuns(u64),
+}
+
+#[derive(Clone, Debug)]
+pub struct SweepPlan {
+    /// The swept axes and their values.
+    pub axes: Vec<(Axis, Vec<String>)>,
+    pub combinations: Vec<Combination>,
+    pub repeats: u32,
+    /// The seed of the first repeat. Each later repeat adds 1.
+    pub seed: u64,
+    pub runs: Vec<PlannedRun>,
+}
+
+impl SweepPlan {
+    /// Plans `repeats` runs of every combination. The values must be in canonical form, to detect duplicates.
+    pub fn new(axes: Vec<(Axis, Vec<String>)>, repeats: u32, seed: u64) -> Result<SweepPlan, PlanError> {
+        let total =
+            axes.iter().fold(u64::from(repeats), |total, (_, values)| total.saturating_mul(values.len() as u64));
+        if total > u64::from(MAX_RUNS) {
+            return Err(PlanError::TooManyRuns(total));
+        }
+        let mut combinations = vec![Combination::default()];
+        for (axis, values) in &axes {
+            if let Some((_, value)) = values.iter().enumerate().find(|(index, value)| values[..*index].contains(value))
+            {
+                return Err(PlanError::Duplicate { axis: *axis, value: value.clone() });
+            }
+            let extend = |base: Combination| {
+                values.iter().map(move |value| Combination([&base.0[..], &[(*axis, value.clone())]].concat()))
+            };
+            combinations = combinations.into_iter().flat_map(extend).collect();
+        }
+        let digits = total.to_string().len();
+        let mut runs = Vec::new();
+        for repeat in 1..=repeats {
+            for (index, combination) in combinations.iter().enumerate() {
+                let number = runs.len() + 1;
+                let values: String =
+                    combination.0.iter().map(|(axis, value)| format!("-{}-{value}", axis.name())).collect();
+                let (directory, seed) =
+                    (format!("run-{number:0digits$}{values}"), seed.wrapping_add(u64::from(repeat - 1)));
+                runs.push(PlannedRun { number, combination: index, repeat, seed, directory });
+            }
+        }
+        Ok(SweepPlan { axes, combinations, repeats, seed, runs })
+    }
+
+    /// Describes a run, e.g. `10 clients, load placement, repeat 2`.
+    pub fn describe(&self, run: &PlannedRun) -> String {
+        match self.combinations[run.combination].describe() {
+            text if text.is_empty() => format!("repeat {}", run.repeat),
+            text if self.repeats == 1 => text,
+            text => format!("{text}, repeat {}", run.repeat),
+        }
+    }
+
+    /// Estimates the time for the remaining runs, given how long the finished ones `took`. A run is expected to take as
+    /// long as the last one of its combination, or else the mean so far, or else `expected`.
+    pub fn remaining_time(&self, took: &[Duration], expected: Option<Duration>) -> Option<Duration> {
+        let fallback = took.iter().sum::<Duration>().checked_div(took.len() as u32).or(expected)?;
+        let mut by_combination = vec![fallback; self.combinations.len()];
+        for (run, took) in self.runs.iter().zip(took) {
+            by_combination[run.combination] = *took;
+        }
+        let remaining = self.runs.iter().skip(took.len()).map(|run| by_combination[run.combination]);
+        Some(remaining.fold(Duration::ZERO, Duration::saturating_add))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// Plans a sweep from comma-separated lists.
+    pub fn plan(lists: &[(Axis, &str)], repeats: u32) -> Result<SweepPlan, PlanError> {
+        let axes = lists.iter().map(|(axis, list)| (*axis, list.split(',').map(str::to_owned).collect()));
+        SweepPlan::new(axes.collect(), repeats, 7)
+    }
+
+    #[test]
+    fn repeats_are_interleaved_and_share_their_seed() {
+        let plan = plan(&[(Axis::Clients, "1,10"), (Axis::Placement, "load,single")], 3).unwrap();
+        let order: Vec<_> = plan.runs.iter().map(|run| (run.combination, run.seed)).collect();
+        assert_eq!(order.len(), 12);
+        assert_eq!(order[..6], [(0, 7), (1, 7), (2, 7), (3, 7), (0, 8), (1, 8)]);
+        assert_eq!(plan.describe(&plan.runs[5]), "1 client, single placement, repeat 2");
+        assert_eq!(plan.runs[2].directory, "run-03-clients-10-placement-load");
+    }
+
+    #[test]
+    fn duplicates_and_huge_sweeps_are_rejected() {
+        let duplicate = PlanError::Duplicate { axis: Axis::Rate, value: "5".to_owned() };
+        assert_eq!(plan(&[(Axis::Rate, "5,9,5")], 1).unwrap_err(), duplicate);
+        assert_eq!(plan(&[(Axis::Rate, "5,9")], 501).unwrap_err(), PlanError::TooManyRuns(1002));
+        assert_eq!(plan(&[], MAX_RUNS).unwrap().runs.len(), 1000);
+    }
+
+    #[test]
+    fn remaining_time_follows_each_combination() {
+        let plan = plan(&[(Axis::Clients, "1,50")], 2).unwrap();
+        let remaining = |took: &[u64], expected: Option<u64>| {
+            let took: Vec<_> = took.iter().copied().map(Duration::from_secs).collect();
+            plan.remaining_time(&took, expected.map(Duration::from_secs)).map(|time| time.as_secs())
+        };
+        assert_eq!((remaining(&[], None), remaining(&[], Some(10))), (None, Some(40)));
+        assert_eq!((remaining(&[2], None), remaining(&[2, 30, 2], None)), (Some(6), Some(30)));
+    }
+}

@@ -1,0 +1,178 @@
+//! Pure aggregation of a sweep's runs into one summary per combination.
+//!
+//! A summary gives the median and range of the runs' own results, which shows how much repeats vary. It does not pool
+//! their requests, so a median P95 is the P95 of a typical run.
+
+use serde::{Deserialize, Serialize};
+
+use super::plan::{Combination, PlannedRun, SweepPlan};
+use crate::statistics::LoadTestMetrics;
+
+/// The part of a run's `report.json` that a sweep uses.
+#[derive(Clone, Debug, Deserialize)]
+pub struct RunMeasurements {
+    pub run: RunSettings,
+    pub conditions: serde_json::Value,
+    pub metrics: LoadTestMetrics,
+    pub totals: RunTotals,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct RunSettings {
+    pub partial: bool,
+    #[serde(flatten)]
+    pub others: serde_json::Map<String, serde_json::Value>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct RunTotals {
+    pub duration_s: f64,
+    pub requests: u64,
+    pub successful: u64,
+    pub failed: u64,
+}
+
+/// A run whose process has exited.
+#[derive(Clone, Debug)]
+pub struct RunOutcome {
+    pub planned: PlannedRun,
+    pub exit_code: u8,
+    /// `None` if the run wrote no report.
+    pub measurements: Option<RunMeasurements>,
+    /// Whether the sweep stopped the run.
+    pub was_stopped: bool,
+}
+
+impl RunOutcome {
+    /// Returns the measurements of a run that finished its load.
+    pub fn finished(&self) -> Option<&RunMeasurements> {
+        self.measurements.as_ref().filter(|measurements| !measurements.run.partial)
+    }
+
+    pub fn status(&self) -> &'static str {
+        match (self.finished(), self.exit_code) {
+            (None, _) if self.was_stopped || self.measurements.is_some() => "interrupted",
+            (None, _) => "error",
+            (Some(_), 0) => "ok",
+            (Some(_), 99) => "threshold missed",
+            (Some(run), _) if run.totals.failed > 0 => "failed requests",
+            (Some(_), _) => "check failed",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct Spread {
+    pub median: f64,
+    pub min: f64,
+    pub max: f64,
+}
+
+impl Spread {
+    fn of(values: impl Iterator<Item = f64>) -> Option<Spread> {
+        let mut sorted: Vec<f64> = values.collect();
+        sorted.sort_by(f64::total_cmp);
+        let (min, max) = (*sorted.first()?, *sorted.last()?);
+        Some(Spread { median: f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]), min, max })
+    }
+}
+
+/// The finished runs of one combination.
+#[derive(Clone, Debug, Serialize)]
+pub struct CombinationSummary {
+    #[serde(skip)]
+    pub combination: Combination,
+    pub runs: usize,
+    pub requests_per_sec: Option<Spread>,
+    /// `None` if no request succeeded.
+    pub p95_ms: Option<Spread>,
+    /// The fraction of successful requests in all runs together.
+    pub success_rate: Option<f64>,
+    pub failed: u64,
+}
+
+/// A sweep and its runs so far.
+#[derive(Clone, Debug)]
+pub struct SweepResults {
+    pub id: String,
+    /// The command line that reproduces the sweep.
+    pub command: String,
+    /// Notes on the conditions.
+    pub notes: Vec<String>,
+    pub plan: SweepPlan,
+    pub outcomes: Vec<RunOutcome>,
+}
+
+impl SweepResults {
+    pub fn finished_runs(&self) -> usize {
+        self.outcomes.iter().filter_map(RunOutcome::finished).count()
+    }
+
+    /// Summarizes every combination, in plan order.
+    pub fn summaries(&self) -> Vec<CombinationSummary> {
+        let summarize = |(index, combination): (usize, &Combination)| {
+            let outcomes = self.outcomes.iter().filter(|outcome| outcome.planned.combination == index);
+            let runs: Vec<&RunMeasurements> = outcomes.filter_map(RunOutcome::finished).collect();
+            let requests: u64 = runs.iter().map(|run| run.totals.requests).sum();
+            let successful: u64 = runs.iter().map(|run| run.totals.successful).sum();
+            CombinationSummary {
+                combination: combination.clone(),
+                runs: runs.len(),
+                requests_per_sec: Spread::of(runs.iter().map(|run| run.metrics.requests_per_sec)),
+                p95_ms: Spread::of(runs.iter().filter_map(|run| Some(run.metrics.latency_ms.as_ref()?.p95))),
+                success_rate: (requests > 0).then(|| successful as f64 / requests as f64),
+                failed: runs.iter().map(|run| run.totals.failed).sum(),
+            }
+        };
+        self.plan.combinations.iter().enumerate().map(summarize).collect()
+    }
+
+    /// Returns the highest exit code of any run. As in a single run, a missed threshold outranks failed requests.
+    pub fn exit_code(&self) -> u8 {
+        self.outcomes.iter().map(|outcome| outcome.exit_code).max().unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::sweep::plan::Axis;
+    use crate::sweep::plan::tests::plan;
+
+    /// Returns a sweep of two placements and three repeats, whose last run was interrupted.
+    pub fn sample_results() -> SweepResults {
+        let plan = plan(&[(Axis::Placement, "load,single")], 3).unwrap();
+        let runs =
+            [(60.0, 100.0, 0), (10.0, 900.0, 0), (90.0, 300.0, 0), (20.0, 700.0, 50), (70.0, 110.0, 0), (1.0, 1.0, 0)];
+        let outcome = |(planned, (rate, ms, failed)): (&PlannedRun, (f64, f64, u64))| {
+            let latency =
+                json!({"min": 1, "mean": 2, "p50": 3, "p90": 4, "p95": ms, "p99": 1000, "p999": 1000, "max": 1000});
+            let is_last = planned.number == 6;
+            let report = json!({
+                "run": {"partial": is_last, "clients": 50, "nodes": 3, "rate": null},
+            "conditions": {"placement": "load"},
+                "metrics": {"success_rate": 1.0 - failed as f64 / 100.0, "requests_per_sec": rate, "latency_ms": latency},
+                "totals": {"duration_s": 10, "requests": 100, "successful": 100 - failed, "failed": failed},
+            });
+            let measurements = Some(serde_json::from_value(report).unwrap());
+            RunOutcome { planned: planned.clone(), exit_code: u8::from(failed > 0), measurements, was_stopped: is_last }
+        };
+        let outcomes = plan.runs.iter().zip(runs).map(outcome).collect();
+        SweepResults { id: "id".to_owned(), command: "demo --images '<b>'".to_owned(), notes: vec![], plan, outcomes }
+    }
+
+    #[test]
+    fn summary_has_median_and_range_of_finished_runs() {
+        let results = sample_results();
+        let [load, single] = &results.summaries()[..] else { panic!("expected two combinations") };
+        assert_eq!(load.requests_per_sec, Some(Spread { median: 70.0, min: 60.0, max: 90.0 }));
+        assert_eq!(load.p95_ms, Some(Spread { median: 110.0, min: 100.0, max: 300.0 }));
+        assert_eq!((single.runs, single.requests_per_sec), (2, Some(Spread { median: 15.0, min: 10.0, max: 20.0 })));
+        assert_eq!((single.failed, single.success_rate), (50, Some(0.75)));
+        let statuses: Vec<_> = results.outcomes.iter().map(RunOutcome::status).collect();
+        assert_eq!(statuses[2..], ["ok", "failed requests", "ok", "interrupted"]);
+        assert_eq!((results.finished_runs(), results.exit_code()), (5, 1));
+    }
+}

@@ -1,0 +1,162 @@
+//! A sweep's results as text: the findings, the table cells and the terminal table.
+
+use std::time::Duration;
+
+use super::plan::Axis;
+use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults};
+use crate::report::text::{format_count, format_percent, format_significant, format_thousands, wrap_text};
+
+/// Placeholder for a value that was not measured.
+pub const MISSING: &str = "-";
+
+/// Formats a measurement with three significant digits, or as a whole number if it has more.
+pub fn format_value(value: f64) -> String {
+    if value < 1000.0 { format_significant(value) } else { format_thousands(value.round() as u64) }
+}
+
+/// Formats an estimate, e.g. `about 45 s` or `about 3 min`.
+pub fn format_estimate(time: Duration) -> String {
+    match time.as_secs().max(1) {
+        seconds @ ..100 => format!("about {seconds} s"),
+        seconds @ ..6000 => format!("about {} min", (seconds + 30) / 60),
+        seconds => format!("about {:.1} h", seconds as f64 / 3600.0),
+    }
+}
+
+/// Describes a run's result in a few words.
+pub fn describe_outcome(outcome: &RunOutcome) -> String {
+    let Some(run) = outcome.finished() else { return outcome.status().to_owned() };
+    let mut parts = vec![format!("{} req/s", format_value(run.metrics.requests_per_sec))];
+    parts.extend(run.metrics.latency_ms.as_ref().map(|ms| format!("P95 {} ms", format_value(ms.p95))));
+    if run.totals.failed > 0 {
+        parts.push(format_count(run.totals.failed, "failed request"));
+    }
+    if outcome.exit_code > u8::from(run.totals.failed > 0) {
+        parts.push(outcome.status().to_owned());
+    }
+    parts.join(", ")
+}
+
+/// Returns the header and one row per combination.
+pub fn summary_table(results: &SweepResults) -> (Vec<&'static str>, Vec<Vec<String>>) {
+    let has_range = results.plan.repeats > 1;
+    let mut header: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.title()).collect();
+    for title in ["Throughput (req/s)", "P95 (ms)"] {
+        header.push(title);
+        header.extend(has_range.then_some("Range"));
+    }
+    header.push("Success");
+    let row = |summary: &CombinationSummary| {
+        let mut cells: Vec<Option<String>> =
+            summary.combination.0.iter().map(|(_, value)| Some(value.clone())).collect();
+        for spread in [summary.requests_per_sec, summary.p95_ms] {
+            cells.push(spread.map(|spread| format_value(spread.median)));
+            cells.extend(has_range.then(|| spread.filter(|_| summary.runs > 1).map(format_range)));
+        }
+        cells.push(summary.success_rate.map(format_percent));
+        cells.into_iter().map(|cell| cell.unwrap_or_else(|| MISSING.to_owned())).collect()
+    };
+    (header, results.summaries().iter().map(row).collect())
+}
+
+pub fn format_range(spread: Spread) -> String {
+    format!("{}–{}", format_value(spread.min), format_value(spread.max))
+}
+
+/// Says how many runs the results are based on.
+pub fn describe_runs(results: &SweepResults) -> String {
+    let (finished, planned) = (results.finished_runs(), results.plan.runs.len());
+    let runs = format_count(planned as u64, "run");
+    let count =
+        if finished == planned { format!("{runs} finished.") } else { format!("{finished} of {runs} finished.") };
+    match results.plan.repeats {
+        1 => count,
+        _ if finished < planned => format!("{count} Values are medians of the finished repeats."),
+        repeats => format!("{count} Values are medians of {repeats} repeats."),
+    }
+}
+
+/// Names the combination with the highest throughput, and compares the other placements with it.
+pub fn finding(results: &SweepResults) -> Option<String> {
+    let summaries = results.summaries();
+    let measured =
+        summaries.iter().filter_map(|summary| Some((&summary.combination, summary.requests_per_sec?.median)));
+    let measured: Vec<_> = measured.filter(|(_, throughput)| *throughput > 0.0).collect();
+    let best = measured.iter().max_by(|left, right| left.1.total_cmp(&right.1)).filter(|_| measured.len() > 1);
+    let (best, highest) = best?;
+    let mut sentence = format!("Highest throughput: {} req/s with {}", format_value(*highest), best.describe());
+    let rivals = measured.iter().filter(|(other, _)| other != best);
+    let rivals = rivals.filter(|(other, _)| other.without(Axis::Placement) == best.without(Axis::Placement));
+    let ratios = rivals.filter_map(|(other, throughput)| {
+        Some(format!("{:.1}× that of {}", highest / throughput, other.value(Axis::Placement)?))
+    });
+    let ratios: Vec<String> = ratios.collect();
+    if !ratios.is_empty() {
+        sentence += &format!(" ({})", ratios.join(", "));
+    }
+    Some(sentence + ".")
+}
+
+/// Describes the first few runs that had failed requests or did not end well.
+pub fn problems(results: &SweepResults) -> Vec<String> {
+    const MAX_LISTED: usize = 5;
+    let has_problem =
+        |outcome: &&RunOutcome| outcome.finished().is_none_or(|run| run.totals.failed > 0) || outcome.exit_code != 0;
+    let describe = |outcome: &RunOutcome| {
+        let planned = &outcome.planned;
+        format!("Run {} ({}): {}.", planned.number, results.plan.describe(planned), describe_outcome(outcome))
+    };
+    let mut lines: Vec<String> = results.outcomes.iter().filter(has_problem).map(describe).collect();
+    if lines.len() > MAX_LISTED {
+        let more = format_count((lines.len() - MAX_LISTED) as u64, "more run");
+        lines.truncate(MAX_LISTED);
+        lines.push(format!("{more} had problems; see runs.csv."));
+    }
+    lines
+}
+
+/// Renders the table and the findings for a terminal.
+pub fn render_summary(results: &SweepResults) -> String {
+    let (header, mut rows) = summary_table(results);
+    // Units go on a second line, so that two swept axes fit in 80 columns.
+    let titles = header.iter().map(|title| title.split_at(title.find(" (").unwrap_or(title.len())));
+    let (names, units) = titles.map(|(name, unit)| (name.to_owned(), unit.trim().to_owned())).unzip();
+    rows.splice(0..0, [names, units]);
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..header.len()).map(width).collect();
+    let mut text = String::from("\n");
+    for row in &rows {
+        let align = |((cell, &width), &title): ((&String, &usize), &&str)| match title == Axis::Placement.title() {
+            true => format!("{cell:<width$}"),
+            false => format!("{cell:>width$}"),
+        };
+        text += row.iter().zip(&widths).zip(&header).map(align).collect::<Vec<_>>().join("  ").trim_end();
+        text += "\n";
+    }
+    for sentence in [describe_runs(results)].into_iter().chain(finding(results)).chain(problems(results)) {
+        text += &format!("\n{}", wrap_text("", &sentence, 80));
+    }
+    text + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sweep::results::tests::sample_results;
+
+    #[test]
+    fn summary_shows_medians_ranges_and_problems() {
+        let expected = "
+Placement  Throughput      Range   P95    Range  Success
+              (req/s)             (ms)
+load             70.0  60.0–90.0   110  100–300  100.00%
+single           15.0  10.0–20.0   800  700–900   75.00%
+
+5 of 6 runs finished. Values are medians of the finished repeats.
+Highest throughput: 70.0 req/s with load placement (4.7× that of single).
+Run 4 (single placement, repeat 2): 20.0 req/s, P95 700 ms, 50 failed requests.
+Run 6 (single placement, repeat 3): interrupted.
+";
+        assert_eq!(render_summary(&sample_results()), expected);
+    }
+}

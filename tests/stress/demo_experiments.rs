@@ -1,0 +1,87 @@
+//! Sweeps and merged runs, with real processes.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Command, Output};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use testkit::demo::{DemoSandbox, combined_output, wait_for};
+
+fn read_json(path: &Path) -> Value {
+    serde_json::from_str(&fs::read_to_string(path).unwrap()).unwrap()
+}
+
+fn demo(sandbox: &DemoSandbox, arguments: &str) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_demo"));
+    command.args(arguments.split(' ')).current_dir(sandbox.directory.path()).output().unwrap()
+}
+
+fn assert_exit(output: &Output, code: i32, expected: &str) {
+    let text = combined_output(output);
+    assert!(output.status.code() == Some(code) && text.contains(expected), "{}\n{text}", output.status);
+}
+
+/// Starts a sweep whose first run is short, and waits until the second, which would take over half an hour, has a node.
+fn start_long_second_run(sandbox: &DemoSandbox) -> Child {
+    let arguments = ["--nodes", "1", "--clients", "2", "--requests", "100", "--rate", "200,0.1,5"];
+    let sweep = sandbox.demo_command(&arguments).spawn().unwrap();
+    wait_for("the second run starts", || sandbox.output_dir().join("run-2-rate-0.1/node-1.log").exists());
+    sweep
+}
+
+#[test]
+fn interrupted_sweep_reports_its_finished_runs() {
+    let _shared = testkit::HOST_LOCK.blocking_read();
+    let sandbox = DemoSandbox::new();
+    let sweep = start_long_second_run(&sandbox);
+    kill_process(Pid::from_child(&sweep), Signal::INT).unwrap();
+    assert_exit(&sweep.wait_with_output().unwrap(), 130, "1 of 3 runs finished.");
+    assert_eq!(sandbox.count_node_processes(), 0);
+
+    let out = sandbox.output_dir();
+    let (summary, first) = (read_json(&out.join("sweep.json")), read_json(&out.join("run-1-rate-200/report.json")));
+    assert_eq!(summary["combinations"][0]["p95_ms"]["median"], first["metrics"]["latency_ms"]["p95"]);
+    assert_eq!((&summary["runs"][1]["status"], &first["run"]["failures"]), (&"interrupted".into(), &"none".into()));
+    assert_eq!(fs::read_to_string(out.join("runs.csv")).unwrap().lines().count(), 3);
+    assert!(fs::read_to_string(out.join("report.html")).unwrap().contains("run-1-rate-200/report.html"));
+    assert_exit(&demo(&sandbox, "compare out out"), 3, "e.g. out/run-1-rate-200");
+    sandbox.assert_cleaned_up();
+}
+
+#[test]
+fn killed_sweep_leaves_its_report_and_no_processes() {
+    let _shared = testkit::HOST_LOCK.blocking_read();
+    let sandbox = DemoSandbox::new();
+    let mut sweep = start_long_second_run(&sandbox);
+    sweep.kill().unwrap();
+    sweep.wait().unwrap();
+    sandbox.assert_cleaned_up();
+    assert_eq!(read_json(&sandbox.output_dir().join("sweep.json"))["finished_runs"], 1);
+}
+
+#[test]
+fn merged_run_adds_up_and_can_be_compared() {
+    let _shared = testkit::HOST_LOCK.blocking_read();
+    let sandbox = DemoSandbox::new();
+    let root = sandbox.directory.path();
+    for (name, clients) in [("a", "2"), ("b", "3")] {
+        let arguments = ["--nodes", "1", "--clients", clients, "--requests", "10", "--failures", "none"];
+        assert_exit(&sandbox.demo_command(&arguments).output().unwrap(), 0, "");
+        fs::rename(sandbox.output_dir(), root.join(name)).unwrap();
+    }
+    assert_exit(&demo(&sandbox, "merge a b"), 2, "clock skew");
+    assert_exit(&demo(&sandbox, "merge a a/report.json"), 2, "the same run");
+    assert!(!root.join("runs").exists());
+
+    let mut second = read_json(&root.join("b/report.json"));
+    second["run"]["started_unix_ms"] = read_json(&root.join("a/report.json"))["run"]["started_unix_ms"].clone();
+    fs::write(root.join("b/report.json"), second.to_string()).unwrap();
+    assert_exit(&demo(&sandbox, "merge a b --out both"), 0, "2 runs with 5 clients: 50 of 50 requests succeeded");
+    assert_eq!(read_json(&root.join("both/report.json"))["by_node"]["1"]["count"], 50);
+    assert_exit(&demo(&sandbox, "compare a both"), 0, "clients 2 vs. 5");
+    assert_exit(&demo(&sandbox, "merge both b"), 2, "a part of both");
+    assert_exit(&demo(&sandbox, "merge a b --out both"), 2, "already exists");
+    fs::write(root.join("b/run.hlog"), "").unwrap();
+    assert_exit(&demo(&sandbox, "merge a b"), 6, "run.hlog is corrupt");
+}
