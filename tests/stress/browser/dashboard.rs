@@ -48,6 +48,7 @@ async fn dashboard_tracks_failover_and_full_restart() {
         !browser.find(By::Id("controls")).await.unwrap().is_displayed().await.unwrap(),
         "the dashboard should be read-only without --control"
     );
+    assert!(!browser.find(By::Id("add-load-1")).await.unwrap().is_displayed().await.unwrap());
     browser.save_screenshot("live").await;
 
     cluster.kill(first.node.0);
@@ -106,6 +107,66 @@ async fn dashboard_shows_both_sides_of_partition() {
     browser.wait_for_text("#verdicts", "Writes available – 3 of 3 nodes in the quorum").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn added_load_starts_the_transfer_countdown_until_healed() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let browser = WebDriverBrowser::start().await;
+    let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let leader = cluster.wait_until_stable().await.node;
+    let page = serve_dashboard(&cluster, "--control").await;
+    browser.goto(&page.address).await.unwrap();
+    // The button must survive the page's updates.
+    let button = browser.wait_for_text(&format!("#add-load-{leader}"), "Add load").await;
+    for total in ["+5.00", "+10.00"] {
+        button.send_keys(Key::Enter + "").await.unwrap();
+        browser.wait_for_text("#nodes .leader", total).await;
+    }
+    browser.wait_for_text("#transfer", &format!("Node {leader} transfers leadership to node")).await;
+    browser.save_screenshot("live-loaded").await;
+    assert!(browser.fits_viewport_width().await);
+    browser.find(By::Id("heal")).await.unwrap().send_keys(Key::Enter + "").await.unwrap();
+    browser.wait_for_text("#events", "added load cleared").await;
+    assert!(browser.query(By::Css("#nodes .added")).not_exists().await.unwrap());
+}
+
+/// The demo's live page and its report both show the report's numbers and their charts on the first screen.
+#[tokio::test(flavor = "multi_thread")]
+async fn live_page_and_report_lead_with_the_same_numbers() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let browser = WebDriverBrowser::start().await;
+    let sandbox = DemoSandbox::new();
+    let arguments = ["--clients", "4", "--duration", "4s", "--keep-running"];
+    let mut demo = Command::from(sandbox.demo_command(&arguments));
+    let mut demo = demo.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(demo.stderr.take().unwrap()).lines();
+    let address = loop {
+        if let Some(address) = lines.next_line().await.unwrap().unwrap().strip_prefix("live page: ") {
+            break address.to_owned();
+        }
+    };
+    browser.goto(&address).await.unwrap();
+    browser.wait_for_text("#latency-title", "p95").await;
+    browser.wait_for_text("#story", "The run has finished").await;
+    let live_numbers = browser.wait_for_text("#totals", "P95 latency").await.text().await.unwrap();
+    assert_first_screen_shows(&browser, "#latency", "live-demo").await;
+
+    testkit::demo::wait_for("the report is written", || sandbox.output_dir().join("events.jsonl").exists());
+    browser.goto(format!("file://{}", sandbox.output_dir().join("report.html").display())).await.unwrap();
+    assert_eq!(browser.wait_for_text(".tiles", "P95 latency").await.text().await.unwrap(), live_numbers);
+    assert_first_screen_shows(&browser, ".overview figure", "report").await;
+}
+
+/// Asserts that the page fits a phone's width, and that a laptop shows `selector` without scrolling.
+async fn assert_first_screen_shows(browser: &WebDriverBrowser, selector: &str, screenshot: &str) {
+    browser.set_viewport(360, 640).await;
+    browser.save_screenshot(&format!("{screenshot}-360")).await;
+    assert!(browser.fits_viewport_width().await, "{screenshot} scrolls sideways");
+    browser.set_viewport(1280, 800).await;
+    browser.save_screenshot(&format!("{screenshot}-1280")).await;
+    let area = browser.find(By::Css(selector)).await.unwrap().rect().await.unwrap();
+    assert!(area.height > 100.0 && area.y + area.height <= 800.0, "{selector}: {area:?}");
+}
+
 /// A lesson advances only when the user clicks to continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn lesson_waits_for_user_input() {
@@ -160,7 +221,7 @@ async fn dashboard_replays_valid_run_and_rejects_corrupt_run() {
         events.extend(cluster.events(id).await);
     }
     let started_unix_ms = events.iter().map(|event| event.at_unix_ms).max().unwrap();
-    let sample = serde_json::json!({ "t": 0, "completed": 7, "failed": 0, "by_node": { "1": 7 }, "p50": 3.5, "p99": 9.0, "max": 9.0 });
+    let sample = serde_json::json!({ "t": 0, "completed": 7, "failed": 0, "by_node": { "1": 7 }, "p50": 3.5, "p95": 8.0, "p99": 9.0, "max": 9.0 });
     let nodes: Vec<_> = (1..=3).map(|id| serde_json::json!({ "node": NodeId(id) })).collect();
     let report = |version| {
         let run = serde_json::json!({ "id": "a-run", "started_unix_ms": started_unix_ms });
@@ -188,5 +249,6 @@ async fn dashboard_replays_valid_run_and_rejects_corrupt_run() {
         .wait_for_text("h1", &format!("Node {} became coordinator in term {} because", leader.node, leader.term))
         .await;
     browser.wait_for_text("#rate-title", "Throughput: 7 req/s").await;
+    browser.wait_for_text("#latency-title", "p95 8 ms").await;
     browser.save_screenshot("live-recorded").await;
 }

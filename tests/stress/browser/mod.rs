@@ -172,6 +172,18 @@ impl WebDriverBrowser {
         urls.filter(|url| !["blob:", "data:", &origin].iter().any(|prefix| url.starts_with(prefix))).collect()
     }
 
+    /// Resizes the page's viewport, which is 360 × 640 pixels at first.
+    pub async fn set_viewport(&self, width: u32, height: u32) {
+        let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+        self.cdp().send_raw("Emulation.setDeviceMetricsOverride", metrics).await.unwrap();
+    }
+
+    /// Returns whether the page needs no horizontal scrolling.
+    pub async fn fits_viewport_width(&self) -> bool {
+        const FITS_SCRIPT: &str = "const page = document.documentElement; return page.scrollWidth <= page.clientWidth;";
+        self.execute(FITS_SCRIPT, Vec::new()).await.unwrap().convert().unwrap()
+    }
+
     /// Saves a screenshot to `target/tmp/NAME.png` for manual inspection.
     pub async fn save_screenshot(&self, name: &str) {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name).with_extension("png");

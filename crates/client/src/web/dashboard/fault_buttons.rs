@@ -1,10 +1,11 @@
 //! Fault injection actions for the live page's buttons.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use image_cloud_base::id::NodeId;
+use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,9 @@ const FAILURE_DURATION: Duration = Duration::from_secs(10);
 /// The latency and jitter added to a slow node's messages.
 const DELAY_MS: u64 = 100;
 const JITTER_MS: u64 = 20;
+/// The load that each press adds. It lasts long enough for a coordinator to transfer leadership.
+const LOAD_STEP: NodeLoad = NodeLoad::from_hundredths(500);
+const LOAD_DURATION: Duration = Duration::from_secs(120);
 
 /// A callback that kills a node's process and returns a status message.
 pub type KillNodeFn = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Result<String, String>> + Send + Sync>;
@@ -42,8 +46,10 @@ pub enum ButtonAction {
     CutOff,
     /// Delays a node's messages.
     Slow,
-    /// Clears all link faults.
+    /// Clears all link faults and added load.
     Heal,
+    /// Temporarily raises a node's load.
+    AddLoad,
 }
 
 /// A button press sent by the page.
@@ -77,7 +83,13 @@ impl DashboardButtonSet {
         match self {
             DashboardButtonSet::None => Vec::new(),
             DashboardButtonSet::All(kill) => {
-                let others = [ButtonAction::Fail, ButtonAction::CutOff, ButtonAction::Slow, ButtonAction::Heal];
+                let others = [
+                    ButtonAction::Fail,
+                    ButtonAction::CutOff,
+                    ButtonAction::Slow,
+                    ButtonAction::AddLoad,
+                    ButtonAction::Heal,
+                ];
                 kill.iter().map(|_| ButtonAction::Kill).chain(others).collect()
             }
         }
@@ -96,11 +108,12 @@ impl DashboardButtonSet {
             );
         };
         if press.what == ButtonAction::Heal {
-            return to_outcome(apply_link_faults(cluster, None, press.what).await, "cleared all link faults");
+            let results = futures::join!(apply_link_faults(cluster, None, press.what), clear_added_load(cluster));
+            return to_outcome(results.0.and(results.1), "cleared all link faults and added load");
         }
         let Some(node) = press.node else { return FaultButtonOutcome::Failed("no node was specified".to_owned()) };
-        let loses_quorum =
-            press.what != ButtonAction::Slow && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
+        let loses_quorum = !matches!(press.what, ButtonAction::Slow | ButtonAction::AddLoad)
+            && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
         if loses_quorum && !press.anyway {
             return FaultButtonOutcome::Ask(format!(
                 "Without node {node}, the cluster will lose quorum and will not accept writes until the node is back \
@@ -128,6 +141,7 @@ impl DashboardButtonSet {
                 apply_link_faults(cluster, Some(node), press.what).await,
                 &format!("node {node} is partitioned until you heal the network"),
             ),
+            (ButtonAction::AddLoad, _) => add_load(cluster, node).await,
             (ButtonAction::Slow | ButtonAction::Heal, _) => {
                 let message =
                     format!("messages to and from node {node} are delayed by {DELAY_MS} ms until you heal the network");
@@ -139,6 +153,27 @@ impl DashboardButtonSet {
 
 fn to_outcome(result: Result<(), String>, message: &str) -> FaultButtonOutcome {
     result.map_or_else(FaultButtonOutcome::Failed, |()| FaultButtonOutcome::Done(message.to_owned()))
+}
+
+/// Returns the added load of each reachable node that has some.
+async fn added_loads(cluster: &Cluster) -> BTreeMap<NodeId, NodeLoad> {
+    let statuses = cluster.status().await.into_iter().filter_map(|report| report.result.ok());
+    statuses.filter_map(|status| Some((status.node, status.added_load?.load))).collect()
+}
+
+/// Raises a node's added load by one step, and restarts its expiry.
+async fn add_load(cluster: &Cluster, node: NodeId) -> FaultButtonOutcome {
+    let current = added_loads(cluster).await.remove(&node).unwrap_or_default();
+    let load = NodeLoad::from_hundredths(current.hundredths().saturating_add(LOAD_STEP.hundredths()));
+    let result = cluster.add_load(SimulatedFailureTarget::Node(node), load, LOAD_DURATION).await;
+    let message = format!("node {node} has {load} added load for {} s", LOAD_DURATION.as_secs());
+    to_outcome(result.map(drop).map_err(|error| error.to_string()), &message)
+}
+
+async fn clear_added_load(cluster: &Cluster) -> Result<(), String> {
+    let nodes = added_loads(cluster).await.into_keys();
+    let results = join_all(nodes.map(|node| cluster.clear_load(SimulatedFailureTarget::Node(node)))).await;
+    results.into_iter().try_for_each(|result| result.map(drop).map_err(|error| error.to_string()))
 }
 
 /// Cuts or slows the network links of `node`, or heals all links if it is `None`. Sends the faults to every reachable
@@ -197,5 +232,8 @@ mod tests {
             ));
             assert!(!buttons_without_kill.actions().contains(&ButtonAction::Kill));
         }
+        let add_load = FaultButtonPress { what: ButtonAction::AddLoad, ..press(true) };
+        let outcome = DashboardButtonSet::None.press(add_load, &cluster, None).await;
+        assert!(matches!(outcome, FaultButtonOutcome::Failed(reason) if reason.contains("read-only")));
     }
 }

@@ -7,20 +7,23 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`view_model`] | Pure conversion of observations to display frames |
-//! | [`poller`], [`request_stats`] | Polling of a running cluster; the demo's request statistics |
+//! | [`view_model`], [`added_load`] | Pure conversion of observations to display frames |
+//! | [`poller`] | Polling of a running cluster |
+//! | [`request_stats`], [`run_totals`] | The demo's request statistics, for the last second and the whole run |
 //! | [`replay`] | Conversion of a run directory to frames |
 //! | [`history`] | The frame and event history sent to the page |
-//! | [`fault_buttons`] | Fault injection: kill, fail, partition, slow, heal |
+//! | [`fault_buttons`] | Fault injection: kill, fail, partition, slow, add load, heal |
 //! | [`lesson_panel`] | The lesson panel |
 //! | `page.html`, `style.css`, `script.js` | Rendering only |
 
+pub mod added_load;
 pub mod fault_buttons;
 pub mod history;
 pub mod lesson_panel;
 pub mod poller;
 pub mod replay;
 pub mod request_stats;
+pub mod run_totals;
 pub mod view_model;
 
 use std::io;
@@ -41,6 +44,7 @@ use self::lesson_panel::{LessonPanel, LessonPanelState};
 use self::poller::ClusterMonitor;
 use self::replay::RecordedRun;
 use self::request_stats::SharedRequestStats;
+use self::run_totals::RunTotals;
 use super::{PageAssets, WebPageServer};
 use crate::observe::RaftLogComparison;
 use crate::{ClientError, ClientSettings, Cluster};
@@ -165,6 +169,8 @@ struct DashboardStateResponse {
     /// The run summary.
     #[serde(rename = "story")]
     summary: Vec<String>,
+    /// The numbers of the load test, or `None` if there is no load generator.
+    totals: Option<RunTotals>,
     #[serde(flatten)]
     lesson: LessonPanelState,
     #[serde(flatten)]
@@ -219,6 +225,7 @@ async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<Dashb
             run: None,
             buttons: buttons.actions(),
             summary: stats.as_ref().map_or_else(Vec::new, SharedRequestStats::summary),
+            totals: stats.as_ref().and_then(SharedRequestStats::totals),
             lesson: board,
             update: watch.frames_after(query.after),
         },
@@ -227,6 +234,7 @@ async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<Dashb
             run: Some(run.id.clone()),
             buttons: Vec::new(),
             summary: run.story.clone(),
+            totals: run.totals.clone(),
             lesson: board,
             update: run.recent.after(query.after),
         },

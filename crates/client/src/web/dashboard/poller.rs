@@ -13,6 +13,7 @@ use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
+use super::added_load::AddedLoadDisplay;
 use super::history::{DashboardHistory, DashboardUpdate, TimelineEvent};
 use super::request_stats::SharedRequestStats;
 use super::view_model::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
@@ -153,7 +154,8 @@ impl DashboardPoller {
                 .map(|message| message.replacen("node", "Node", 1) + ".")
                 .collect(),
         };
-        (DashboardFrame::from_observation(observation), timeline)
+        let load = AddedLoadDisplay::from_overview(&overview);
+        (DashboardFrame { load, ..DashboardFrame::from_observation(observation) }, timeline)
     }
 }
 
@@ -219,7 +221,8 @@ impl DashboardPollState {
 /// divided by the throughput.
 fn estimate_metrics(overview: &ClusterOverview, nodes: &[NodeObservation]) -> LiveMetrics {
     let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
-    let in_flight: f64 = statuses.map(|status| f64::from(status.load) * f64::from(status.workers)).sum();
+    let job_load = |status: &NodeStatus| status.load_parts.map_or(status.load, |parts| parts.jobs);
+    let in_flight: f64 = statuses.map(|status| f64::from(job_load(status)) * f64::from(status.workers)).sum();
     let per_s: f64 = nodes.iter().filter_map(|node| node.jobs_per_s).sum();
     let mean_latency_ms = (per_s > 0.0).then(|| in_flight / per_s * 1000.0);
     LiveMetrics { per_s, typical_ms: mean_latency_ms, ..LiveMetrics::default() }

@@ -14,6 +14,7 @@ use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use serde::Deserialize;
 
 use super::history::{DashboardHistory, TimelineEvent};
+use super::run_totals::RunTotals;
 use super::view_model::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
 use super::with_report_path;
 use crate::observe::describe_events;
@@ -50,6 +51,7 @@ pub struct RecordedRunReport {
     #[serde(default)]
     #[serde(rename = "story")]
     summary: Vec<String>,
+    metrics: Option<RunTotals>,
     nodes: Vec<RecordedNodeId>,
     timeline: Vec<RecordedTimelineSample>,
 }
@@ -72,6 +74,7 @@ struct RecordedTimelineSample {
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
     p50: Option<f64>,
+    p95: Option<f64>,
     p99: Option<f64>,
 }
 
@@ -82,6 +85,8 @@ pub struct RecordedRun {
     pub story: Vec<String>,
     /// All frames and events of the run.
     pub recent: DashboardHistory,
+    /// The report's headline numbers.
+    pub totals: Option<RunTotals>,
 }
 
 impl RecordedRun {
@@ -120,7 +125,7 @@ impl RecordedRun {
         let events: Vec<NodeEvent> = lines.lines().enumerate().map(parse_event).collect::<Result<_, _>>()?;
         let history = build_frames(&report, events);
         let summary = with_report_path(report.summary, directory);
-        Ok(RecordedRun { id: report.run.id, story: summary, recent: history })
+        Ok(RecordedRun { id: report.run.id, story: summary, recent: history, totals: report.metrics })
     }
 }
 
@@ -242,6 +247,7 @@ impl RecordedTimelineSample {
             per_s: self.completed as f64,
             failed_per_s: self.failed as f64,
             typical_ms: self.p50,
+            p95_ms: self.p95,
             slow_ms: self.p99,
         }
     }

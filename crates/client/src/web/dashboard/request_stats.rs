@@ -8,6 +8,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::run_totals::{LatencyCounts, RunTotals};
 use super::view_model::LiveMetrics;
 
 /// The sliding window for live metrics.
@@ -16,13 +17,17 @@ const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
 /// Completion times and latencies. A latency of `None` marks a failed request.
 type LatencySamples = VecDeque<(MonotonicTime, Option<Duration>)>;
 
-/// Request statistics for a run: a one-second sliding window and overall totals. Clones share state.
+/// Request statistics for a run: a one-second sliding window and overall totals. Memory use does not grow with the
+/// length of the run. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub struct SharedRequestStats(Arc<Mutex<RequestStatsInner>>);
 
 #[derive(Debug, Default)]
 struct RequestStatsInner {
     recent: LatencySamples,
+    latencies: LatencyCounts,
+    /// When the first completed request was recorded, and its latency.
+    first: Option<(MonotonicTime, Duration)>,
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
     /// When the last response arrived.
@@ -30,6 +35,8 @@ struct RequestStatsInner {
     longest_gap: Duration,
     /// The final summary, set when the run ends.
     summary: Vec<String>,
+    /// The report's numbers, set when the run ends.
+    final_totals: Option<RunTotals>,
 }
 
 impl SharedRequestStats {
@@ -37,11 +44,14 @@ impl SharedRequestStats {
     pub fn record(&self, response: Option<(NodeId, Duration)>) {
         let timestamp = now();
         let mut counters = self.lock_and_prune(timestamp);
-        counters.recent.push_back((timestamp, response.map(|(_, latency)| latency)));
-        let Some((node, _)) = response else {
+        let latency = response.map(|(_, latency)| latency);
+        counters.recent.push_back((timestamp, latency));
+        counters.first.get_or_insert((timestamp, latency.unwrap_or_default()));
+        let Some((node, latency)) = response else {
             counters.failed += 1;
             return;
         };
+        counters.latencies.record(latency);
         *counters.by_node.entry(node).or_default() += 1;
         let previous = counters.last_response.replace(timestamp).unwrap_or(timestamp);
         counters.longest_gap = counters.longest_gap.max(timestamp.since(previous));
@@ -62,8 +72,24 @@ impl SharedRequestStats {
             per_s: per_s(latencies.len()),
             failed_per_s: per_s(failed),
             typical_ms: percentile(50),
+            p95_ms: percentile(95),
             slow_ms: percentile(99),
         }
+    }
+
+    /// Returns the numbers for the whole run so far, or `None` before the first result.
+    pub fn totals(&self) -> Option<RunTotals> {
+        let timestamp = now();
+        let counters = self.lock_and_prune(timestamp);
+        counters.final_totals.clone().or_else(|| {
+            let (first_at, first_latency) = counters.first?;
+            counters.latencies.totals(counters.failed, timestamp.since(first_at) + first_latency)
+        })
+    }
+
+    /// Replaces the running totals with the numbers of the final report.
+    pub fn set_final_totals(&self, totals: RunTotals) {
+        self.lock_and_prune(now()).final_totals = Some(totals);
     }
 
     /// Ends the run and sets the summary that the page displays.
@@ -77,20 +103,23 @@ impl SharedRequestStats {
         if !counters.summary.is_empty() {
             return counters.summary.clone();
         }
-        let Some((busiest, max_responses)) = counters.by_node.iter().max_by_key(|(_, count)| **count) else {
+        if counters.first.is_none() {
             return Vec::new();
-        };
+        }
         let succeeded: u64 = counters.by_node.values().sum();
         let failures = match counters.failed {
             0 => "none failed".to_owned(),
             failed => format!("{failed} failed"),
         };
         let gap_ms = counters.longest_gap.as_millis();
-        vec![
+        let by_node: Vec<_> =
+            counters.by_node.iter().map(|(node, count)| format!("{count} from node {node}")).collect();
+        let mut lines = vec![
             format!("Requests so far: {succeeded} succeeded, {failures}."),
             format!("Longest gap between responses: {gap_ms} ms."),
-            format!("Busiest node: {busiest} ({max_responses} responses)."),
-        ]
+        ];
+        lines.extend((!by_node.is_empty()).then(|| format!("Responses: {}.", by_node.join(", "))));
+        lines
     }
 
     fn lock_and_prune(&self, timestamp: MonotonicTime) -> MutexGuard<'_, RequestStatsInner> {
@@ -114,12 +143,23 @@ mod tests {
             stats.record(Some((NodeId(1 + (latency % 3) as u16), Duration::from_millis(latency))));
         }
         stats.record(None);
-        let expected = LiveMetrics { per_s: 100.0, failed_per_s: 1.0, typical_ms: Some(50.0), slow_ms: Some(99.0) };
+        let expected = LiveMetrics {
+            per_s: 100.0,
+            failed_per_s: 1.0,
+            typical_ms: Some(50.0),
+            p95_ms: Some(95.0),
+            slow_ms: Some(99.0),
+        };
         assert_eq!(stats.metrics(), expected);
 
         let summary = stats.summary();
         assert_eq!(summary[0], "Requests so far: 100 succeeded, 1 failed.");
-        assert_eq!(summary[2], "Busiest node: 2 (34 responses).");
+        assert_eq!(summary[2], "Responses: 33 from node 1, 34 from node 2, 33 from node 3.");
+        let totals = stats.totals().unwrap();
+        assert_eq!((totals.success_rate, totals.latency_ms.unwrap().p95), (100.0 / 101.0, 95.0));
+        let reported = RunTotals { requests_per_sec: 7.0, success_rate: 0.5, latency_ms: None };
+        stats.set_final_totals(reported.clone());
+        assert_eq!(stats.totals(), Some(reported));
         stats.finish(vec!["Finished.".to_owned()]);
         assert_eq!(stats.summary(), ["Finished."]);
     }

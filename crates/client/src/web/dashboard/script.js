@@ -8,7 +8,7 @@ const BUTTONS = {
   fail: ['Fail for 10 s', 'The node stops responding but keeps its connections open. Watch how quickly the failure is detected and how the node catches up.'],
   cut_off: ['Partition', 'Drops all traffic between the node and its peers. Only the majority accepts writes; both sides keep processing jobs.'],
   slow: ['Add latency', 'Delays messages to and from the node by 100 ms. Latency rises, but the coordinator does not change.'],
-  heal: ['Heal network', 'Clears all link faults. Partitioned nodes rejoin as followers.'],
+  heal: ['Heal', 'Clears all link faults and added load. Partitioned nodes rejoin as followers.'],
 };
 
 const byId = (id) => document.getElementById(id);
@@ -51,6 +51,7 @@ async function ask() {
     offer(state.buttons);
     teach(state);
     tell(state.story);
+    showTotals(state.totals);
     return state.more;
   } catch (error) {
     refused = error.name === 'Error';
@@ -82,7 +83,9 @@ function show() {
   document.title = frame.headline;
   verdicts(frame);
   picture(frame);
-  byId('nodes').replaceChildren(...frame.nodes.map(row));
+  showNodes(frame);
+  byId('transfer').hidden = !frame.load.transfer;
+  say('transfer', frame.load.transfer ?? '');
   minute(frame);
   happened(frame);
   choose(frame.nodes);
@@ -116,6 +119,26 @@ const seconds = (milliseconds) => `${(Math.max(milliseconds, 0) / 1000).toFixed(
 const duration = (milliseconds) => (milliseconds == null ? '–' : milliseconds >= 1000 ? seconds(milliseconds) : `${figure(milliseconds, 0)} ms`);
 const figure = (value, digits) => (value == null ? '–' : value.toFixed(digits));
 
+// Formats the numbers as the report does.
+const significant = (value) => (value >= 1000 ? Math.round(value).toLocaleString('en') : value.toFixed(value < 10 ? 2 : value < 100 ? 1 : 0));
+
+function showTotals(totals) {
+  const list = byId('totals');
+  list.hidden = !totals;
+  const text = JSON.stringify(totals);
+  if (!totals || list.dataset.text === text) return;
+  list.dataset.text = text;
+  const tile = (label, value, unit = '', isBad = false) =>
+    element('div', {}, element('dt', {}, label), element('dd', { class: isBad && 'bad' }, value, element('small', {}, unit)));
+  const latency = (label, ms) =>
+    (ms == null ? tile(label, '–') : ms < 1000 ? tile(label, significant(ms), ' ms') : tile(label, significant(ms / 1000), ' s'));
+  const { mean, p50, p95, p99 } = totals.latency_ms ?? {};
+  list.replaceChildren(
+    tile('Throughput', significant(totals.requests_per_sec), ' req/s'),
+    tile('Success rate', `${(Math.floor(totals.success_rate * 10_000) / 100).toFixed(2)}%`, '', totals.success_rate < 1),
+    latency('Mean latency', mean), latency('P50 latency', p50), latency('P95 latency', p95), latency('P99 latency', p99));
+}
+
 function verdicts({ writes, jobs }) {
   const text = [writes, jobs].map((verdict) => verdict.text + verdict.why).join();
   if (byId('verdicts').dataset.text === text) return;
@@ -124,10 +147,29 @@ function verdicts({ writes, jobs }) {
     element('li', { class: works ? 'works' : 'waits' }, element('strong', {}, `${works ? '✓' : '✗'} ${text}`), ` – ${why}`)));
 }
 
-function row({ node, kind, word, note, load, jobs_per_s, term, lag }) {
-  const state = element('td', {}, element('span', { class: 'word' }, word), note && element('small', {}, note));
-  const cells = [figure(load, 2), figure(jobs_per_s, 0), term ?? '–', lag ?? '–'].map((text) => element('td', {}, String(text)));
-  return element('tr', { class: kind }, element('th', { scope: 'row' }, String(node ?? '?')), state, ...cells);
+// Updates the rows in place, because replacing a button would drop its focus and any click in progress.
+function showNodes({ nodes, load: { added } }) {
+  const body = byId('nodes');
+  const ids = nodes.map(({ node }) => node ?? '?');
+  if (body.dataset.nodes !== ids.join()) body.replaceChildren(...ids.map(emptyRow));
+  body.dataset.nodes = ids.join();
+  nodes.forEach(({ node, kind, word, note, load, jobs_per_s, term, lag }, index) => {
+    const row = body.rows[index];
+    const small = (text, name) => (text ? [element('small', { class: name }, text)] : []);
+    const cells = [[element('span', { class: 'word' }, word), ...small(note)], [figure(load, 2), ...small(added[node], 'added')],
+      [figure(jobs_per_s, 0)], [term ?? '–'], [lag ?? '–']];
+    cells.forEach((children, column) => row.cells[column + 1].replaceChildren(...children));
+    row.className = kind;
+    row.querySelector('button').disabled = kind === 'away';
+  });
+}
+
+function emptyRow(node) {
+  const button = element('button', {
+    id: `add-load-${node}`, 'aria-label': `Add load to node ${node}`, onclick: () => press('add_load', false, node),
+  }, 'Add load');
+  return element('tr', {}, element('th', { scope: 'row' }, String(node)), ...Array.from({ length: 5 }, () => element('td')),
+    element('td', { class: 'action' }, button));
 }
 
 // Each state has a shape of its own, so that colour is not needed.
@@ -195,16 +237,22 @@ function bands(shown) {
 
 function minute(frame) {
   const shown = frames.filter(({ at }) => at <= frame.at && at > frame.at - MINUTE);
-  const now = frame.figures ?? {};
-  say('rate-title', `Throughput: ${figure(now.per_s, 0)} req/s${now.failed_per_s ? `, errors: ${figure(now.failed_per_s, 0)} req/s` : ''}`);
-  const slow = shown.some(({ figures }) => figures?.slow_ms != null) ? `, p99 ${duration(now.slow_ms)} (dashed)` : '';
-  say('latency-title', `Latency: p50 ${duration(now.typical_ms)}${slow}`);
-  chart('rate', frame.at, shown, [['', (figures) => figures.per_s]], (value) => value.toFixed(0));
-  chart('latency', frame.at, shown, [['', (figures) => figures.typical_ms], ['slow', (figures) => figures.slow_ms]], duration);
+  const hasData = ([, value]) => shown.some(({ figures }) => figures && value(figures));
+  const rate = (value) => `${figure(value, 0)} req/s`;
+  const errors = [['errors', (figures) => figures.failed_per_s, 'errors']].filter(hasData);
+  chart('rate', `Throughput: ${rate(frame.figures?.per_s)}`, frame, shown, [['', (figures) => figures.per_s], ...errors], rate);
+  const tail = [['p95', (figures) => figures.p95_ms, 'p95'], ['p99', (figures) => figures.slow_ms, 'p99']].filter(hasData);
+  // Without a load generator, only the mean is known: it is estimated from the nodes' queues.
+  const isMeasured = tail.length > 0 || !byId('totals').hidden;
+  const center = ['p50', (figures) => figures.typical_ms, isMeasured ? 'p50' : 'mean (estimated)'];
+  chart('latency', 'Latency:', frame, shown, [center, ...tail], duration);
 }
 
-function chart(id, now, shown, lines, written) {
-  const [width, height, top, bottom] = [Math.max(byId(id).clientWidth, 200), 110, 16, 92];
+function chart(id, title, { at: now, figures: latest }, shown, lines, written) {
+  const key = ([name, value, label]) => element('span', { class: 'key' },
+    draw('svg', { viewBox: '0 0 18 10' }, draw('path', { class: `line ${name}`, d: 'M0 5h18' })), ` ${label} ${written(latest && value(latest))}`);
+  byId(`${id}-title`).replaceChildren(title, ...lines.filter(([, , label]) => label).map(key));
+  const [width, height, top, bottom] = [Math.max(byId(id).clientWidth, 200), 160, 16, 142];
   const values = shown.flatMap(({ figures }) => lines.map(([, value]) => (figures && value(figures)) ?? 0));
   const highest = Math.max(1, ...values);
   const x = (at) => width * (1 - (now - at) / MINUTE);
@@ -223,13 +271,13 @@ function chart(id, now, shown, lines, written) {
   const named = [];
   const away = bands(shown).map(({ node, from, to }) => {
     // The label stands above the beginning of the band, but not over the scale. It is left out where there is no room.
-    const left = Math.min(Math.max(x(from), 60), width - 42);
+    const left = Math.min(Math.max(x(from), 70), width - 42);
     const label = named.some((other) => Math.abs(other - left) < 46) ? null : draw('text', { x: left, y: 11 }, `node ${node ?? '?'}`);
     if (label) named.push(left);
     return draw('g', {}, draw('rect', { class: 'band', x: x(from), y: top, width: Math.max(x(to) - x(from), 2), height: bottom - top }), label);
   });
   byId(id).replaceChildren(draw('svg', { viewBox: `0 0 ${width} ${height}`, height, role: 'img', 'aria-labelledby': `${id}-title` },
-    ...away, draw('line', { class: 'axis', x1: 0, x2: width, y1: bottom, y2: bottom }), ...paths,
+    ...away, ...[top, (top + bottom) / 2, bottom].map((y1) => draw('line', { class: 'axis', x1: 0, x2: width, y1, y2: y1 })), ...paths,
     draw('text', { x: 0, y: 11 }, written(highest)), draw('text', { x: 0, y: height - 3 }, '60 s ago'),
     draw('text', { x: width, y: height - 3, 'text-anchor': 'end' }, run === null ? 'now' : 'playhead')));
 }
@@ -315,7 +363,9 @@ const prose = (text) => text.split('`').map((part, index) => (index % 2 ? elemen
 function offer(names) {
   if (byId('buttons').children.length || !names.length) return;
   byId('controls').hidden = false;
-  byId('buttons').replaceChildren(...names.map((name) => element('li', {},
+  // Each node has its own button for adding load.
+  byId('nodes').parentElement.classList.toggle('controlled', names.includes('add_load'));
+  byId('buttons').replaceChildren(...names.filter((name) => name in BUTTONS).map((name) => element('li', {},
     element('button', { id: name, 'aria-describedby': `${name}-about`, onclick: () => press(name, false) }, BUTTONS[name][0]),
     element('span', { id: `${name}-about` }, BUTTONS[name][1]))));
 }

@@ -10,6 +10,7 @@ use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::units::format::pluralize;
 use serde::Serialize;
 
+use super::added_load::AddedLoadDisplay;
 use crate::observe::describe_events::{self, describe_coordinator, describe_election};
 
 /// The observed state of one node at a point in time.
@@ -69,8 +70,10 @@ pub struct LiveMetrics {
     pub per_s: f64,
     /// Failed requests per second.
     pub failed_per_s: f64,
-    /// p50 latency in milliseconds.
+    /// p50 latency in milliseconds. Without a load generator, the estimated mean, and there are no percentiles.
     pub typical_ms: Option<f64>,
+    /// p95 latency in milliseconds.
+    pub p95_ms: Option<f64>,
     /// p99 latency in milliseconds.
     pub slow_ms: Option<f64>,
 }
@@ -97,6 +100,8 @@ pub struct DashboardFrame {
     pub links: Vec<FaultyLinkDisplay>,
     /// Throughput and latency metrics.
     pub figures: Option<LiveMetrics>,
+    /// Added load and the countdown to a leadership transfer. Empty for a recorded run.
+    pub load: AddedLoadDisplay,
     /// The voters that the leader can reach, including itself.
     #[serde(skip)]
     pub agreeing: BTreeSet<NodeId>,
@@ -287,6 +292,7 @@ impl DashboardFrame {
             nodes: nodes.iter().map(to_display).collect(),
             links: faulty_links(&nodes),
             figures: metrics,
+            load: AddedLoadDisplay::default(),
             agreeing: reachable_voters,
             needed: quorum,
         }

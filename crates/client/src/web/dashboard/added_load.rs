@@ -1,0 +1,35 @@
+//! Pure view of the load that was added to nodes, and of the leadership transfer that it may cause.
+
+use std::collections::BTreeMap;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::load::{AddedLoad, PlannedTransfer};
+use serde::Serialize;
+
+use crate::observe::ClusterOverview;
+
+/// Added load as displayed on the page.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct AddedLoadDisplay {
+    /// A note for each node that has added load, e.g. `+5.00 for 118 s`.
+    pub added: BTreeMap<NodeId, String>,
+    /// The countdown until the coordinator transfers leadership.
+    pub transfer: Option<String>,
+}
+
+impl AddedLoadDisplay {
+    pub(super) fn from_overview(overview: &ClusterOverview) -> AddedLoadDisplay {
+        let statuses = || overview.nodes.iter().filter_map(|row| row.status.as_ref());
+        let added = statuses().filter_map(|status| {
+            let AddedLoad { load, remaining_ms } = status.added_load?;
+            Some((status.node, format!("+{load} for {}\u{a0}s", remaining_ms.div_ceil(1000))))
+        });
+        let coordinator = overview.coordinator.and_then(|leader| statuses().find(|status| status.node == leader.node));
+        let transfer = coordinator.and_then(|status| {
+            let PlannedTransfer { to, remaining_ms } = status.planned_transfer?;
+            let (node, seconds) = (status.node, remaining_ms.div_ceil(1000));
+            Some(format!("Node {node} transfers leadership to node {to} in {seconds} s unless the loads change."))
+        });
+        AddedLoadDisplay { added: added.collect(), transfer }
+    }
+}
