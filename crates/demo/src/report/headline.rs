@@ -1,5 +1,7 @@
 //! The six numbers that every report leads with: throughput, success rate, and mean, p50, p95 and p99 latency.
 
+use image_cloud_client::web::dashboard::run_totals::{RunLatencyMs, RunTotals};
+
 use crate::report::number_format::{format_percent, format_significant, format_thousands};
 use crate::statistics::{LatencyPercentilesMs, LoadTestMetrics};
 
@@ -43,6 +45,13 @@ pub(crate) fn format_headline(metrics: &LoadTestMetrics) -> String {
         values += &format!("{value:<width$}");
     }
     format!("{}\n{}", labels.trim_end(), values.trim_end())
+}
+
+/// Returns the numbers for the live page.
+pub(crate) fn run_totals(metrics: &LoadTestMetrics) -> RunTotals {
+    let latency_ms =
+        metrics.latency_ms.as_ref().map(|ms| RunLatencyMs { mean: ms.mean, p50: ms.p50, p95: ms.p95, p99: ms.p99 });
+    RunTotals { requests_per_sec: metrics.requests_per_sec, success_rate: metrics.success_rate, latency_ms }
 }
 
 #[cfg(test)]

@@ -1,150 +1,227 @@
-//! `report.html`: the report as a self-contained page that needs no scripts or network access. It starts with the run
-//! summary.
+//! `report.html`: the report as one self-contained page. The first screen has the headline numbers, the timeline and the
+//! summary; charts and tables with the details follow.
 
-use crate::report::LoadTestReport;
-use crate::report::number_format::{format_count, format_thousands};
-pub use crate::report::svg::escape;
-use crate::report::svg::{self, render_chart};
-use crate::report::text::{self, format_threshold_value};
-use crate::report::{json, narrative};
-use crate::statistics::LatencySummary;
+pub use crate::report::chart::escape;
+use crate::report::distribution::distribution_section;
+use crate::report::headline::headline_tiles;
+use crate::report::html_tables as tables;
+use crate::report::narrative::HEADLINE_SENTENCES;
+use crate::report::number_format::format_count;
+use crate::report::run_conditions::{
+    describe_amount, describe_delays, describe_failures, describe_model, describe_workers,
+};
+use crate::report::svg::RunTimeline;
+use crate::report::text::format_rights_summary;
+use crate::report::{LoadTestReport, page};
+use image_cloud_base::units::format::format_size;
 
-const STYLE: &str = include_str!("report.css");
+/// The page embeds a copy of `report.json` unless the copy would be larger than this.
+const MAX_EMBEDDED_BYTES: usize = 700_000;
+/// Maximum number of items in a list of notes or faults.
+const MAX_LIST_ITEMS: usize = 50;
 
 /// Renders the full page.
 pub fn render_html(report: &LoadTestReport) -> String {
-    let title = format!("Image Cloud run {}", report.run.id);
-    let text = escape(&text::render_text(report));
-    // Escape "</", which would close the script element that holds the data.
-    let data = json::render_json(report).replace("</", "<\\/");
-    let (outcome, rest) = report.story.split_first().map_or(("", &[][..]), |(first, rest)| (first.as_str(), rest));
-    let story: String =
-        rest.iter().map(|sentence| format!("<li>{}</li>\n", escape(sentence).replace(" ms", "\u{a0}ms"))).collect();
-    format!(
-        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
-         content=\"width=device-width, initial-scale=1\">\n<meta name=\"color-scheme\" content=\"light dark\">\n\
-         <title>{title}</title>\n<style>\n{chart_style}{STYLE}</style>\n</head>\n<body>\n<main>\n<h1>{outcome}</h1>\n\
-         <p class=\"sub\">{subtitle}</p>\n<div class=\"first\">\n<ul class=\"story\">\n{story}</ul>\n<div \
-         class=\"wide\">\n{periods}</div>\n</div>\n{thresholds}<figure>\n{chart}</figure>\n{related_files}<h2>Latency \
-         by operation</h2>\n<div class=\"wide\">\n{operations}</div>\n<details open id=\"all\"><summary>Full \
-         report</summary><pre>{text}</pre></details>\n</main>\n<script type=\"application/json\" \
-         id=\"report\">{data}</script>\n</body>\n</html>\n",
-        title = escape(&title),
-        chart_style = svg::STYLE,
-        outcome = escape(outcome),
-        subtitle = escape(&subtitle(report)),
-        periods = periods_table(report),
-        thresholds = thresholds_section(report),
-        chart = render_chart(report),
-        related_files = related_files(report),
-        operations = operations_table(report),
-    )
+    let timeline = RunTimeline::new(report);
+    let html = [
+        page::tiles(&headline_tiles(&report.metrics)),
+        overview(report, &timeline),
+        permissions(report),
+        distribution_section(&report.latencies),
+        page::section("Nodes", &(timeline.load_figure().unwrap_or_default() + &tables::nodes(report))),
+        page::section("Elections", &tables::elections(report)),
+        optional_section("Failures and recoveries", &tables::failures(report)),
+        page::section("Latency (ms)", &tables::latencies(report)),
+        page::columns(&[
+            page::section("Requests", &tables::requests(report)),
+            page::section("Images", &tables::images(report)),
+        ]),
+        optional_section("Errors", &tables::errors(report)),
+        page::section("Conditions", &conditions(report)),
+        page::section("Notes and files", &(bounded_list(&report.notes) + &related_files(report))),
+        embedded_json(report),
+    ];
+    page::render_page(&format!("Image Cloud load test {}", report.run.id), &subtitle(report), &html.concat())
 }
 
-/// Describes the run for readers without context.
+fn optional_section(title: &str, html: &str) -> String {
+    if html.is_empty() { String::new() } else { page::section(title, html) }
+}
+
+fn bounded_list(items: &[String]) -> String {
+    let omitted = items.len().saturating_sub(MAX_LIST_ITEMS);
+    let note = (omitted > 0).then(|| format!("{omitted} more in report.json"));
+    page::list(items.iter().take(MAX_LIST_ITEMS).chain(&note))
+}
+
+/// Lists the conditions that matter most when comparing runs.
 fn subtitle(report: &LoadTestReport) -> String {
-    let run = &report.run;
-    let (clients, nodes) = (format_count(run.clients.into(), "client"), format_count(run.nodes as u64, "node"));
-    let activity = match run.operation.as_str() {
-        "seal" => "sent images for encryption",
-        "label" => "sent images for labeling",
-        "mix" => "sent images for encryption or labeling",
-        _ => "encrypted images for each other and viewed them",
-    };
-    let failures = match run.failures.as_str() {
-        "none" => "No failures were simulated.",
-        _ => "Node failures were simulated during the run.",
-    };
-    format!("{clients} {activity} on a cluster of {nodes}. One node, the coordinator, assigns the jobs. {failures}")
+    let (run, conditions) = (&report.run, &report.conditions);
+    let parts = [
+        Some(describe_amount(run, conditions)),
+        Some(describe_model(run)),
+        Some(format_count(run.nodes as u64, "node")),
+        Some(format!("placement: {}", conditions.placement)),
+        describe_workers(run, conditions).map(|workers| format!("workers: {workers}")),
+        describe_delays(conditions).map(|delays| format!("delay: {delays}")),
+        Some(format!("failures: {}", describe_failures(run, conditions))),
+        Some(format!("took {:.1} s", report.totals.duration_s)),
+        Some(report.tool.profile.to_owned()),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(" · ")
 }
 
-/// Renders a table row with a header cell. `tag` is the tag for the other cells: `td` or `th`.
-fn table_row(name: &str, cells: impl IntoIterator<Item = String>, tag: &str) -> String {
-    let cells: String = cells.into_iter().map(|text| format!("<{tag}>{}</{tag}>", escape(&text))).collect();
-    format!("<tr><th>{}</th>{cells}</tr>\n", escape(name))
+/// Renders the timeline next to the summary and the thresholds.
+fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
+    let caveats: String = timeline.caveats().iter().map(|caveat| page::note(caveat)).collect();
+    let outcome = report.story.first().map_or("Summary", String::as_str);
+    // The tile already shows the throughput. Only an open loop has a target to compare it with.
+    let sentences = report.story.iter().skip(HEADLINE_SENTENCES - usize::from(report.run.rate.is_some()));
+    let summary = tables::thresholds(report) + &page::list(sentences.map(|text| text.replace(" ms", "\u{a0}ms")));
+    let sections =
+        [page::section("Timeline", &(timeline.draw().into_figure() + &caveats)), page::section(outcome, &summary)];
+    format!("<div class=\"overview\">\n{}</div>\n", page::columns(&sections))
 }
 
-/// Renders the table comparing normal operation with each failure.
-fn periods_table(report: &LoadTestReport) -> String {
-    let columns: Vec<_> = report.periods.iter().map(narrative::period_metrics).collect();
-    let head = table_row("", report.periods.iter().map(narrative::period_name), "th");
-    let line =
-        |(number, name): (usize, &&str)| table_row(name, columns.iter().map(|column| column[number].clone()), "td");
-    let lines: String = narrative::PERIOD_METRIC_NAMES.iter().enumerate().map(line).collect();
-    format!("<table>\n{head}{lines}</table>\n")
+fn permissions(report: &LoadTestReport) -> String {
+    let Some(rights) = &report.rights else { return String::new() };
+    let summary = page::list([format_rights_summary(rights)]);
+    page::section("Permissions", &(summary + &tables::views(rights) + &bounded_list(&rights.faults)))
 }
 
-fn thresholds_section(report: &LoadTestReport) -> String {
-    if report.thresholds.is_empty() {
-        return String::new();
-    }
-    let line = |threshold: &super::ThresholdResult| {
-        let (class, verdict) = if threshold.ok { ("pass", "PASS") } else { ("fail", "FAIL") };
-        let (expression, value) = (escape(&threshold.expression), escape(&format_threshold_value(threshold)));
-        format!("<li class=\"{class}\">{verdict} {expression}: {value}</li>\n")
+fn conditions(report: &LoadTestReport) -> String {
+    let LoadTestReport { run, conditions, host, tool, .. } = report;
+    let nodes = format_count(run.nodes as u64, "node");
+    let (cluster, no_delay) = match run.attached.is_empty() {
+        true => (format!("{nodes}, local"), "none"),
+        false => (format!("{nodes}, attached"), "unknown"),
     };
-    let lines: String = report.thresholds.iter().map(line).collect();
-    format!("<h2>Thresholds</h2>\n<ul class=\"limits\">\n{lines}</ul>\n")
-}
-
-/// Renders the latency table, with one row per operation and a total if there are several.
-fn operations_table(report: &LoadTestReport) -> String {
-    let cells = |latencies: &LatencySummary| {
-        let latency = latencies.latency_ms.as_ref();
-        let times = latency.map_or_else(Vec::new, |ms| vec![ms.p50, ms.p95, ms.p99, ms.max]);
-        std::iter::once(format_thousands(latencies.count))
-            .chain(times.into_iter().map(narrative::format_ms))
-            .collect::<Vec<_>>()
-    };
-    let names = ["requests", "p50", "p95", "p99", "max"].map(str::to_owned);
-    let mut table = table_row("", names, "th");
-    for (name, latencies) in &report.by_operation {
-        table += &table_row(name, cells(latencies), "td");
-    }
-    if report.by_operation.len() > 1 {
-        table += &table_row("all", cells(&report.all_latencies()), "td");
-    }
-    format!("<table>\n{table}</table>\n")
+    page::facts(&[
+        ("Load", describe_amount(run, conditions)),
+        ("Model", describe_model(run)),
+        ("Operation", run.operation.clone()),
+        ("Cluster", cluster),
+        ("Placement", conditions.placement.clone()),
+        ("Workers per node", describe_workers(run, conditions).unwrap_or_else(|| "unknown".to_owned())),
+        ("Simulated delay", describe_delays(conditions).unwrap_or_else(|| no_delay.to_owned())),
+        ("Failures", describe_failures(run, conditions)),
+        ("Verification", run.verify.clone()),
+        ("Seed", run.seed.to_string()),
+        ("Host", format!("{}, {}", format_count(host.cores as u64, "core"), format_size(host.memory_bytes))),
+        ("Version", format!("{}, {}", tool.version, tool.profile)),
+    ])
 }
 
 /// Renders links to the run's other files.
 fn related_files(report: &LoadTestReport) -> String {
-    let logs = if report.run.attached.is_empty() {
-        " Node logs are in <a href=\"node-1.log\">node-1.log</a> and similarly named files."
-    } else {
-        ""
-    };
+    let names = report.files.iter().filter_map(|path| path.rsplit('/').next()).filter(|name| *name != "report.html");
+    let local_nodes = report.nodes.iter().filter(|_| report.run.attached.is_empty());
+    let names = names.map(str::to_owned).chain(local_nodes.map(|row| format!("node-{}.log", row.node)));
+    let links: Vec<String> = names.map(|name| page::link(&name, &name)).collect();
     format!(
-        "<p>The <a href=\"#all\">full report</a> lists every election with its votes, and per-node metrics. <a \
-         href=\"events.jsonl\">events.jsonl</a> contains the timeline of node events.{logs} To replay the run, pass \
-         this directory to <code>client dashboard</code>.</p>\n"
+        "<p class=\"note\">In this report's directory: {}. To replay the run, pass the directory to <code>client \
+         dashboard</code>.</p>\n",
+        links.join(", ")
     )
+}
+
+fn embedded_json(report: &LoadTestReport) -> String {
+    // Escape "<", so that no text in the data can close the element.
+    let data = serde_json::to_string(report).unwrap_or_default().replace('<', "\\u003c");
+    if data.len() > MAX_EMBEDDED_BYTES {
+        return page::note("The raw data is too large to embed in this page. See report.json.");
+    }
+    format!("<script type=\"application/json\" id=\"report\">{data}</script>\n")
 }
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::id::NodeId;
+
     use super::*;
-    use crate::report::tests::sample_report;
+    use crate::outages::{Election, NodeFailureReport};
+    use crate::report::NodeReportRow;
+    use crate::report::tests::{build_report, sample_report};
+    use crate::statistics::TimelineBucket;
 
     #[test]
     fn page_is_self_contained_and_escapes_data() {
         let mut report = sample_report();
-        report.notes.push("an image named </script><b>x</b>.png".to_owned());
+        let hostile = "</script><b>x</b>";
+        for text in [
+            &mut report.pictures[0].name,
+            &mut report.nodes[0].address,
+            &mut report.error_examples[0],
+            &mut report.notes[0],
+            &mut report.story[2],
+        ] {
+            *text = hostile.to_owned();
+        }
+        report.errors.insert(hostile.to_owned(), 1);
         let page = render_html(&report);
-        let without_namespace = page.replace("http://www.w3.org/2000/svg", "");
-        assert!(
-            !without_namespace.contains("http://") && !without_namespace.contains("https://"),
-            "the page should not reference the network"
-        );
-        assert!(page.contains("<h1>60 of 61 requests succeeded.</h1>"));
-        assert!(page.contains("50 clients sent images for encryption on a cluster of 3 nodes"));
-        assert!(page.contains("<li class=\"fail\">FAIL success_rate&gt;=1: 0.9836</li>"));
-        assert_eq!(page.matches("<script").count(), 1);
-        assert_eq!(page.matches("</script>").count(), 1, "untrusted text closed the data element");
-        assert!(!page.contains("<b>x</b>.png</pre>") && page.contains("61"));
-        let start = page.find("id=\"report\">").unwrap() + "id=\"report\">".len();
-        let data = &page[start..start + page[start..].find("</script>").unwrap()];
+        assert!(!page.contains("http://") && !page.contains("https://"), "the page should not reference the network");
+        assert!(!page.contains("<b>"), "untrusted text became markup");
+        assert_eq!((page.matches("<script").count(), page.matches("</script>").count()), (1, 1));
+        let data = page.split_once("id=\"report\">").unwrap().1.split_once("</script>").unwrap().0;
         let value: serde_json::Value = serde_json::from_str(data).unwrap();
-        assert_eq!(value["run"]["seed"], 42);
+        assert_eq!(value["notes"][0], hostile);
+    }
+
+    #[test]
+    fn page_leads_with_headline_numbers_then_timeline() {
+        let page = render_html(&sample_report());
+        let mut rest = page.split_once("<body>").unwrap().1;
+        for expected in [
+            "50 clients × 2 requests = 100 · closed loop · 3 nodes · placement: load",
+            "<dt>Throughput</dt><dd>10.1<small> req/s",
+            "<dt>Success rate</dt><dd class=\"bad\">98.36%",
+            "<dt>P95 latency</dt><dd>46.0<small> ms",
+            "<h2>Timeline</h2>",
+            "<h2>60 of 61 requests succeeded.</h2>",
+            ">FAIL<",
+            "<h2>Latency distribution",
+            "<h2>Elections</h2>",
+            "node\u{a0}2:\u{a0}0.25",
+        ] {
+            rest = rest
+                .split_once(expected)
+                .unwrap_or_else(|| panic!("{expected:?} is missing or misplaced in\n{page}"))
+                .1;
+        }
+    }
+
+    #[test]
+    fn run_without_requests_renders() {
+        assert!(!render_html(&build_report(&[], &[], &[], None)).contains("NaN"));
+    }
+
+    #[test]
+    fn long_run_with_many_nodes_and_failures_stays_under_2_mb() {
+        let mut report = sample_report();
+        let ids = || (1..=9).map(NodeId);
+        report.nodes = ids().map(|node| NodeReportRow { node, ..report.nodes[0].clone() }).collect();
+        let second = TimelineBucket {
+            by_node: ids().map(|node| (node, 111)).collect(),
+            failed: 1,
+            ..report.timeline[0].clone()
+        };
+        report.timeline = (0..1800).map(|t| TimelineBucket { t, ..second.clone() }).collect();
+        report.node_load.interval_s = 4;
+        report.node_load.by_node = ids().map(|node| (node, vec![Some(1.25); 450])).collect();
+        for count in [100, 900] {
+            let times = || (0..count).map(|index| f64::from(index) * 2.0);
+            let failure = |from_s| NodeFailureReport {
+                from_s,
+                until_s: Some(from_s + 1.0),
+                active_again_s: Some(from_s + 1.1),
+                ..report.failures[0].clone()
+            };
+            report.failures = times().map(failure).collect();
+            report.elections = times().map(|at_s| Election { at_s, ..report.elections[0].clone() }).collect();
+            let page = render_html(&report);
+            assert!(page.len() < 2_000_000, "{} bytes", page.len());
+            assert!(page.contains("Each column covers 8 s"));
+            assert_eq!(page.contains("Showing the first 100 of 900 rows."), count == 900);
+        }
     }
 }

@@ -3,19 +3,19 @@
 //! `report.json` is this struct serialized. `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
 //! checks that the two agree. The field names and meanings in the `metrics` block are stable across versions.
 
-#[allow(dead_code)]
+mod balance;
 pub(crate) mod chart;
-#[allow(dead_code)]
 pub(crate) mod distribution;
+mod election_messages;
 pub mod hdr_histogram;
-#[allow(dead_code)]
 pub(crate) mod headline;
 pub mod html;
+mod html_tables;
 pub mod json;
 pub mod narrative;
 mod number_format;
-#[allow(dead_code)]
 pub(crate) mod page;
+mod run_conditions;
 pub mod summary;
 pub mod svg;
 pub mod text;
@@ -32,7 +32,9 @@ use crate::generator_limits::GeneratorLimitHit;
 use crate::node_load::NodeLoadHistory;
 use crate::outages::{Election, NodeFailureReport};
 use crate::share_workload::reconcile::ViewReconciliationTotals;
-use crate::statistics::{LatencySummary, LoadTestMetrics, PlacementCounts, RequestStatistics, TimelineBucket};
+use crate::statistics::{
+    LatencyDistribution, LatencySummary, LoadTestMetrics, PlacementCounts, RequestStatistics, TimelineBucket,
+};
 use crate::threshold::MetricThreshold;
 
 /// Schema version of `report.json`. Increment it when a field is removed or changes meaning.
@@ -91,6 +93,9 @@ pub struct LoadTestReport {
     pub notes: Vec<String>,
     /// Paths of the files in the run directory.
     pub files: Vec<String>,
+    /// Latency histogram of successful requests, for the charts. `latency.hgrm` stores it.
+    #[serde(skip)]
+    pub latencies: LatencyDistribution,
 }
 
 /// The tool that produced the report.
@@ -388,6 +393,7 @@ impl LoadTestReport {
             node_load: details.node_load,
             generator_limits: details.generator_limits,
             story: Vec::new(),
+            latencies: statistics.all.clone(),
             metrics,
         };
         report.story = narrative::summarize(&report);

@@ -6,6 +6,7 @@ use image_cloud_client::observe::describe_events::{describe_election_reason, des
 use crate::failure_impact::{FailurePeriodMetrics, ProbeWriteStats};
 use crate::outages::{Election, NodeFailureReport};
 use crate::report::LoadTestReport;
+use crate::report::balance::describe_balance;
 use crate::report::number_format::{format_count, format_thousands};
 
 /// Maximum number of failures, and of other elections, described individually. The rest are only counted.
@@ -17,6 +18,7 @@ pub(super) const HEADLINE_SENTENCES: usize = 2;
 /// Summarizes the run: overall result, throughput, failures and elections, user impact, and load distribution.
 pub fn summarize(report: &LoadTestReport) -> Vec<String> {
     let mut story = vec![outcome_sentence(report), format_throughput(report) + "."];
+    story.extend(report.generator_limits.iter().map(|limit| limit.message.clone()));
     if report.failures.is_empty() {
         let leader = leader_at(&report.elections, 0.0);
         let is_only_election = !report.elections.iter().any(|election| election.at_s > 0.0);
@@ -31,44 +33,62 @@ pub fn summarize(report: &LoadTestReport) -> Vec<String> {
         story.push(format!("Not shown: {}.", format_count(remaining, "more failure")));
     }
     story.extend(other_election_sentences(report));
-    story.push(impact_sentence(report));
+    story.extend(impact_sentence(report));
     story.extend(writes_sentence(report));
-    story.extend(busiest_node_sentence(report));
+    story.extend(describe_balance(report));
     story
 }
 
 fn outcome_sentence(report: &LoadTestReport) -> String {
     let totals = &report.totals;
     let (succeeded, planned) = (format_thousands(totals.successful), format_count(totals.planned, "request"));
-    if totals.successful == totals.planned {
-        return format!("All {planned} succeeded.");
-    }
     let interrupted = if report.run.partial { " The run was interrupted." } else { "" };
+    if totals.successful == totals.planned && totals.planned > 1 {
+        return format!("All {planned} succeeded.{interrupted}");
+    }
     format!("{succeeded} of {planned} succeeded.{interrupted}")
 }
 
-/// A fixed-rate run counts as sustained if it takes at most this multiple of its planned duration plus one second,
-/// since the last responses always trail the last requests.
-const DURATION_TOLERANCE: f64 = 1.1;
+/// A target rate counts as sustained only if at least this fraction of the requests succeeded.
+const MIN_SUSTAINED_SUCCESS_RATE: f64 = 0.99;
+/// A run that sustains its rate takes at most this multiple of its schedule, plus the median latency for the last
+/// responses. If requests pile up instead, the median grows only half as fast as the delay at the end.
+const SUSTAINED_TOLERANCE: f64 = 1.05;
+/// A run is clearly behind if it takes more than this multiple of its schedule, plus a second and the lowest latency.
+const BEHIND_TOLERANCE: f64 = 1.1;
 
-/// Formats the throughput, and whether the target rate was sustained.
-pub(super) fn format_throughput(report: &LoadTestReport) -> String {
-    let detail = match report.run.rate {
-        None => format!("{}, closed loop", format_count(report.run.clients.into(), "client")),
-        Some(target_rate) => {
-            let planned_s = report.totals.requests as f64 / target_rate;
-            let is_sustained = report.totals.duration_s <= planned_s * DURATION_TOLERANCE + 1.0;
-            let verdict = if is_sustained { "sustained" } else { "not sustained" };
-            format!("open loop, target of {target_rate} req/s {verdict}")
-        }
-    };
+fn format_throughput(report: &LoadTestReport) -> String {
     let rate = report.metrics.requests_per_sec;
     let decimals = usize::from(rate < 10.0);
-    format!("Throughput: {rate:.decimals$} req/s ({detail})")
+    format!("Throughput: {rate:.decimals$} req/s ({})", describe_load(report))
 }
 
-fn max_latency(report: &LoadTestReport) -> Option<f64> {
-    report.periods.iter().filter_map(|period| period.max_ms).reduce(f64::max)
+/// Describes the load. Only an open loop has a target to judge by, because closed-loop clients adapt to any speed.
+pub(super) fn describe_load(report: &LoadTestReport) -> String {
+    match report.run.rate {
+        None => format!("{}, closed loop", format_count(report.run.clients.into(), "client")),
+        Some(target_rate) => format!("open loop, target of {target_rate} req/s{}", rate_verdict(report, target_rate)),
+    }
+}
+
+/// Judges whether the cluster sustained the target rate. Returns an empty string if the run does not show it.
+fn rate_verdict(report: &LoadTestReport, target_rate: f64) -> &'static str {
+    let (metrics, duration_s) = (&report.metrics, report.totals.duration_s);
+    let schedule_s = report.totals.requests as f64 / target_rate;
+    let (min_s, median_s) = metrics.latency_ms.as_ref().map_or((0.0, 0.0), |ms| (ms.min / 1000.0, ms.p50 / 1000.0));
+    if !report.generator_limits.is_empty() {
+        " not sent in full: the load generator reached its own limit"
+    } else if report.run.partial {
+        ""
+    } else if metrics.success_rate < MIN_SUSTAINED_SUCCESS_RATE {
+        " not sustained"
+    } else if duration_s <= schedule_s * SUSTAINED_TOLERANCE + median_s {
+        " sustained"
+    } else if duration_s > schedule_s * BEHIND_TOLERANCE + 1.0 + min_s {
+        " not sustained"
+    } else {
+        ""
+    }
 }
 
 /// Returns the coordinator at the given time.
@@ -135,30 +155,22 @@ fn other_election_sentences(report: &LoadTestReport) -> Vec<String> {
     lines
 }
 
-/// A gap between responses longer than this is reported as noticeable.
-const NOTICEABLE_GAP_MS: f64 = 250.0;
-/// A latency above this is reported as noticeable.
-const NOTICEABLE_LATENCY_MS: f64 = 1000.0;
-
-fn impact_sentence(report: &LoadTestReport) -> String {
-    let failures = match report.totals.failed {
-        0 => "no failed requests".to_owned(),
-        failed => format!("{} failed", format_count(failed, "request")),
+/// Reports what clients saw during the failures, next to the values without a failure.
+fn impact_sentence(report: &LoadTestReport) -> Option<String> {
+    let worst = |is_failure: bool, pick: fn(&FailurePeriodMetrics) -> Option<f64>| {
+        let periods = report.periods.iter().filter(|period| period.failed.is_some() == is_failure);
+        periods.filter_map(pick).reduce(f64::max).map(format_ms)
     };
-    let gaps = report.periods.iter().filter_map(|period| period.longest_silence_ms);
-    let Some(longest_gap) = gaps.reduce(f64::max) else { return format!("User impact: {failures}.") };
-    let wait = max_latency(report);
-    let has_failed_writes =
-        report.periods.iter().filter_map(|period| period.writes.as_ref()).any(|writes| writes.failed > 0);
-    let verdict = match report.totals.failed {
-        0 if has_failed_writes => "User impact (failed writes)",
-        0 if wait.is_some_and(|wait| wait > NOTICEABLE_LATENCY_MS) => "User impact (high latency)",
-        0 if longest_gap > NOTICEABLE_GAP_MS => "User impact (noticeable pause)",
-        0 => "User impact (minimal)",
-        _ => "User impact",
+    let compare = |name: &str, pick| {
+        let baseline = worst(false, pick).map(|normal| format!(" (otherwise {normal})")).unwrap_or_default();
+        Some(format!("{name} {}{baseline}", worst(true, pick)?))
     };
-    let latency_note = wait.map_or_else(String::new, |wait| format!(", max latency {}", format_ms(wait)));
-    format!("{verdict}: {failures}{latency_note}, longest gap between responses {}.", format_ms(longest_gap))
+    let latency = compare("max latency", |period| period.max_ms);
+    let gap = compare("longest gap between responses", |period| period.longest_silence_ms);
+    let values = latency.into_iter().chain(gap).reduce(|latency, gap| format!("{latency}, {gap}"));
+    let without_failures =
+        || Some(format!("Longest gap between responses: {}.", worst(false, |period| period.longest_silence_ms)?));
+    values.map(|values| format!("During failures: {values}.")).or_else(without_failures)
 }
 
 fn writes_sentence(report: &LoadTestReport) -> Option<String> {
@@ -172,17 +184,6 @@ fn writes_sentence(report: &LoadTestReport) -> Option<String> {
             format!("Key-value writes: {} of {} failed.", format_thousands(failed), format_thousands(done + failed))
         }
     })
-}
-
-fn busiest_node_sentence(report: &LoadTestReport) -> Option<String> {
-    let counts = || report.nodes.iter().map(|row| row.answers);
-    let max_count = counts().max().filter(|max_count| *max_count > 0 && report.nodes.len() > 1)?;
-    let busiest = report.nodes.iter().find(|row| row.answers == max_count)?;
-    if counts().all(|count| count == max_count) {
-        return Some(format!("Load was evenly distributed: {} per node.", format_count(max_count, "response")));
-    }
-    let total = format_count(report.totals.successful, "response");
-    Some(format!("Busiest node: node {}, with {} of {total}.", busiest.node, format_thousands(max_count)))
 }
 
 /// Metric labels for the period comparison table.
@@ -228,6 +229,7 @@ mod tests {
     use image_cloud_base::protocol::event::NodeEvent;
 
     use super::*;
+    use crate::generator_limits::GeneratorLimitHit;
     use crate::outages::UnresponsivePeriod;
     use crate::report::tests::{build_report, sample_report};
     use crate::request_record::LoadRequestRecord;
@@ -241,7 +243,7 @@ mod tests {
             "60 of 61 requests succeeded.",
             "Node 1, the coordinator, failed at 2.0 s for 2.0 s. Node 2 took over after 180 ms because it had the \
              lowest load (0.25 vs. 0.51).",
-            "User impact: 1 request failed, max latency 46 ms, longest gap between responses 101 ms.",
+            "During failures: max latency 46 ms (otherwise 46 ms), longest gap between responses 101 ms (otherwise",
         ] {
             assert!(story.contains(expected), "{expected:?} is missing in\n{story}");
         }
@@ -281,8 +283,7 @@ mod tests {
         for expected in [
             "Node 1, the coordinator, stopped responding at 2.0 s until the end of the run. Node 2 took over after 300 \
              ms",
-            "User impact (noticeable pause): no failed requests, max latency 40 ms, longest gap between responses 700 \
-             ms.",
+            "longest gap between responses 700 ms (otherwise 100 ms).",
         ] {
             assert!(story.contains(expected), "{expected:?} is missing in\n{story}");
         }
@@ -311,7 +312,7 @@ mod tests {
             &records,
             None,
         );
-        assert!(story.contains("longest gap between responses 30.0 s."), "{story}");
+        assert!(story.contains("longest gap between responses 30.0 s"), "{story}");
         assert!(!story.contains("remained the coordinator"), "{story}");
     }
 
@@ -324,7 +325,26 @@ mod tests {
         let story = summary_text(&events, &[], &records, Some(100.0));
         let expected = "Throughput: 10 req/s (open loop, target of 100 req/s not sustained).";
         assert!(story.contains(expected), "{story}");
-        assert!(story.contains("User impact (high latency): no failed requests, max latency 18.0 s"), "{story}");
         assert!(summary_text(&events, &[], &records, Some(10.0)).contains("target of 10 req/s sustained"));
+    }
+
+    #[test]
+    fn rate_verdict_needs_evidence() {
+        let failed =
+            [0, 1, 2].map(|index| test_fixtures::failed_record(index, "timeout", index * 100, index * 100 + 5));
+        assert!(summary_text(&[], &[], &failed, Some(10.0)).contains("target of 10 req/s not sustained"));
+        assert!(!summary_text(&[], &[], &steady_responses(2000, 0..0), None).contains("sustained"));
+
+        // Every request takes three seconds, but none waits for another.
+        let slow: Vec<_> =
+            (0..20).map(|index| test_fixtures::success_record(index, 1, index * 100, index * 100 + 3000)).collect();
+        let mut report = build_report(&[], &[], &slow, Some(10.0));
+        assert_eq!(rate_verdict(&report, 10.0), " sustained");
+        report.run.partial = true;
+        assert_eq!(rate_verdict(&report, 10.0), "");
+
+        report.generator_limits.push(GeneratorLimitHit::in_flight(8, 12));
+        let story = summarize(&report).join(" ");
+        assert!(story.contains("reached its limit of 8 requests in flight") && !story.contains("sustained"), "{story}");
     }
 }

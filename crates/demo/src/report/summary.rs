@@ -2,17 +2,18 @@
 
 use crate::outages::Election;
 use crate::report::LoadTestReport;
+use crate::report::headline::format_headline;
 use crate::report::narrative::{self, HEADLINE_SENTENCES};
-use crate::report::text::{
-    format_percent, format_rights_summary, format_significant, format_thousands, format_threshold_value, wrap_text,
-};
+use crate::report::text::{format_rights_summary, format_thousands, format_threshold_value, wrap_text};
 use crate::terminal::{ColorMode, TerminalTextStyle, paint};
 
-/// Renders the key metrics, the run summary and the report paths. Fits an 80 × 24 terminal unless there were many
+/// Renders the headline numbers, the run summary and the report paths. Fits an 80 × 24 terminal unless there were many
 /// failures.
 pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: ColorMode) -> String {
     let mut lines = vec![String::new()];
-    lines.extend(report.story.first().map(|outcome| paint(outcome, TerminalTextStyle::Bold, color)));
+    lines.extend(format_headline(&report.metrics).lines().map(|line| paint(line, TerminalTextStyle::Bold, color)));
+    lines.push(String::new());
+    lines.extend(report.story.first().cloned());
     lines.extend(format_metrics(report).iter().map(|line| wrap_text("", line, 80)));
     if let Some(rights) = &report.rights {
         let style = if rights.is_valid() { TerminalTextStyle::Good } else { TerminalTextStyle::Bad };
@@ -28,7 +29,6 @@ pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: Color
             format_threshold_value(threshold)
         ));
     }
-    lines.push(String::new());
     lines.extend(report.story.iter().skip(HEADLINE_SENTENCES).map(|sentence| wrap_text("", sentence, 80)));
     if !all_recovered {
         lines.push(paint("Not all nodes had recovered by the end of the run.", TerminalTextStyle::Bad, color));
@@ -42,27 +42,21 @@ pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: Color
     lines.join("\n") + "\n"
 }
 
-/// Formats the latest election result and the standard load test metrics, one per line.
+/// Formats the request counts, the placement decisions and the latest election result, one per line.
 fn format_metrics(report: &LoadTestReport) -> Vec<String> {
-    let (totals, metrics, decisions) = (&report.totals, &report.metrics, &report.load_balancing.decisions);
-    let [requests, successful, failed] = [totals.requests, totals.successful, totals.failed].map(format_thousands);
-    let latency = metrics.latency_ms.as_ref().map_or_else(
-        || "no successful requests".to_owned(),
-        |ms| {
-            let [p50, p95, p99, mean] = [ms.p50, ms.p95, ms.p99, ms.mean].map(format_significant);
-            format!("p50 {p50} ms, p95 {p95} ms, p99 {p99} ms, mean {mean} ms")
-        },
-    );
+    let (totals, decisions) = (&report.totals, &report.load_balancing.decisions);
+    let [requests, failed] = [totals.requests, totals.failed].map(format_thousands);
     let [total, coordinator, clients] =
         [decisions.total, decisions.by_coordinator, decisions.by_clients].map(format_thousands);
-    let mut lines = Vec::from_iter(report.elections.last().map(format_election));
-    lines.extend([
-        format!("Requests: {requests} in {:.2} s ({successful} successful, {failed} failed)", totals.duration_s),
-        format!("Success rate: {}", format_percent(metrics.success_rate)),
-        narrative::format_throughput(report),
-        format!("Latency: {latency}"),
+    let mut lines = vec![
+        format!(
+            "Requests: {requests} in {:.2} s, {failed} failed ({})",
+            totals.duration_s,
+            narrative::describe_load(report)
+        ),
         format!("Load-balancing decisions: {total} ({coordinator} by the coordinator, {clients} by clients)"),
-    ]);
+    ];
+    lines.extend(report.elections.last().map(format_election));
     lines
 }
 
@@ -87,10 +81,11 @@ mod tests {
         report.files = ["html", "txt"].map(|kind| format!("runs/20261121-031446-7f3a/report.{kind}")).into();
         let screen = render_summary(&report, true, ColorMode::Off);
         for expected in [
+            "\nThroughput  Success rate  Mean latency  P50 latency  P95 latency  P99 latency\n",
+            "\n10.1 req/s  98.36%        42.9 ms       43.0 ms      46.0 ms      46.0 ms\n",
             "\n60 of 61 requests succeeded.\n",
             "\nElection: node 2 became coordinator in term 2 (load 0.25, 2 of 3 votes)\n",
-            "\nThroughput: 10 req/s (50 clients, closed loop)\n",
-            "\nLatency: p50 43.0 ms, p95 46.0 ms, p99 46.0 ms, mean 42.9 ms\n",
+            "\nRequests: 61 in 5.94 s, 1 failed (50 clients, closed loop)\n",
             "\nFAIL success_rate>=1",
             "\nNode 1, the coordinator, failed at 2.0 s",
             "runs/20261121-031446-7f3a/report.html",

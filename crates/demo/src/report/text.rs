@@ -2,8 +2,15 @@
 
 use std::fmt::Write;
 
+use crate::conditions::RunConditions;
 use crate::outages::{Election, NodeFailureReport};
+use crate::report::balance::{format_share, node_shares};
+use crate::report::election_messages::{ElectionMessageCounts, MESSAGES_NOTE};
+use crate::report::headline::format_headline;
 pub use crate::report::number_format::{format_count, format_percent, format_significant, format_thousands};
+use crate::report::run_conditions::{
+    describe_amount, describe_delays, describe_failures, describe_model, describe_workers,
+};
 use image_cloud_base::units::format::{format_size, pluralize};
 
 use crate::report::{HostMachineSpecs, LoadTestReport, LoadTestSettings, ThresholdResult, ToolVersion, narrative};
@@ -67,47 +74,48 @@ fn split_words(text: &str) -> Vec<&str> {
     words
 }
 
-/// Renders the run settings and seed, which the demo also prints before the load starts.
+/// Renders the run settings and seed for a run with the default conditions.
 pub fn render_header(tool: &ToolVersion, host: &HostMachineSpecs, run: &LoadTestSettings) -> String {
+    render_header_with_conditions(tool, host, run, &RunConditions::default())
+}
+
+/// Renders the run settings and seed, which the demo also prints before the load starts.
+pub(crate) fn render_header_with_conditions(
+    tool: &ToolVersion,
+    host: &HostMachineSpecs,
+    run: &LoadTestSettings,
+    conditions: &RunConditions,
+) -> String {
     let mut out = TextReportWriter::default();
     out.line(format!("seed {}   {} {}   run {}", run.seed, tool.name, tool.version, run.id));
-    let cluster = if run.attached.is_empty() {
-        let workers =
-            run.workers_per_node.map(|count| format!(", {} each", format_count(count as u64, "image worker")));
-        format!("{} (local processes, loopback{})", format_count(run.nodes as u64, "node"), workers.unwrap_or_default())
+    let (nodes, placement) = (format_count(run.nodes as u64, "node"), format!("placement: {}", conditions.placement));
+    if run.attached.is_empty() {
+        let workers = describe_workers(run, conditions).map(|workers| format!("   workers: {workers}"));
+        let delays = describe_delays(conditions).map(|delays| format!("   delay: {delays}"));
+        let [workers, delays] = [workers, delays].map(Option::unwrap_or_default);
+        out.paragraph("", &format!("{nodes} (local)   {placement}{workers}{delays}"));
     } else {
-        format!("{} attached: {}", format_count(run.nodes as u64, "node"), run.attached.join(", "))
-    };
-    out.line(cluster);
-    let total = u64::from(run.clients) * u64::from(run.requests_each);
-    let model = match run.rate {
-        None => "closed loop".to_owned(),
-        Some(rate) => format!("open loop at {rate} req/s"),
-    };
-    let (clients, per_client, total, operation) =
-        (run.clients, run.requests_each, format_thousands(total), &run.operation);
-    out.line(format!("{clients} clients × {per_client} requests = {total}   {model}   op: {operation}"));
+        out.paragraph("", &format!("{nodes} attached: {}   {placement}", run.attached.join(", ")));
+    }
+    out.line(format!("{}   {}   op: {}", describe_amount(run, conditions), describe_model(run), run.operation));
     let (build, cores) = (&tool.profile, format_count(host.cores as u64, "core"));
-    out.line(format!("failures: {}   verify: {}   {build}   {cores}", run.failures, run.verify));
+    out.line(format!("failures: {}   verify: {}   {build}   {cores}", describe_failures(run, conditions), run.verify));
     out.text
 }
 
 /// Renders the contents of `report.txt`.
 pub fn render_text(report: &LoadTestReport) -> String {
-    render_header(&report.tool, &report.host, &report.run) + &render_body(report)
+    render_header_with_conditions(&report.tool, &report.host, &report.run, &report.conditions) + &render_body(report)
 }
 
 /// Renders the report without its header.
 pub fn render_body(report: &LoadTestReport) -> String {
     let mut out = TextReportWriter::default();
+    out.heading(&format_headline(&report.metrics));
     if report.run.partial {
-        let note = format!(
-            "PARTIAL: interrupted after {} of {} requests",
-            format_thousands(report.totals.requests),
-            format_thousands(report.totals.planned)
-        );
-        out.text.push('\n');
-        out.line(note);
+        let (requests, planned) = (report.totals.requests, report.totals.planned);
+        let of_planned = if planned > requests { format!(" of {}", format_thousands(planned)) } else { String::new() };
+        out.heading(&format!("PARTIAL: interrupted after {}{of_planned} requests", format_thousands(requests)));
     }
     write_summary(&mut out, report);
     write_results(&mut out, report);
@@ -248,57 +256,65 @@ pub fn format_threshold_value(threshold: &ThresholdResult) -> String {
 /// few samples above it is unreliable.
 const TAIL_FRACTIONS: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.1), ("p95", 0.05), ("p99", 0.01), ("p99.9", 0.001)];
 
-fn write_latencies(out: &mut TextReportWriter, report: &LoadTestReport) {
-    out.heading("LATENCY (successful requests, ms)");
-    out.line(format!(
-        "  {:<10}{:>8}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}",
-        "", "n", "min", "mean", "p50", "p90", "p95", "p99", "p99.9", "max"
-    ));
-    let all = report.all_latencies();
-    write_latency_row(out, "all", &all);
-    for (name, latencies) in report.by_operation.iter().filter(|_| report.by_operation.len() > 1) {
-        write_latency_row(out, name, latencies);
-    }
-    for (node, latencies) in &report.by_node {
-        write_latency_row(out, &format!("node {node}"), latencies);
-    }
-    if report.run.rate.is_some() {
-        write_latency_row(out, "service", &report.service_time);
-    }
-    if report.failed_requests.count > 0 {
-        write_latency_row(out, "failed", &report.failed_requests);
-    }
-    if all.count > 0 {
-        let samples_above = |complement: f64| (all.count as f64 * complement).floor() as u64;
-        let counts =
-            TAIL_FRACTIONS.map(|(name, complement)| format!("{name} {}", format_thousands(samples_above(complement))));
-        out.line(format!("  samples above: {}", counts.join(", ")));
-        let undersampled: Vec<&str> = TAIL_FRACTIONS
-            .iter()
-            .filter(|(_, complement)| samples_above(*complement) < 10)
-            .map(|(name, _)| *name)
-            .collect();
-        if !undersampled.is_empty() {
-            out.line(format!("  unreliable (fewer than 10 samples above): {}", undersampled.join(", ")));
-        }
-    }
+fn samples_above(count: u64, tail_fraction: f64) -> u64 {
+    (count as f64 * tail_fraction).floor() as u64
+}
+
+/// Returns the percentiles that have fewer than ten of `count` samples above them.
+pub(super) fn undersampled_percentiles(count: u64) -> Vec<&'static str> {
+    let undersampled = TAIL_FRACTIONS.iter().filter(|(_, fraction)| count > 0 && samples_above(count, *fraction) < 10);
+    undersampled.map(|(name, _)| *name).collect()
+}
+
+/// Returns the named rows of the latency table.
+pub(super) fn latency_rows(report: &LoadTestReport) -> Vec<(String, LatencySummary)> {
+    let mut rows = vec![("successful".to_owned(), report.all_latencies())];
+    rows.extend(report.by_operation.clone().into_iter().filter(|_| report.by_operation.len() > 1));
+    rows.extend(report.by_node.iter().map(|(node, latencies)| (format!("node {node}"), latencies.clone())));
+    rows.extend(report.run.rate.map(|_| ("service".to_owned(), report.service_time.clone())));
+    rows.extend((report.failed_requests.count > 0).then(|| ("failed".to_owned(), report.failed_requests.clone())));
+    rows
+}
+
+/// Explains what the latencies of this run measure.
+pub(super) fn describe_latency_model(report: &LoadTestReport) -> &'static str {
     match report.run.rate {
-        None => out.paragraph(
-            "  ",
-            "closed loop: each client waits for a response before sending again, so a stall slows the clients and \
+        None => {
+            "Closed loop: each client waits for a response before sending again, so a stall slows the clients and \
              the percentiles understate it (coordinated omission). To measure stalls as users see them, run with \
-             --rate R.",
-        ),
-        Some(_) => out.paragraph(
-            "  ",
-            "open loop: latency is measured from the scheduled send time, so a stall counts against every request it \
-             delays; \"service\" is the service time, which excludes the wait for a free slot.",
-        ),
+             --rate R."
+        }
+        Some(_) => {
+            "Open loop: latency is measured from the scheduled send time, so a stall counts against every request it \
+             delays; \"service\" is the service time, which excludes the wait for a free slot."
+        }
     }
 }
 
+fn write_latencies(out: &mut TextReportWriter, report: &LoadTestReport) {
+    out.heading("LATENCY (ms)");
+    out.line(format!(
+        "  {:<10}{:>10}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}{:>7}",
+        "", "n", "min", "mean", "p50", "p90", "p95", "p99", "p99.9", "max"
+    ));
+    for (name, latencies) in latency_rows(report) {
+        write_latency_row(out, &name, &latencies);
+    }
+    let count = report.totals.successful;
+    if count > 0 {
+        let counts = TAIL_FRACTIONS
+            .map(|(name, fraction)| format!("{name} {}", format_thousands(samples_above(count, fraction))));
+        out.line(format!("  samples above: {}", counts.join(", ")));
+    }
+    let undersampled = undersampled_percentiles(count);
+    if !undersampled.is_empty() {
+        out.line(format!("  unreliable (fewer than 10 samples above): {}", undersampled.join(", ")));
+    }
+    out.paragraph("  ", describe_latency_model(report));
+}
+
 fn write_latency_row(out: &mut TextReportWriter, name: &str, latencies: &LatencySummary) {
-    let mut line = format!("  {name:<10}{:>8}", format_thousands(latencies.count));
+    let mut line = format!("  {name:<10}{:>10}", format_thousands(latencies.count));
     if let Some(ms) = &latencies.latency_ms {
         for value in [ms.min, ms.mean, ms.p50, ms.p90, ms.p95, ms.p99, ms.p999, ms.max] {
             // Writing to a String never fails.
@@ -390,6 +406,13 @@ fn write_elections(out: &mut TextReportWriter, report: &LoadTestReport) {
             let indent = line.len() - line.trim_start().len() + 2;
             out.paragraph(&" ".repeat(indent), line.trim_start());
         }
+        let messages = ElectionMessageCounts::from_result(&entry.result);
+        let ElectionMessageCounts { load, nomination, votes, announcement } = messages;
+        let steps = format!("{load} load query, {nomination} nomination, {votes} Raft vote, {announcement} result");
+        out.line(format!("    Messages: {} ({steps})", messages.total()));
+    }
+    if !report.elections.is_empty() {
+        out.paragraph("  ", MESSAGES_NOTE);
     }
 }
 
@@ -479,8 +502,12 @@ fn write_nodes(out: &mut TextReportWriter, report: &LoadTestReport) {
         "* coordinator at the end of the run; rejected: jobs rejected as busy; assigned: jobs assigned as coordinator, \
          including retries; load: mean/max; cores: mean usage; memory: peak",
     );
-    if let Some(index) = report.load_balancing.jain_index {
-        out.line(format!("  Jain's fairness index: {index:.3} (1 is a perfectly even distribution)"));
+    let shares = node_shares(report);
+    let served: Vec<String> = shares.iter().map(|share| format_share(share.responses)).collect();
+    out.paragraph("  ", &format!("share of responses: {}", served.join(", ")));
+    let capacity: Vec<String> = shares.iter().filter_map(|share| share.capacity).map(format_share).collect();
+    if !capacity.is_empty() {
+        out.paragraph("  ", &format!("share of capacity (from workers, delay and uptime): {}", capacity.join(", ")));
     }
 }
 
