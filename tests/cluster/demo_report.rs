@@ -139,6 +139,8 @@ fn compare_reports_differences_and_rejects_invalid_runs() {
     let expected = ["+20.0%    beyond noise", "unchanged", "Settings differ: clients 50 vs. 40"];
     assert!(code == Some(0) && expected.iter().all(|substring| text.contains(substring)), "{code:?} {text}");
 
+    assert_eq!(compare(&before.join("report.json"), &after.join("report.json")), (code, text));
+
     let (code, text) = compare(&before, &temp_dir.path().join("nowhere"));
     assert!(
         code == Some(3) && text.contains("no recorded run found in") && text.contains("nowhere\nhint: "),

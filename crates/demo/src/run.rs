@@ -7,7 +7,9 @@ use image_cloud_client::web::dashboard::with_report_path;
 use crate::input_images::InputImage;
 use crate::load_phase::{LoadTestResult, RecordedLoad, run_load_into};
 use crate::options::{DemoArguments, DemoRunOptions};
-use crate::report::{InputImageStats, LoadTestReport, LoadTestSettings, ReportInputs, RunDetails, summary, text};
+use crate::report::{
+    InputImageStats, LoadTestReport, LoadTestSettings, ReportInputs, RunDetails, headline, summary, text,
+};
 use crate::request_csv::{self, RequestCsv};
 use crate::request_recorder::StreamingSink;
 use crate::setup::{PreparedLoadTest, prepare};
@@ -38,6 +40,7 @@ pub(crate) async fn run(options: DemoRunOptions) -> Result<u8> {
     let LoadTestResults { report, statistics, csv, events } = evaluate(&prepared, load);
     prepared.progress.end();
     let story = [vec!["The run has finished.".to_owned()], report.story.clone()].concat();
+    prepared.answers.set_final_totals(headline::run_totals(&report.metrics));
     prepared.answers.finish(with_report_path(story, &prepared.directory));
     // Show a short summary on a terminal and the full report when output is redirected.
     let summary =

@@ -129,7 +129,7 @@ pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
     };
     let conditions = RunConditions::new(&arguments.conditions, &node_jobs);
     let run = run_settings(&options, run_id, &settings, conditions.uniform_workers());
-    terminal::print(&text::render_header(&ToolVersion::current(), &host, &run));
+    terminal::print(&text::render_header_with_conditions(&ToolVersion::current(), &host, &run, &conditions));
 
     let max_in_flight = match arguments.rate {
         Some(_) => generator_limits::open_loop_in_flight(arguments.clients, run.nodes, open_files),
