@@ -6,7 +6,7 @@ use std::time::Duration;
 use image_cloud_base::time::{now, unix_millis};
 
 use crate::failure_scenario::RandomFailureScheduler;
-use crate::observer::{PolledClusterState, format_event};
+use crate::observer::PolledClusterState;
 use crate::options::FailureInjectionMode;
 use crate::outages::seconds_since;
 use crate::report::text;
@@ -46,14 +46,14 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let mut events: Vec<String> =
-            observer.poll().await.iter().filter_map(|event| format_event(event, start_unix_ms)).collect();
+        let events = observer.poll_lines(start_unix_ms).await;
         let (elapsed, snapshot) = (now().since(start), observer.snapshot());
         let timestamp = text::format_offset(seconds_since(start_unix_ms, unix_millis()));
         if injects_failures {
             for command in random_failures.step(&build_observation(elapsed, 0, &snapshot)) {
+                let at_unix_ms = unix_millis();
                 let (Ok(line) | Err(line)) = execute_command(cluster, inputs.as_ref(), &command).await;
-                events.push(format!("{timestamp}  {line}"));
+                observer.record_action(at_unix_ms, line);
             }
         }
         if !terminal::print(&output.update(&events, &snapshot, elapsed, &timestamp, terminal::columns())) {

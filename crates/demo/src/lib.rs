@@ -29,6 +29,7 @@ pub mod compare_runs;
 pub mod conditions;
 pub mod dashboard;
 mod deprecated;
+mod event_log;
 pub mod failure_impact;
 pub mod failure_scenario;
 pub mod generator_limits;

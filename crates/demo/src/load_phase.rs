@@ -182,6 +182,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     });
     let recovery_phase = recovery_phase.await;
     watcher.abort();
+    observer.flush_lines(start_unix_ms).iter().for_each(|line| progress.println(line));
     let finish = tokio::task::spawn_blocking(|| (workers.finish(), recorder.finish()));
     let (findings, sink) = finish.await.context("the verification workers failed")?;
     let sink = sink.context("the request recorder failed")?;

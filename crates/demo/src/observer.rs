@@ -12,6 +12,7 @@ use image_cloud_client::{ClientError, ClientSettings, Cluster};
 use parking_lot::Mutex;
 
 use crate::conditions::NodeConditions;
+use crate::event_log::{EventLog, describe_event};
 use crate::local_cluster::LocalClusterError;
 use crate::node_load::{NodeLoadHistory, NodeLoadRecorder};
 use crate::outages::{self, UnresponsivePeriod};
@@ -112,6 +113,7 @@ struct AccumulatedObservations {
     last_poll_unix_ms: u64,
     load_started_at: Option<MonotonicTime>,
     node_load: NodeLoadRecorder,
+    event_log: EventLog,
 }
 
 /// Observes the nodes of one cluster for the demo.
@@ -171,6 +173,26 @@ impl DemoClusterObserver {
         let capacity = MAX_EVENTS.saturating_sub(observations.events.len());
         observations.events.extend(events.iter().take(capacity).cloned());
         events
+    }
+
+    /// Polls all nodes once and returns the lines to print, in chronological order. Times are relative to
+    /// `start_unix_ms`, the start of the load.
+    pub(crate) async fn poll_lines(&self, start_unix_ms: u64) -> Vec<String> {
+        let polled_unix_ms = unix_millis();
+        let events = self.poll().await;
+        let event_log = &mut self.observations().event_log;
+        event_log.add_events(&events, start_unix_ms);
+        event_log.release(polled_unix_ms, start_unix_ms)
+    }
+
+    /// Returns the lines that [`poll_lines`](Self::poll_lines) is still holding back.
+    pub(crate) fn flush_lines(&self, start_unix_ms: u64) -> Vec<String> {
+        self.observations().event_log.release(u64::MAX, start_unix_ms)
+    }
+
+    /// Adds one of the demo's own actions to the lines to print.
+    pub(crate) fn record_action(&self, at_unix_ms: u64, text: String) {
+        self.observations().event_log.add(at_unix_ms, text);
     }
 
     /// Records a failure event on behalf of a killed node. `reason` is the reason to display.
@@ -326,18 +348,7 @@ impl ObservedNode {
 /// start of the load.
 pub fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
     let timestamp = text::format_offset(outages::seconds_since(start_unix_ms, event.at_unix_ms));
-    let node = event.node;
-    match &event.what {
-        NodeEventKind::Elected(_) => {
-            let elections = outages::extract_elections(std::slice::from_ref(event), start_unix_ms);
-            elections.first().map(text::election)
-        }
-        NodeEventKind::Suspected { .. }
-        | NodeEventKind::CoordinatorKnown { .. }
-        | NodeEventKind::HandedOver { .. }
-        | NodeEventKind::Recovered { .. } => None,
-        kind => Some(format!("{timestamp}  node {node}: {kind}")),
-    }
+    describe_event(event).map(|text| format!("{timestamp}  {text}"))
 }
 
 #[cfg(test)]

@@ -10,14 +10,11 @@ use image_cloud_client::{Cluster, SimulatedFailureTarget};
 
 use crate::failure_scenario::{FailureCommand, FailureScenario, ScenarioObservation};
 use crate::load_clients::LoadTestCounters;
-use crate::observer::{DemoClusterObserver, PolledClusterState, format_event};
+use crate::observer::{DemoClusterObserver, PolledClusterState};
 use crate::progress::{ProgressDisplay, RequestRateMeter};
-use crate::report::text;
 
 /// How often the observer polls the nodes.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// An event received at least this long after it occurred is marked as late.
-const LATE_EVENT_THRESHOLD_MS: u64 = 1000;
 /// How often the scenario is stepped and the progress bar redrawn.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -27,13 +24,7 @@ pub async fn watch_nodes(observer: Arc<DemoClusterObserver>, progress: ProgressD
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        for event in observer.poll().await {
-            if let Some(text) = format_event(&event, start_unix_ms) {
-                // An unreachable node reports its events only after it recovers.
-                let is_late = event.at_unix_ms + LATE_EVENT_THRESHOLD_MS < unix_millis();
-                progress.println(&if is_late { format!("{text} (reported after recovery)") } else { text });
-            }
-        }
+        observer.poll_lines(start_unix_ms).await.iter().for_each(|line| progress.println(line));
     }
 }
 
@@ -83,11 +74,11 @@ impl FailureScenarioDriver {
         let Some(scenario) = &mut self.scenario else { return };
         let observed = build_observation(now().since(self.start), done, snapshot);
         for command in scenario.step(&observed) {
+            let at_unix_ms = unix_millis();
             match execute_command(&self.cluster, self.inputs.as_ref(), &command).await {
                 Ok(line) => {
                     self.commanded += u32::from(matches!(command, FailureCommand::Fail { .. }));
-                    self.progress
-                        .println(&format!("{}  {line}", text::format_offset(now().since(self.start).as_secs_f64())));
+                    self.observer.record_action(at_unix_ms, line);
                 }
                 Err(error) => self.troubles.push(error),
             }
