@@ -13,7 +13,7 @@ const LEFT_MARGIN: f64 = 48.0;
 /// Width of a standalone file.
 const FILE_WIDTH: f64 = 960.0;
 /// Approximate width of a character in a label, in pixels.
-const CHARACTER_WIDTH: f64 = 6.8;
+const CHARACTER_WIDTH: f64 = 6.2;
 /// A narrow screen has room for this many labels on the x axis.
 const MAX_NARROW_TICKS: usize = 6;
 

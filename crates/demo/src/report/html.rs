@@ -1,6 +1,8 @@
 //! `report.html`: the report as one self-contained page. The first screen has the headline numbers, the timeline and the
 //! summary; charts and tables with the details follow.
 
+use image_cloud_base::units::format::format_size;
+
 pub use crate::report::chart::escape;
 use crate::report::distribution::distribution_section;
 use crate::report::headline::headline_tiles;
@@ -13,7 +15,6 @@ use crate::report::run_conditions::{
 use crate::report::svg::RunTimeline;
 use crate::report::text::format_rights_summary;
 use crate::report::{LoadTestReport, page};
-use image_cloud_base::units::format::format_size;
 
 /// The page embeds a copy of `report.json` unless the copy would be larger than this.
 const MAX_EMBEDDED_BYTES: usize = 700_000;

@@ -54,7 +54,6 @@ pub(super) fn nodes(report: &LoadTestReport) -> String {
     let mut table = Table::new([
         "Node",
         "Final state",
-        "Address",
         "Workers",
         "Delay",
         "Capacity",
@@ -67,8 +66,9 @@ pub(super) fn nodes(report: &LoadTestReport) -> String {
         "Max load",
         "Cores",
         "Memory",
+        "Address",
     ])
-    .text_columns([0, 1, 2]);
+    .text_columns([0, 1]);
     for (row, share) in report.nodes.iter().zip(node_shares(report)) {
         let conditions = report.conditions.nodes.iter().find(|conditions| conditions.node == row.node);
         let state = match row.state {
@@ -80,7 +80,6 @@ pub(super) fn nodes(report: &LoadTestReport) -> String {
         let name = if report.run.attached.is_empty() { Cell::link(&log, &name) } else { name.into() };
         let cells = [
             state,
-            row.address.clone(),
             or_dash(conditions.map(|conditions| conditions.workers.to_string())),
             or_dash(conditions.and_then(|conditions| conditions.delay_ms).map(|ms| format!("{ms} ms"))),
             or_dash(share.capacity.map(format_share)),
@@ -93,6 +92,7 @@ pub(super) fn nodes(report: &LoadTestReport) -> String {
             row.load_max.to_string(),
             format!("{:.2}", row.usage.cpu_cores),
             format_size(row.usage.memory_max_bytes),
+            row.address.clone(),
         ];
         table.row([name].into_iter().chain(cells.map(Cell::from)));
     }
@@ -116,34 +116,34 @@ pub(super) fn elections(report: &LoadTestReport) -> String {
         "Time",
         "Term",
         "Winner",
-        "Cause",
-        "Started by",
-        "Loads, in rank order",
-        "Votes",
         "Duration",
         "Messages",
+        "Loads, in rank order",
+        "Cause",
+        "Votes",
         "Load queries",
         "Nomination",
         "Raft votes",
-        "Result",
+        "Announcement",
     ])
-    .text_columns([0, 2, 3, 4, 5]);
+    .text_columns([0, 2, 5, 6]);
     for election in &report.elections {
         let result = &election.result;
         let load = |standing: &CandidateStatus| format!("node\u{a0}{}:\u{a0}{}", standing.member.node, standing.load);
         let loads = result.standings.iter().map(load).reduce(|list, load| format!("{list}, {load}"));
         let successor = result.handed_over_to.map(|node| format!(", then node {node}")).unwrap_or_default();
+        let caller = result.caller.map_or_else(|| "Raft".to_owned(), |node| format!("node\u{a0}{node}"));
         let messages = ElectionMessageCounts::from_result(result);
-        let counts = [messages.total(), messages.load, messages.nomination, messages.votes, messages.announcement];
+        let counts = [messages.load, messages.nomination, messages.votes, messages.announcement];
         let cells = [
             format_time(election.at_s),
             result.coordinator.term.to_string(),
             format!("node\u{a0}{}{successor}", election.coordinator()),
-            result.cause.to_string(),
-            result.caller.map_or_else(|| "Raft".to_owned(), |node| format!("node\u{a0}{node}")),
-            or_dash(loads),
-            or_dash((!result.votes.is_empty()).then(|| format!("{} of {}", result.votes.len(), result.voters))),
             format_ms(result.took_micros as f64 / 1000.0),
+            format_thousands(messages.total()),
+            or_dash(loads),
+            format!("{}; started by {caller}", result.cause),
+            or_dash((!result.votes.is_empty()).then(|| format!("{} of {}", result.votes.len(), result.voters))),
         ];
         table.row(cells.into_iter().chain(counts.map(format_thousands)));
     }

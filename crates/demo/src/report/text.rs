@@ -408,7 +408,8 @@ fn write_elections(out: &mut TextReportWriter, report: &LoadTestReport) {
         }
         let messages = ElectionMessageCounts::from_result(&entry.result);
         let ElectionMessageCounts { load, nomination, votes, announcement } = messages;
-        let steps = format!("{load} load query, {nomination} nomination, {votes} Raft vote, {announcement} result");
+        let steps =
+            format!("{load} load query, {nomination} nomination, {votes} Raft vote, {announcement} announcement");
         out.line(format!("    Messages: {} ({steps})", messages.total()));
     }
     if !report.elections.is_empty() {
