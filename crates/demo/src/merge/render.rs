@@ -63,13 +63,15 @@ pub fn render_html(merged: &MergedRun) -> String {
 
 fn timeline_chart(report: &MergeableReport) -> String {
     let mut canvas = Canvas::new(400.0, "Throughput and P95 latency over time");
-    let end_s = report.timeline.last().map_or(1.0, |second| second.t as f64 + 1.0);
+    // The last second is incomplete, and would look like a drop in throughput.
+    let seconds = &report.timeline[..report.timeline.len() - usize::from(report.timeline.len() > 1)];
+    let end_s = seconds.last().map_or(1.0, |second| second.t as f64 + 1.0);
     let mut draw = |top: f64, title: &str, value: fn(&TimelineSecond) -> Option<f64>| {
-        let max = report.timeline.iter().filter_map(value).fold(0.0, f64::max);
+        let max = seconds.iter().filter_map(value).fold(0.0, f64::max);
         let panel = Panel { top, bottom: top + 135.0, scale: Scale::linear(max) };
         canvas.grid(&panel, title);
         let point = |second: &TimelineSecond| Some(((second.t as f64 + 0.5) / end_s, panel.y(value(second)?)));
-        canvas.curve(&report.timeline.iter().filter_map(point).collect::<Vec<_>>(), Stroke::Color(node_color(0)));
+        canvas.curve(&seconds.iter().filter_map(point).collect::<Vec<_>>(), Stroke::Color(node_color(0)));
     };
     draw(34.0, "Throughput (req/s)", |second| Some(second.completed as f64));
     draw(225.0, "P95 latency (ms)", |second| second.p95);

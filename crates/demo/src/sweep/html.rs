@@ -4,6 +4,7 @@ use super::plan::{Axis, MAX_RUNS};
 use super::results::SweepResults;
 use super::text::{self, MISSING, format_value};
 use super::{SUMMARY_FILE, charts, child};
+use crate::report::chart::escape;
 use crate::report::page::{Cell, Table, facts, link, list, note, render_page, section};
 use crate::report::text::{format_count, format_thousands};
 use crate::report::{HostMachineSpecs, ToolVersion};
@@ -43,7 +44,7 @@ fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
     let files = ["runs.csv", SUMMARY_FILE, "sweep.svg"].map(|name| link(name, name)).join(", ");
     let build = format!("{}, {}", tool.version, tool.profile);
     [
-        facts(&[("Command", results.command.clone())]),
+        format!("<p style=\"overflow-wrap: anywhere\"><code>{}</code></p>\n", escape(&results.command)),
         facts(&[("Sweep", results.id.clone()), ("Version", build), ("Machine", machine)]),
         results.notes.iter().map(|text| note(text)).collect(),
         format!("<p class=\"note\">Files: {files}</p>\n"),

@@ -41,17 +41,18 @@ pub fn describe_outcome(outcome: &RunOutcome) -> String {
 pub fn summary_table(results: &SweepResults) -> (Vec<&'static str>, Vec<Vec<String>>) {
     let has_range = results.plan.repeats > 1;
     let mut header: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.title()).collect();
-    for title in ["Throughput (req/s)", "P95 (ms)"] {
-        header.push(title);
-        header.extend(has_range.then_some("Range"));
+    header.extend(["Throughput (req/s)", "P95 (ms)"]);
+    if has_range {
+        header.extend(["Range (req/s)", "Range (ms)"]);
     }
     header.push("Success");
     let row = |summary: &CombinationSummary| {
         let mut cells: Vec<Option<String>> =
             summary.combination.0.iter().map(|(_, value)| Some(value.clone())).collect();
-        for spread in [summary.requests_per_sec, summary.p95_ms] {
-            cells.push(spread.map(|spread| format_value(spread.median)));
-            cells.extend(has_range.then(|| spread.filter(|_| summary.runs > 1).map(format_range)));
+        let spreads = [summary.requests_per_sec, summary.p95_ms];
+        cells.extend(spreads.map(|spread| spread.map(|spread| format_value(spread.median))));
+        if has_range {
+            cells.extend(spreads.map(|spread| spread.filter(|_| summary.runs > 1).map(format_range)));
         }
         cells.push(summary.success_rate.map(format_percent));
         cells.into_iter().map(|cell| cell.unwrap_or_else(|| MISSING.to_owned())).collect()
@@ -147,10 +148,10 @@ mod tests {
     #[test]
     fn summary_shows_medians_ranges_and_problems() {
         let expected = "
-Placement  Throughput      Range   P95    Range  Success
-              (req/s)             (ms)
-load             70.0  60.0–90.0   110  100–300  100.00%
-single           15.0  10.0–20.0   800  700–900   75.00%
+Placement  Throughput   P95      Range    Range  Success
+              (req/s)  (ms)    (req/s)     (ms)
+load             70.0   110  60.0–90.0  100–300  100.00%
+single           15.0   800  10.0–20.0  700–900   75.00%
 
 5 of 6 runs finished. Values are medians of the finished repeats.
 Highest throughput: 70.0 req/s with load placement (4.7× that of single).
