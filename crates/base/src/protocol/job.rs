@@ -143,6 +143,8 @@ pub mod route {
     pub const CLUSTER: &str = "x-cluster";
     /// Request header: the [`RequestId`](crate::id::RequestId). A retry with the same ID does not run the job again.
     pub const REQUEST_ID: &str = "idempotency-key";
+    /// Request header: `true` cancels a queued job when the client closes the connection, even only its sending side.
+    pub const CANCEL_ON_CLOSE: &str = "x-cancel-on-close";
     /// Response header: the node that ran the job.
     pub const NODE: &str = "x-node";
     /// Header: the leader's address, if another node handled the request. Sending requests there directly saves a hop.
