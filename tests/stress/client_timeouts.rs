@@ -6,6 +6,8 @@ use std::time::Duration;
 use image_cloud_base::time::now;
 use rustix::process::Signal;
 use testkit::{TestCluster, wait_for};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 /// Scripts start the nodes and register a user immediately. The client waits for the cluster to form and names any
 /// missing node.
@@ -83,4 +85,58 @@ async fn back_to_back_signals_count_as_one() {
         let has_finished = job.await.unwrap().is_ok_and(|response| response.status().is_success());
         assert_eq!(has_finished, should_finish, "signals {interval:?} apart:\n{}", cluster.log(1));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closing_the_connection_cancels_a_queued_job_only_on_request() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let cluster = TestCluster::start(1, "[jobs]\nworkers = 1\nsimulated_delay_ms = 3000\n").await;
+    let submit = async |number: u8, extra_header: &str| {
+        let (image, address) = (testkit::test_png(1), cluster.http_address(1));
+        let head = format!(
+            "POST /api/v1/images/seal HTTP/1.1\r\nhost: {address}\r\nidempotency-key: {number:032x}\r\n\
+             content-length: {}\r\n{extra_header}\r\n",
+            image.len()
+        );
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(&[head.as_bytes(), &image].concat()).await.unwrap();
+        stream
+    };
+    let half_close_and_read = async |mut stream: TcpStream| {
+        stream.shutdown().await.unwrap();
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.unwrap();
+        String::from_utf8_lossy(&response).into_owned()
+    };
+    const CANCEL_ON_CLOSE: &str = "x-cancel-on-close: true\r\n";
+    let running = submit(1, "").await;
+    wait_for("the first job is running", async || (cluster.status(1).await?.running == 1).then_some(())).await;
+    let (abandoned, repeated) = (submit(2, CANCEL_ON_CLOSE).await, submit(3, CANCEL_ON_CLOSE).await);
+    wait_for("two jobs are queued", async || (cluster.status(1).await?.queued == 2).then_some(())).await;
+    let duplicate = submit(3, "").await;
+    drop(abandoned);
+    assert!(half_close_and_read(repeated).await.starts_with("HTTP/1.1 503"));
+    for stream in [running, duplicate] {
+        let response = half_close_and_read(stream).await;
+        assert!(
+            response.starts_with("HTTP/1.1 200") && !response.contains("x-repeated"),
+            "{:?}",
+            response.lines().next()
+        );
+    }
+    assert_eq!(cluster.status(1).await.unwrap().jobs_done, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_majority_is_reported_as_no_quorum_before_the_timeout() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let cluster = TestCluster::start(3, "").await;
+    cluster.wait_until_stable().await;
+    cluster.signal(1, Signal::STOP);
+    cluster.signal(2, Signal::STOP);
+    let start = now();
+    let (code, _, stderr) = cluster.run_client("get color --timeout 60s").await;
+    let elapsed = now().since(start);
+    println!("no quorum was reported after {elapsed:?}");
+    assert!(code == 4 && stderr.contains("no quorum") && elapsed < Duration::from_secs(30), "{elapsed:?}: {stderr}");
 }

@@ -21,6 +21,7 @@ use super::body_limits;
 use super::chunked_body::ChunkedBody;
 use super::error::{self, ApiError};
 use super::openapi_errors::JobErrors;
+use super::server;
 use super::signature_auth::{self, request_id};
 use crate::jobs::{JobAdmissionRequest, JobAdmissionResult};
 use crate::services::{Node, UnverifiedSignature};
@@ -76,6 +77,7 @@ pub struct EmbedLabelUrlQuery {
 #[utoipa::path(post, path = route::SEAL, operation_id = "images_seal", tag = "images",
     params(
         ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries so that the job runs only once"),
+        ("x-cancel-on-close" = Option<bool>, Header, description = "`true` cancels the job if the connection is closed or half-closed while the job is queued"),
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
     responses((status = 200, description = "The encrypted PNG", body = [u8], content_type = "image/png", headers(
@@ -133,6 +135,7 @@ async fn resolve_rights(
 #[utoipa::path(post, path = route::LABEL, operation_id = "images_label", tag = "images",
     params(
         ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries so that the job runs only once"),
+        ("x-cancel-on-close" = Option<bool>, Header, description = "`true` cancels the job if the connection is closed or half-closed while the job is queued"),
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
     responses((status = 200, description = "The labeled PNG", body = [u8], content_type = "image/png", headers(
@@ -159,7 +162,29 @@ pub async fn label(
         .await
 }
 
+/// Runs a job, and cancels it if the client has asked for that and closes the connection. Workers skip a job whose
+/// result nobody awaits, and a waiting duplicate is then admitted in its place. A running job completes and is cached.
 async fn run_job(
+    node: &web::Data<Node>,
+    request: &HttpRequest,
+    task: ImageTask,
+    claim: Option<&UnverifiedSignature>,
+    body: web::Payload,
+) -> Result<HttpResponse, ApiError> {
+    let cancels_on_close = request.headers().get(route::CANCEL_ON_CLOSE).is_some_and(|value| value == "true");
+    tokio::select! {
+        // A node that resumes after a pause finds requests whose clients have long failed over.
+        biased;
+        () = server::peer_closed(request), if cancels_on_close => {
+            let detail = "the job was cancelled because the connection was closed; hint: keep the connection open, or \
+                          omit the x-cancel-on-close header";
+            Err(ApiError::new(ProblemCode::Dropped, detail))
+        }
+        response = admit_and_run(node, request, task, claim, body) => response,
+    }
+}
+
+async fn admit_and_run(
     node: &web::Data<Node>,
     request: &HttpRequest,
     task: ImageTask,

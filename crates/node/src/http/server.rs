@@ -18,6 +18,7 @@ use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::{App, Error, HttpRequest, HttpServer, rt};
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt;
 use rustls::ServerConfig;
 use tokio::net::TcpStream;
@@ -36,6 +37,9 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Grace period for in-flight responses during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval at which [`peer_closed`] checks the connection.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running server. Shut it down with [`stop`](Self::stop).
 pub struct RunningHttpServer {
@@ -110,6 +114,8 @@ const BASE_REF_COUNT: usize = 2;
 /// Enforces the maximum age of a connection.
 struct ConnectionDeadline {
     expires_at: MonotonicTime,
+    /// A duplicate of the connection's socket.
+    socket: Arc<std::net::TcpStream>,
     close_task: JoinHandle<()>,
     /// Held while a graceful shutdown must wait for this connection.
     tracker: Mutex<Option<Arc<()>>>,
@@ -122,19 +128,32 @@ impl ConnectionDeadline {
         let stream = plaintext.or_else(tls)?;
         // Otherwise, a client that stops reading would hold its connection slot indefinitely.
         let _ = sockopt::set_tcp_user_timeout(stream, IDLE_TIMEOUT.as_millis() as u32);
-        let socket = std::net::TcpStream::from(stream.as_fd().try_clone_to_owned().ok()?);
+        let socket = Arc::new(std::net::TcpStream::from(stream.as_fd().try_clone_to_owned().ok()?));
+        let expiring_socket = socket.clone();
         let close_task = rt::spawn(async move {
             sleep(2 * ttl).await;
             // An error means that the connection is already closed.
-            let _ = socket.shutdown(Shutdown::Both);
+            let _ = expiring_socket.shutdown(Shutdown::Both);
         });
-        Some(ConnectionDeadline { expires_at: now() + ttl, close_task, tracker: Mutex::new(Some(tracker)) })
+        Some(ConnectionDeadline { expires_at: now() + ttl, socket, close_task, tracker: Mutex::new(Some(tracker)) })
     }
 }
 
 impl Drop for ConnectionDeadline {
     fn drop(&mut self) {
         self.close_task.abort();
+    }
+}
+
+/// Resolves once the client has closed its sending side. actix-web keeps running the handler then, because a client
+/// that half-closes still expects its response.
+pub async fn peer_closed(request: &HttpRequest) {
+    let is_closed = |connection: &ConnectionDeadline| {
+        let mut sockets = [PollFd::new(&connection.socket, PollFlags::RDHUP)];
+        poll(&mut sockets, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+    };
+    while !request.conn_data::<ConnectionDeadline>().is_some_and(is_closed) {
+        sleep(CLOSE_POLL_INTERVAL).await;
     }
 }
 
