@@ -28,6 +28,9 @@ use crate::state::quorum::time_without_quorum;
 /// Error detail for writes rejected due to overload.
 const OVERLOADED_DETAIL: &str = "too many pending writes; the request was not applied";
 
+/// Error detail for requests that a reachable quorum has not confirmed in time.
+const STALLED_DETAIL: &str = "earlier writes are still waiting for a quorum; the request was not applied";
+
 /// `Retry-After` value if no leader was found in time, in milliseconds.
 const ELECTION_RETRY_AFTER_MS: u64 = 20;
 
@@ -190,7 +193,7 @@ impl LedgerService {
             self.raft.read_barrier().await
         };
         let barrier = self.retry_during_leader_change(0, LeaderForwardingPolicy::Allowed, attempt);
-        self.with_timeout(barrier, ProposeError::NotLeader { leader: None }).await
+        self.with_timeout(barrier, ProposeError::NotLeader { leader: None }).await.map_err(explain_stalled_read)
     }
 
     /// Like [`read_barrier`](Self::read_barrier), but requires a quorum to confirm this node as the leader.
@@ -200,7 +203,7 @@ impl LedgerService {
     pub async fn leader_read_barrier(&self) -> Result<(), ProblemDetails> {
         let barrier =
             self.retry_during_leader_change(0, LeaderForwardingPolicy::Forbidden, || self.raft.group().read_barrier());
-        self.with_timeout(barrier, ProposeError::NotLeader { leader: None }).await
+        self.with_timeout(barrier, ProposeError::NotLeader { leader: None }).await.map_err(explain_stalled_read)
     }
 
     /// Bounds a wait for the leader: fails with `timeout_error` after [`REQUEST_TIMEOUT`].
@@ -367,9 +370,7 @@ impl LedgerService {
                 None => self.no_leader_error(),
             },
             // A quorum is reachable, but writes are delayed by a slow disk or CPU.
-            ProposeError::NoQuorum => {
-                self.overloaded_error("earlier writes are still waiting for a quorum; the request was not applied")
-            }
+            ProposeError::NoQuorum => self.overloaded_error(STALLED_DETAIL),
             ProposeError::Overloaded => self.overloaded_error(OVERLOADED_DETAIL),
             ProposeError::Full { .. } => ProblemDetails::new(ProblemCode::StorageFull, error.to_string()),
             ProposeError::LeaderLost => self.no_leader_error(),
@@ -443,6 +444,16 @@ impl LedgerService {
         });
         ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(BOOTSTRAP_RETRY_AFTER_MS)
     }
+}
+
+/// Corrects the error of a read that a quorum has not confirmed in time. Reads do not queue, so less load would not help.
+fn explain_stalled_read(problem: ProblemDetails) -> ProblemDetails {
+    if problem.detail != STALLED_DETAIL {
+        return problem;
+    }
+    let detail = "no quorum has confirmed the read in time, because replication is stalled; hint: run `client status` \
+                  to look for a slow disk, a slow link or a hung node";
+    ProblemDetails::new(ProblemCode::NoQuorum, detail).retry_after(OVERLOAD_RETRY_AFTER_MS)
 }
 
 fn outcome_unknown(request_id: RequestId, reason: &str) -> ProblemDetails {
