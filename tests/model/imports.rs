@@ -57,8 +57,17 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("SystemTime::now", &["base/time"]),
 ];
 
-const PURE_MODULES: &[&str] =
-    &["core", "image", "base/identity", "base/protocol", "base/units", "node/actor/node_core"];
+const PURE_MODULES: &[&str] = &[
+    "core",
+    "image",
+    "base/identity",
+    "base/protocol",
+    "base/units",
+    "node/actor/node_core",
+    "client/api/retry/call",
+    "client/api/retry/budget",
+    "client/api/retry/silence_detector",
+];
 
 /// Clocks, runtimes, I/O and unseeded randomness, which pure modules must not use.
 const IMPURE: &[&str] = &[

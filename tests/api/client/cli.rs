@@ -248,7 +248,7 @@ fn hash_reports_partitioned_node_without_waiting() {
     let before = nodes[2].received().hash_calls;
     let (code, table, stderr) = hash();
     assert_eq!(code, 0, "{table}{stderr}");
-    assert!(table.contains("no response within 1000 ms") && table.contains("equal, 2 of 3 nodes responded"), "{table}");
+    assert!(table.contains("no response within") && table.contains("equal, 2 of 3 nodes responded"), "{table}");
     assert_eq!(nodes[2].received().hash_calls, before, "an unresponsive node must not be queried again");
 }
 

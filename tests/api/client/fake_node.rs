@@ -9,6 +9,7 @@ use std::time::Duration;
 use actix_web::dev::ServerHandle;
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
 use image_cloud_base::id::{Incarnation, LogPosition, NodeId, NodeLoad, RequestId, Term};
+use image_cloud_base::protocol::blobs::{BlobRef, FileHash, route as blob_route};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
@@ -26,6 +27,7 @@ use image_cloud_client::NodeAddress;
 pub enum FakeAnnounceBehavior {
     Respond,
     RespondAfter(Duration),
+    /// The node also ignores status queries and liveness probes.
     Hang,
     InvalidJson,
 }
@@ -36,7 +38,10 @@ pub enum FakeUploadBehavior {
     Ok,
     OkAfter(Duration),
     Reject(Box<ProblemDetails>),
+    /// Only this upload hangs, as if its worker did.
     Hang,
+    /// The whole node hangs from now on.
+    HangNode,
     EndlessBody,
     Status(u16),
 }
@@ -56,6 +61,7 @@ pub struct FakeNodeScript {
     /// The applied entry count reported with the state hash.
     pub applied: u64,
     pub without_quorum_ms: Option<u64>,
+    pub status_delay: Duration,
     pub received: FakeNodeRequestLog,
 }
 
@@ -67,6 +73,7 @@ pub struct FakeNodeRequestLog {
     pub uploads: Vec<(RequestId, String, usize)>,
     pub fail_durations_ms: Vec<u64>,
     pub hash_calls: usize,
+    pub probes: usize,
 }
 
 pub struct FakeNode {
@@ -99,6 +106,7 @@ impl FakeNode {
             store_error: None,
             applied: 10,
             without_quorum_ms: None,
+            status_delay: Duration::ZERO,
             received: FakeNodeRequestLog::default(),
         }));
         let id = NodeId(id);
@@ -112,6 +120,8 @@ impl FakeNode {
                     .route(route::ANNOUNCEMENTS, web::post().to(handle_announcements))
                     .route(route::SEAL, web::post().to(handle_upload))
                     .route(route::LABEL, web::post().to(handle_upload))
+                    .route(route::LIVEZ, web::get().to(handle_probe))
+                    .route(blob_route::BLOBS, web::route().to(handle_blob))
                     .route(route::STATUS, web::get().to(handle_status))
                     .route(route::EVENTS, web::get().to(handle_events))
                     .route(route::FAIL, web::post().to(handle_fail))
@@ -197,6 +207,10 @@ async fn handle_upload(node: web::Data<FakeNodeHandlerState>, request: HttpReque
         FakeUploadBehavior::OkAfter(delay) => tokio::time::sleep(delay).await,
         FakeUploadBehavior::Reject(problem) => return problem_response(&problem),
         FakeUploadBehavior::Hang => std::future::pending().await,
+        FakeUploadBehavior::HangNode => {
+            node.script.lock().unwrap().announce_behavior = FakeAnnounceBehavior::Hang;
+            std::future::pending().await
+        }
         FakeUploadBehavior::EndlessBody => {
             let chunks = futures::stream::repeat_with(|| Ok::<_, std::io::Error>(web::Bytes::from_static(&[0; 4096])));
             return response.streaming(chunks);
@@ -217,11 +231,27 @@ pub fn fake_output(image: &[u8]) -> Vec<u8> {
     [b"done:", image].concat()
 }
 
-async fn handle_status(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
-    let script = node.script.lock().unwrap().clone();
-    if matches!(script.announce_behavior, FakeAnnounceBehavior::Hang) {
+async fn hang_if_scripted(node: &FakeNodeHandlerState) {
+    if matches!(node.script.lock().unwrap().announce_behavior, FakeAnnounceBehavior::Hang) {
         std::future::pending::<()>().await;
     }
+}
+
+async fn handle_probe(node: web::Data<FakeNodeHandlerState>) -> &'static str {
+    node.script.lock().unwrap().received.probes += 1;
+    hang_if_scripted(&node).await;
+    "live\n"
+}
+
+async fn handle_blob(node: web::Data<FakeNodeHandlerState>, body: web::Bytes) -> HttpResponse {
+    hang_if_scripted(&node).await;
+    HttpResponse::Ok().json(BlobRef { hash: FileHash([0; 32]), bytes: body.len() as u64 })
+}
+
+async fn handle_status(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
+    hang_if_scripted(&node).await;
+    let script = node.script.lock().unwrap().clone();
+    tokio::time::sleep(script.status_delay).await;
     HttpResponse::Ok().json(NodeStatus {
         node: node.id,
         incarnation: Incarnation(7),

@@ -1,6 +1,7 @@
 //! Tests the client library against fake nodes.
 
 mod cli;
+mod failover;
 mod fake_node;
 mod json;
 mod shell;
@@ -27,6 +28,9 @@ use testkit::wait::{WAIT_TIMEOUT, wait_for};
 use fake_node::{FakeAnnounceBehavior, FakeNode, FakeUploadBehavior, fake_output};
 
 const SEED: u64 = 42;
+
+/// The start of a liveness probe, which the client sends whenever the machine is slow.
+const PROBE: &[u8] = b"GET /livez ";
 
 /// Returns a seal job with `number` as its request ID.
 fn job(number: u128) -> Job {
@@ -227,39 +231,6 @@ async fn busy_is_retried_with_same_id_after_retry_delay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hung_upload_fails_over_to_another_node() {
-    let nodes: [FakeNode; 2] = start_nodes();
-    set_coordinator(&nodes, 1, 2);
-    nodes[1].configure(|script| script.uploads = [FakeUploadBehavior::Hang].into());
-    let attempt_timeout = Duration::from_secs(2);
-    let cluster = Cluster::new(ClientSettings { attempt_timeout, ..relaxed_settings(&nodes) }).unwrap();
-    let output = cluster.run(job(5)).await.unwrap();
-    assert_eq!(attempt_outcomes(&output), ["timeout", "ok"]);
-    let path: Vec<_> = output.attempts.iter().map(|attempt| (attempt.node, attempt.placed_by)).collect();
-    assert_eq!(
-        path,
-        [(Some(NodeId(2)), JobPlacementSource::Coordinator), (Some(NodeId(1)), JobPlacementSource::Client)],
-        "the client must avoid node 2 even though the coordinator still selects it"
-    );
-    assert!(output.attempts[0].took >= attempt_timeout);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn attempt_timeout_adapts_to_slow_jobs() {
-    let nodes: [FakeNode; 1] = start_nodes();
-    let slow = FakeUploadBehavior::OkAfter(Duration::from_millis(700));
-    nodes[0].configure(|script| script.uploads = std::iter::repeat_n(slow, 20).collect());
-    let cluster =
-        Cluster::new(ClientSettings { attempt_timeout: Duration::from_millis(200), ..relaxed_settings(&nodes) })
-            .unwrap();
-    let output = cluster.run(job(1)).await.unwrap();
-    // The attempt timeouts are 200 ms, 400 ms and 800 ms. A busy machine may need a few more attempts.
-    assert!((3..9).contains(&output.attempts.len()), "{:?}", attempt_outcomes(&output));
-    let next = cluster.run(job(2)).await.unwrap();
-    assert!(next.attempts.len() < 3, "the longer timeout was not retained: {:?}", attempt_outcomes(&next));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn non_retryable_error_fails_immediately() {
     let nodes: [FakeNode; 2] = start_nodes();
     for node in &nodes {
@@ -337,7 +308,7 @@ async fn announcements_are_batched_and_reach_every_node() {
             script.announce_behavior = FakeAnnounceBehavior::RespondAfter(Duration::from_millis(5));
         });
     }
-    let cluster = connect(&nodes);
+    let cluster = Cluster::new(ClientSettings { upload_limit: REQUESTS, ..relaxed_settings(&nodes) }).unwrap();
     let results = join_all((0..REQUESTS as u128).map(|number| cluster.run(job(number)))).await;
     assert!(results.iter().all(Result::is_ok));
     let has_all = |node: &FakeNode| node.received().announced.into_iter().collect::<BTreeSet<_>>().len() == REQUESTS;
@@ -375,7 +346,7 @@ async fn status_lists_every_node_and_commands_reach_their_target() {
     let reports = cluster.status().await;
     let ids: Vec<_> = reports.iter().map(|report| report.result.as_ref().map(|status| status.node).ok()).collect();
     assert_eq!(ids, [Some(NodeId(1)), Some(NodeId(2)), None, None]);
-    assert!(reports[2].result.as_ref().unwrap_err().contains("2000 ms"));
+    assert!(reports[2].result.as_ref().unwrap_err().contains("no response within"));
     assert!(reports[3].result.as_ref().unwrap_err().contains("refused"), "{:?}", reports[3]);
 
     assert_eq!(cluster.fail(SimulatedFailureTarget::Coordinator, Duration::from_secs(5)).await.unwrap(), NodeId(2));
@@ -454,7 +425,7 @@ async fn possibly_applied_write_is_not_reported_as_rejected() {
 }
 
 /// Starts a server that sends a fixed response on every connection, or never responds if given `None`. Returns its
-/// address and a connection counter.
+/// address and a counter of the requests other than probes.
 async fn start_canned_node(response: Option<String>) -> (NodeAddress, Arc<AtomicUsize>) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -465,8 +436,9 @@ async fn start_canned_node(response: Option<String>) -> (NodeAddress, Arc<Atomic
     tokio::spawn(async move {
         let mut open_streams = Vec::new();
         while let Ok((mut stream, _)) = listener.accept().await {
-            counter.fetch_add(1, Ordering::Relaxed);
-            let _ = stream.read(&mut [0; 4096]).await;
+            let mut request = [0; 4096];
+            let _ = stream.read(&mut request).await;
+            counter.fetch_add(usize::from(!request.starts_with(PROBE)), Ordering::Relaxed);
             match &response {
                 Some(response) => drop(stream.write_all(response.as_bytes()).await),
                 None => open_streams.push(stream),
@@ -555,10 +527,16 @@ fn serve_events_once(text: String) -> (NodeAddress, std::thread::JoinHandle<Stri
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let thread = std::thread::spawn(move || {
-        let mut stream = listener.accept().unwrap().0;
-        let mut lines = BufReader::new(stream.try_clone().unwrap()).lines().map(|line| line.unwrap());
-        let request_line = lines.next().unwrap();
-        lines.find(String::is_empty).expect("the request head ends with an empty line");
+        let (mut stream, request_line) = loop {
+            let mut stream = listener.accept().unwrap().0;
+            let mut lines = BufReader::new(stream.try_clone().unwrap()).lines().map(|line| line.unwrap());
+            let request_line = lines.next().unwrap();
+            lines.find(String::is_empty).expect("the request head ends with an empty line");
+            if !request_line.as_bytes().starts_with(PROBE) {
+                break (stream, request_line);
+            }
+            let _ = stream.write_all(http_response("200 OK", "").as_bytes());
+        };
         let head = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n";
         // The client may close the connection before it has read everything.
         let _ = stream.write_all(format!("{head}{text}").as_bytes());

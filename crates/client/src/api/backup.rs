@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
+use super::retry::Hedging;
 
 /// The download fails if the node sends no data for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
@@ -23,7 +24,8 @@ impl Cluster {
     /// Starts downloading a backup that includes everything committed so far.
     pub async fn backup(&self) -> Result<BackupDownload, ClientError> {
         let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{}", route::BACKUP));
-        let response = self.call_leader(build, async |response| Ok(response)).await?;
+        let response = self.call_leader_with(Hedging::OnSilence, build, async |response| Ok(response)).await;
+        let response = response.map_err(|failure| failure.error)?;
         Ok(BackupDownload { response, verifier: BackupVerifier::default() })
     }
 }

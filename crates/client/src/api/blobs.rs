@@ -7,18 +7,18 @@ use image_cloud_base::protocol::blobs::{BlobRef, route};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::BodyHash;
-use reqwest::{RequestBuilder, Response};
-use tokio::time::timeout;
+use reqwest::Response;
 
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::request_signer::{UserRequestSigner, new_request_id};
+use super::retry::{Liveness, NodeUrl, Recovery, RetryRules, select_first, upload_body};
 
-/// Response timeout, excluding the transfer time of the blob.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum time without data from a live node during a download.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Assumed minimum upload rate, used to scale the timeout.
+/// Assumed minimum upload rate, used to extend the deadline.
 const MIN_UPLOAD_BYTES_PER_SEC: u64 = 32 << 10;
 
 impl Cluster {
@@ -28,15 +28,14 @@ impl Cluster {
     /// Fails with [`ProblemCode::StorageFull`] if the nodes' disks are full.
     pub async fn upload_blob(&self, signer: &UserRequestSigner, blob: Bytes) -> Result<BlobRef, ClientError> {
         let (hash, id) = (BodyHash::from_body(&blob), new_request_id());
-        let upload_timeout = RESPONSE_TIMEOUT + Duration::from_secs(blob.len() as u64 / MIN_UPLOAD_BYTES_PER_SEC);
-        let put = async |base: &str| {
+        let transfer_time = Duration::from_secs(blob.len() as u64 / MIN_UPLOAD_BYTES_PER_SEC);
+        let put = |url: NodeUrl| {
             let authorization = signer.authorization("PUT", route::BLOBS, hash, id);
-            let request = self.shared.http.put(format!("{base}{}", route::BLOBS));
+            let request = self.shared.http.put(format!("{url}{}", route::BLOBS));
             let request = request.header("authorization", authorization).header(REQUEST_ID, id.to_string());
-            let response = http::send_for_json(request.body(blob.clone()));
-            timeout(upload_timeout, response).await.unwrap_or(Err(NodeRequestError::Timeout(upload_timeout)))
+            http::send_for_json(request.body(upload_body(&self.shared.retry.monitor, &url, blob.clone())))
         };
-        self.try_each_node(put).await
+        self.call_blob_store(transfer_time, put).await
     }
 
     /// Downloads the blob of an offer, starting at a byte offset. Tries each node until one has it.
@@ -50,43 +49,57 @@ impl Cluster {
         offset: u64,
     ) -> Result<Response, ClientError> {
         let path = format!("{}?letter={item_number}&from={offset}", route::BLOBS);
-        let get = async |base: &str| {
-            let id = new_request_id();
-            let request: RequestBuilder = self.shared.http.get(format!("{base}{path}"));
+        let id = new_request_id();
+        let get = |url: NodeUrl| {
             let authorization = signer.authorization("GET", &path, BodyHash::from_body(&[]), id);
-            let request = request.header("authorization", authorization).header(REQUEST_ID, id.to_string());
-            timeout(RESPONSE_TIMEOUT, http::send(request))
-                .await
-                .unwrap_or(Err(NodeRequestError::Timeout(RESPONSE_TIMEOUT)))
+            let request = self.shared.http.get(format!("{url}{path}"));
+            http::send(request.header("authorization", authorization).header(REQUEST_ID, id.to_string()))
         };
-        self.try_each_node(get).await
+        self.call_blob_store(Duration::ZERO, get).await
     }
 
-    /// Tries each node in turn, starting from a random one, until a call succeeds. Otherwise returns the most
-    /// informative error.
-    async fn try_each_node<T>(
-        &self,
-        call: impl AsyncFn(&str) -> Result<T, NodeRequestError>,
-    ) -> Result<T, ClientError> {
-        let nodes = &self.shared.nodes;
-        let start = rand::random_range(..nodes.len());
-        let mut best_error: Option<ClientError> = None;
-        for node in nodes.iter().cycle().skip(start).take(nodes.len()) {
-            let source = match call(&node.url).await {
-                Ok(response) => return Ok(response),
-                Err(source) => source,
-            };
-            let is_node_specific = source.is_retryable()
-                || matches!(source.problem_code(), Some(ProblemCode::NotFound | ProblemCode::StorageFull));
-            let is_more_informative = source.is_diagnostic() || best_error.is_none();
-            let error = ClientError::Exchange { address: node.url.clone(), source };
-            if !is_node_specific {
-                return Err(error);
-            }
-            if is_more_informative {
-                best_error = Some(error);
+    /// Returns the next chunk of a download, or `None` at its end. Fails as soon as the node is silent, so that the
+    /// caller can resume at another one.
+    pub(crate) async fn read_blob_chunk(&self, response: &mut Response) -> Result<Option<Bytes>, NodeRequestError> {
+        let url = response.url().origin().ascii_serialization();
+        let chunk = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
+        self.shared.retry.monitor.run_until(&url, Liveness::Silent, READ_TIMEOUT, chunk).await
+    }
+
+    /// Reads a whole download with [`read_blob_chunk`](Self::read_blob_chunk).
+    pub(crate) async fn read_blob(&self, mut response: Response) -> Result<Vec<u8>, NodeRequestError> {
+        let (mut blob, limit) = (Vec::new(), self.shared.settings.answer_limit);
+        while let Some(chunk) = self.read_blob_chunk(&mut response).await? {
+            blob.extend_from_slice(&chunk);
+            if blob.len() as u64 > limit {
+                return Err(NodeRequestError::AnswerTooLarge { have: blob.len() as u64, limit });
             }
         }
-        Err(best_error.unwrap_or(ClientError::NoNodes))
+        Ok(blob)
+    }
+
+    /// Calls any node, starting at a random one. `transfer_time` extends the deadline.
+    async fn call_blob_store<T, F>(
+        &self,
+        transfer_time: Duration,
+        send: impl Fn(NodeUrl) -> F,
+    ) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, NodeRequestError>>,
+    {
+        let rules = RetryRules::new(&self.shared.settings, recovery);
+        let rules = RetryRules { deadline: rules.deadline.saturating_add(transfer_time), ..rules };
+        let nodes = self.shared.urls_from_random_start();
+        let result = self.shared.retry.run(rules, &nodes, None, select_first, send).await;
+        result.map(|(_, response)| response).map_err(|failure| self.call_error(failure))
+    }
+}
+
+fn recovery(error: &NodeRequestError) -> Recovery {
+    match error.problem_code() {
+        Some(ProblemCode::Busy | ProblemCode::Overloaded | ProblemCode::NoLeader) => Recovery::Backoff,
+        Some(ProblemCode::NotFound | ProblemCode::StorageFull) => Recovery::NextNode,
+        _ if error.is_retryable() => Recovery::NextNode,
+        _ => Recovery::Fail,
     }
 }

@@ -2,20 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 
 use image_cloud_base::id::NodeId;
 use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::error::{ClientError, NodeRequestError};
+use super::error::ClientError;
 use super::http;
 use super::job_announcer::{ANNOUNCE_QUEUE_CAPACITY, JobAnnouncer, NodeIndex, PendingJobAnnouncement};
-use super::latency_percentile::MovingPercentile;
 use super::node_state::TrackedNodeState;
 use super::placement_policy::PlacementPolicy;
+use super::retry::{LivenessMonitor, NodeUrl, RetryDriver};
 use super::settings::{ClientSettings, NodeAddress};
 
 /// A client for one cluster. Clones share the connection pool, announcers and per-node state.
@@ -32,18 +30,16 @@ pub(crate) struct ClusterClientState {
     pub settings: Arc<ClientSettings>,
     pub http: reqwest::Client,
     pub nodes: Vec<Arc<TrackedNodeState>>,
+    /// The URLs of `nodes`.
+    pub urls: Vec<NodeUrl>,
+    pub retry: RetryDriver,
     pub upload_permits: Semaphore,
-    /// Latencies of recent image job attempts.
-    pub attempt_latencies: Mutex<MovingPercentile>,
     /// The number of round-robin placements so far.
     pub round_robin_turn: AtomicUsize,
-    pub rng: Mutex<StdRng>,
     /// URLs reported by peers for nodes that have moved or are not configured.
     pub discovered_urls: Mutex<BTreeMap<NodeId, String>>,
     /// The URL of the last known leader.
-    pub leader_url: Mutex<Option<String>>,
-    /// Whether `on_wait` has been called.
-    has_reported_wait: AtomicBool,
+    pub leader_url: Mutex<Option<NodeUrl>>,
 }
 
 impl Cluster {
@@ -67,10 +63,12 @@ impl Cluster {
             nodes.push(Arc::new(TrackedNodeState::new(address.url, node.node)));
         }
         let settings = Arc::new(settings);
+        let urls: Vec<NodeUrl> = nodes.iter().map(|node| node.url.as_str().into()).collect();
+        let monitor = LivenessMonitor::new(&urls, settings.probe_interval, http.clone(), runtime.clone());
         let spawn_announcer = |(index, node): (NodeIndex, &Arc<TrackedNodeState>)| {
             let (sender, queue) = mpsc::channel(ANNOUNCE_QUEUE_CAPACITY);
-            let (http, settings) = (http.clone(), settings.clone());
-            runtime.spawn(JobAnnouncer { index, node: node.clone(), http, settings, queue }.run());
+            let (http, settings, monitor) = (http.clone(), settings.clone(), monitor.clone());
+            runtime.spawn(JobAnnouncer { index, node: node.clone(), http, settings, monitor, queue }.run());
             sender
         };
         let announcers = nodes.iter().enumerate().map(spawn_announcer).collect();
@@ -78,11 +76,10 @@ impl Cluster {
             upload_permits: Semaphore::new(settings.upload_limit.clamp(1, Semaphore::MAX_PERMITS)),
             // Separate processes start at different nodes.
             round_robin_turn: AtomicUsize::new((settings.seed % nodes.len() as u64) as usize),
-            attempt_latencies: Mutex::default(),
-            rng: Mutex::new(StdRng::seed_from_u64(settings.seed)),
+            retry: RetryDriver::new(&settings, monitor),
             discovered_urls: Mutex::default(),
             leader_url: Mutex::default(),
-            has_reported_wait: AtomicBool::new(false),
+            urls,
             settings,
             http,
             nodes,
@@ -98,15 +95,15 @@ impl Cluster {
 }
 
 impl ClusterClientState {
-    /// Reports why a request is waiting for the cluster, at most once per client.
-    pub fn report_wait_once(&self, reason: &NodeRequestError) {
-        if !self.has_reported_wait.swap(true, Ordering::Relaxed) {
-            (self.settings.on_wait)(&reason.to_string());
-        }
+    /// Returns the index of the configured node at `url`.
+    pub fn index_of(&self, url: &str) -> Option<NodeIndex> {
+        self.urls.iter().position(|known| **known == *url)
     }
 
-    /// Returns a random number in `[0, 1)`.
-    pub fn random(&self) -> f64 {
-        self.rng.lock().random()
+    /// Returns the nodes' URLs, starting at a random one.
+    pub fn urls_from_random_start(&self) -> Vec<NodeUrl> {
+        let mut urls = self.urls.clone();
+        urls.rotate_left(rand::random_range(..self.urls.len()));
+        urls
     }
 }

@@ -101,15 +101,6 @@ impl NodeRequestError {
         }
     }
 
-    /// Returns whether the node is currently not serving, so that the next attempt should prefer another one.
-    pub(crate) fn is_node_failure(&self) -> bool {
-        match self {
-            NodeRequestError::Refused(problem) => !matches!(problem.code, ProblemCode::Busy),
-            NodeRequestError::NoNode => false,
-            _ => true,
-        }
-    }
-
     pub(crate) fn from_transport(error: &reqwest::Error) -> Self {
         let cause = root_cause(error);
         if cause.contains("invalid peer certificate") {

@@ -19,6 +19,8 @@ use super::settings::ClientSettings;
 const MAX_JSON_BYTES: u64 = 8 * 1024 * 1024;
 /// Maximum size of an error response.
 const MAX_PROBLEM_BYTES: u64 = 64 * 1024;
+/// Timeout for the TCP and TLS handshakes. Calls fail over from a silent node much sooner.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds the shared HTTP client. It bounds the number of idle connections and closes them after 30 s, before the
 /// node's 75 s idle timeout.
@@ -31,7 +33,7 @@ pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, Cli
         .no_proxy()
         .redirect(reqwest::redirect::Policy::none())
         .tcp_nodelay(true)
-        .connect_timeout(settings.query_timeout)
+        .connect_timeout(CONNECT_TIMEOUT)
         .pool_idle_timeout(Duration::from_secs(30))
         // A smaller pool would close connections that the next burst of uploads has to reopen.
         .pool_max_idle_per_host(settings.upload_limit.max(128))
@@ -80,7 +82,16 @@ pub(crate) async fn read_json<T: DeserializeOwned>(response: Response) -> Result
 }
 
 /// Reads a body of at most `limit` bytes into a buffer preallocated from `Content-Length`.
-pub(crate) async fn read_body(mut response: Response, limit: u64) -> Result<Bytes, NodeRequestError> {
+pub(crate) async fn read_body(response: Response, limit: u64) -> Result<Bytes, NodeRequestError> {
+    read_body_with_progress(response, limit, || {}).await
+}
+
+/// Like [`read_body`], but calls `on_chunk` whenever data arrives.
+pub(crate) async fn read_body_with_progress(
+    mut response: Response,
+    limit: u64,
+    on_chunk: impl Fn(),
+) -> Result<Bytes, NodeRequestError> {
     let content_length = response.content_length();
     let check_size = |have| if have > limit { Err(NodeRequestError::AnswerTooLarge { have, limit }) } else { Ok(()) };
     check_size(content_length.unwrap_or_default())?;
@@ -88,6 +99,7 @@ pub(crate) async fn read_body(mut response: Response, limit: u64) -> Result<Byte
     while let Some(chunk) = response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error))? {
         check_size(body.len() as u64 + chunk.len() as u64)?;
         body.extend_from_slice(&chunk);
+        on_chunk();
     }
     Ok(body.freeze())
 }

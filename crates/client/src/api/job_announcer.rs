@@ -17,6 +17,7 @@ use super::error::NodeRequestError;
 use super::http;
 use super::node_state::{NodeResponsiveness, TrackedNodeState};
 use super::request_signer::UserRequestSigner;
+use super::retry::{Liveness, LivenessMonitor};
 use super::settings::ClientSettings;
 
 /// Maximum number of requests queued per announcer. Further requests treat the node as unresponsive.
@@ -25,6 +26,9 @@ pub(super) const ANNOUNCE_QUEUE_CAPACITY: usize = 4096;
 /// Minimum interval between announcements while they carry multiple requests. Under load, a round trip costs more than
 /// the few requests in it, and a request that skipped this wait would queue for a worker instead.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Timeout for an announcement to a node that is not known to be silent, e.g. over a saturated link.
+const LIVE_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Index of a node in the client's settings.
 pub(crate) type NodeIndex = usize;
@@ -65,6 +69,7 @@ pub(super) struct JobAnnouncer {
     pub node: Arc<TrackedNodeState>,
     pub http: reqwest::Client,
     pub settings: Arc<ClientSettings>,
+    pub monitor: LivenessMonitor,
     pub queue: mpsc::Receiver<PendingJobAnnouncement>,
 }
 
@@ -109,6 +114,7 @@ impl JobAnnouncer {
     async fn announce(&self, batch: Vec<PendingJobAnnouncement>) {
         let sent_at = now();
         let result = self.post_batch(&batch).await;
+        self.monitor.record_result(&self.node.url, &result);
         self.node.set_health(match &result {
             Err(NodeRequestError::Timeout(_) | NodeRequestError::Connection(_) | NodeRequestError::Broken(_)) => {
                 NodeResponsiveness::Unresponsive
@@ -136,8 +142,8 @@ impl JobAnnouncer {
         }
     }
 
-    /// Sends one batch. Notifies its requests if the announce timeout expires, and drops the connection if the POST
-    /// hangs.
+    /// Sends one batch. Notifies its requests if the announce timeout expires, and drops the connection if the node
+    /// is silent.
     async fn post_batch(&self, batch: &[PendingJobAnnouncement]) -> Result<Vec<EncryptionResponse>, NodeRequestError> {
         let requests: Vec<EncryptionRequest> = batch.iter().map(|item| item.request.clone()).collect();
         let body = serde_json::to_vec(&JobAnnouncementBatch { requests })
@@ -163,8 +169,16 @@ impl JobAnnouncer {
                     self.node.set_health(NodeResponsiveness::Slow);
                 }
                 batch.iter().for_each(|item| notify(item, self.index, JobAnnouncerUpdate::Late));
-                let remaining: Duration = self.settings.announce_hang.saturating_sub(soft_timeout);
-                timeout(remaining, post).await.map_err(|_| NodeRequestError::Timeout(self.settings.announce_hang))??
+                let hang_timeout = self.settings.announce_hang;
+                let hang = async {
+                    let min_wait = tokio::time::sleep(hang_timeout.saturating_sub(soft_timeout));
+                    let silence = self.monitor.wait_for(&self.node.url, Liveness::Silent);
+                    tokio::join!(min_wait, timeout(LIVE_NODE_TIMEOUT, silence))
+                };
+                tokio::select! {
+                    result = post => result?,
+                    _ = hang => return Err(NodeRequestError::Timeout(hang_timeout)),
+                }
             }
         };
         let request_ids = batch.iter().map(|item| item.request.request_id);

@@ -17,14 +17,16 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::HeaderMap;
 use reqwest::{Method, Response};
 use serde::de::DeserializeOwned;
-use tokio::time::timeout;
 
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::leader::{ATTEMPT_TIMEOUT, DEFAULT_TIMEOUTS, RetriesExhausted};
-use super::leader_search::AttemptTimeouts;
+use super::leader::{HEDGE_DELAY, RetriesExhausted};
 use super::node_calls::NodeStatusResult;
+use super::retry::{Hedging, Liveness};
+
+/// Minimum timeout for hashing a node's state or reading its log, which take longer than other queries.
+const MIN_INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -106,13 +108,9 @@ impl Cluster {
                 None => request,
             }
         };
-        // Allow 1 ms extra per KiB. A large body takes longer to send, and every retry would write it to the log again.
+        // Allow 1 ms extra per KiB. A large body takes longer to send, and every hedge would write it to the log again.
         let transfer_time = Duration::from_millis(body.len() as u64 >> 10);
-        let timeouts = AttemptTimeouts {
-            initial: DEFAULT_TIMEOUTS.initial + transfer_time,
-            extended: DEFAULT_TIMEOUTS.extended + transfer_time,
-        };
-        self.call_leader_with_timeouts(timeouts, build, http::read_json).await
+        self.call_leader_with(Hedging::OnSilenceOrAfter(HEDGE_DELAY + transfer_time), build, http::read_json).await
     }
 
     /// Returns the value of a key, or `None` if it does not exist.
@@ -190,10 +188,7 @@ impl Cluster {
     /// # Errors
     /// Returns a one-line error message.
     pub async fn state_hash(&self, report: &NodeStatusResult) -> Result<StateHashResponse, String> {
-        report.result.as_ref().map_err(String::clone)?;
-        let request = self.unsigned_request(Method::GET, &format!("{}{}", report.address, route::HASH));
-        let result = timeout(ATTEMPT_TIMEOUT, http::send_for_json(request)).await;
-        result.unwrap_or(Err(NodeRequestError::Timeout(ATTEMPT_TIMEOUT))).map_err(|error| error.to_string())
+        self.inspect(report, route::HASH).await
     }
 
     /// Returns each node's address and a description of its most recent log entries. Queries the same nodes as
@@ -205,10 +200,15 @@ impl Cluster {
     }
 
     async fn log_tail(&self, report: &NodeStatusResult, limit: usize, include_all: bool) -> Result<LogTail, String> {
+        self.inspect(report, &format!("{}?last={limit}&all={include_all}", job_route::LOG)).await
+    }
+
+    async fn inspect<T: DeserializeOwned>(&self, report: &NodeStatusResult, path: &str) -> Result<T, String> {
         report.result.as_ref().map_err(String::clone)?;
-        let url = format!("{}{}?last={limit}&all={include_all}", report.address, job_route::LOG);
-        let result = timeout(ATTEMPT_TIMEOUT, http::send_for_json(self.unsigned_request(Method::GET, &url))).await;
-        result.unwrap_or(Err(NodeRequestError::Timeout(ATTEMPT_TIMEOUT))).map_err(|error| error.to_string())
+        let request = http::send_for_json(self.unsigned_request(Method::GET, &format!("{}{path}", report.address)));
+        let limit = self.shared.settings.query_timeout.max(MIN_INSPECTION_TIMEOUT);
+        let result = self.shared.retry.monitor.run_until(&report.address, Liveness::Lost, limit, request).await;
+        result.map_err(|error| error.to_string())
     }
 }
 

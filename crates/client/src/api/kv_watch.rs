@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
+use super::retry::{NodeUrl, Recovery, RetryRules, select_first};
 
 /// A node is considered lost if it sends nothing for this long. Nodes send more than two keepalives in this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
@@ -122,30 +123,22 @@ impl KvWatchStream {
         {
             tokio::time::sleep(remaining).await;
         }
-        let mut last_error = None;
-        for _ in 0..self.cluster.shared.nodes.len() {
-            let address = self.address();
-            let after = self.last_revision.map_or(String::new(), |revision| format!("&after={revision}"));
-            let prefix = utf8_percent_encode(&self.prefix, NON_ALPHANUMERIC);
-            let url = format!("{address}{}?prefix={prefix}{after}", route::WATCH);
-            let request = self.cluster.unsigned_request(Method::GET, &url);
-            match timeout(self.cluster.shared.settings.query_timeout, http::send(request)).await {
-                Ok(Ok(response)) => {
-                    (self.response, self.connected_at) = (Some(response), Some(now()));
-                    return Ok(());
-                }
-                Ok(Err(source)) if !source.is_retryable() => {
-                    return Err(ClientError::Exchange { address, source });
-                }
-                Ok(Err(error)) => {
-                    verbose!("watch at {address}: {error}");
-                    last_error = Some(error);
-                }
-                Err(_) => verbose!("watch at {address}: no response"),
+        let after = self.last_revision.map_or(String::new(), |revision| format!("&after={revision}"));
+        let path = format!("{}?prefix={}{after}", route::WATCH, utf8_percent_encode(&self.prefix, NON_ALPHANUMERIC));
+        let (cluster, shared) = (&self.cluster, &self.cluster.shared);
+        let recovery =
+            |error: &NodeRequestError| if error.is_retryable() { Recovery::NextNode } else { Recovery::Fail };
+        let send = |url: NodeUrl| http::send(cluster.unsigned_request(Method::GET, &format!("{url}{path}")));
+        let (rules, first) = (RetryRules::new(&shared.settings, recovery), Some(self.address().into()));
+        match shared.retry.run(rules, &shared.urls, first, select_first, send).await {
+            Ok((url, response)) => {
+                self.node_index = shared.index_of(&url).unwrap_or_default();
+                (self.response, self.connected_at) = (Some(response), Some(now()));
+                Ok(())
             }
-            self.node_index += 1;
+            Err(failure) if failure.error.is_retryable() => Err(cluster.unreachable_error(Some(&failure.error))),
+            Err(failure) => Err(cluster.call_error(failure)),
         }
-        Err(self.cluster.unreachable_error(last_error.as_ref()))
     }
 
     fn address(&self) -> String {

@@ -9,7 +9,7 @@ use reqwest::Method;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::leader_search::AttemptTimeouts;
+use super::retry::Hedging;
 
 /// Timeout for a membership change, on top of the time allowed for a new member to catch up.
 pub const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -42,11 +42,7 @@ impl Cluster {
             let request = self.unsigned_request(Method::POST, &format!("{base}{}", route::MEMBERS));
             request.header("content-type", "application/json").body(body.clone())
         };
-        let timeout = change.catch_up_timeout() + MEMBERSHIP_CHANGE_TIMEOUT;
-        let error = match self
-            .call_leader_with_timeouts(AttemptTimeouts { initial: timeout, extended: timeout }, build, http::read_json)
-            .await
-        {
+        let error = match self.call_leader_with(Hedging::Never, build, http::read_json).await {
             Ok(changed) => return Ok(changed),
             Err(failure) => failure.error,
         };

@@ -2,8 +2,8 @@
 //!
 //! [`Cluster`] (`cluster_client.rs`) holds the state shared by all calls. `node_calls.rs` has the calls that target a
 //! specific node. `leader.rs` routes requests to the leader for `kv.rs`, `members.rs`, `backup.rs`, `upgrade.rs` and
-//! `sharing.rs`, using the pure discovery logic in `leader_search.rs`. `job_announcer.rs` announces image jobs to one
-//! node. `restore_guard.rs` checks whether a cluster that is presumed lost is still running.
+//! `sharing.rs`. `retry/` is the retry policy of all calls. `job_announcer.rs` announces image jobs to one node.
+//! `restore_guard.rs` checks whether a cluster that is presumed lost is still running.
 
 mod backup;
 mod blobs;
@@ -14,9 +14,7 @@ mod inbox;
 pub(crate) mod job_announcer;
 mod kv;
 mod kv_watch;
-mod latency_percentile;
 mod leader;
-mod leader_search;
 mod load;
 mod local_address;
 mod members;
@@ -28,6 +26,7 @@ pub(crate) mod placement_policy;
 mod relay;
 mod request_signer;
 mod restore_guard;
+pub(crate) mod retry;
 mod scheme_probe;
 mod settings;
 mod share_links;

@@ -19,12 +19,12 @@ use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
 use reqwest::{Method, RequestBuilder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::timeout;
 
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::node_state::TrackedNodeState;
+use super::retry::{CallFailure, Liveness};
 use super::settings::{ClientSettings, NodeAddress};
 
 /// The result of a status query to one address.
@@ -179,7 +179,7 @@ impl Cluster {
     async fn check_health(&self, node: NodeId, path: &str) -> Result<(), ClientError> {
         let address = self.node_url(node).await?;
         let request = self.unsigned_request(Method::GET, &format!("{address}{path}"));
-        let result = self.with_query_timeout(http::send(request)).await;
+        let result = self.query(&address, http::send(request)).await;
         result.map(|_| ()).map_err(|source| ClientError::Exchange { address, source })
     }
 
@@ -238,7 +238,7 @@ impl Cluster {
         let post = |url: String| {
             let request = self.unsigned_request(Method::POST, &format!("{url}{route}"));
             let request = request.header("content-type", "application/json").body(body.clone());
-            self.with_query_timeout(http::send(request))
+            async move { self.query(&url, http::send(request)).await }
         };
         self.call_node(node, post).await.map(drop)
     }
@@ -349,6 +349,14 @@ impl Cluster {
         })
     }
 
+    /// Converts the failure of a retried call.
+    pub(super) fn call_error(&self, failure: CallFailure) -> ClientError {
+        match failure.url {
+            Some(url) => ClientError::Exchange { address: url.to_string(), source: failure.error },
+            None => self.unreachable_error(Some(&failure.error)),
+        }
+    }
+
     /// Builds the error that lists all node addresses and one underlying cause.
     pub(super) fn unreachable_error(&self, cause: Option<&NodeRequestError>) -> ClientError {
         let addresses: Vec<&str> = self.shared.nodes.iter().map(|node| node.url.as_str()).collect();
@@ -401,18 +409,19 @@ impl Cluster {
 
     pub(super) async fn get<T: DeserializeOwned>(&self, url: &str, route: &str) -> Result<T, NodeRequestError> {
         let request = self.unsigned_request(Method::GET, &format!("{url}{route}"));
-        let result = self.with_query_timeout(http::send_for_json(request)).await;
+        let result = self.query(url, http::send_for_json(request)).await;
         if let Some(node) = self.shared.nodes.iter().find(|node| node.url == url) {
             *node.last_error.lock() = result.as_ref().err().cloned();
         }
         result
     }
 
-    pub(super) async fn with_query_timeout<T>(
+    /// Runs a request that only the node at `url` can serve. A live node has until the query timeout.
+    pub(super) async fn query<T>(
         &self,
+        url: &str,
         request: impl Future<Output = Result<T, NodeRequestError>>,
     ) -> Result<T, NodeRequestError> {
-        let query_timeout = self.shared.settings.query_timeout;
-        timeout(query_timeout, request).await.unwrap_or(Err(NodeRequestError::Timeout(query_timeout)))
+        self.shared.retry.monitor.run_until(url, Liveness::Lost, self.shared.settings.query_timeout, request).await
     }
 }

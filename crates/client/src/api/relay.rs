@@ -10,12 +10,12 @@ use image_cloud_base::protocol::job::route::{NODE, REQUEST_ID};
 use image_cloud_base::protocol::user::BodyHash;
 use reqwest::Upgraded;
 use reqwest::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
-use tokio::time::timeout;
 
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::request_signer::{UserRequestSigner, new_request_id};
+use super::retry::{Liveness, NodeUrl, Recovery, RetryRules, select_first};
 
 /// Timeout for opening a relay. The node waits a few seconds for the other party.
 const RELAY_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -24,16 +24,13 @@ impl Cluster {
     /// Picks a node on which the signer can wait for relayed connections: the first configured node that responds,
     /// starting from a random one.
     pub async fn pick_relay_node(&self, signer: &UserRequestSigner) -> Option<NodeId> {
-        let nodes = &self.shared.nodes;
-        let start = rand::random_range(..nodes.len());
-        for known_node in nodes.iter().cycle().skip(start).take(nodes.len()) {
-            // Reading a node's status requires the admin token, but the relay handshake also returns the node ID.
-            if let Ok((node, _)) = self.open_relay_at(&known_node.url, signer, None).await {
-                known_node.set_id(node);
-                return Some(node);
-            }
-        }
-        None
+        let (shared, nodes) = (&self.shared, self.shared.urls_from_random_start());
+        // Reading a node's status requires the admin token, but the relay handshake also returns the node ID.
+        let open = move |url: NodeUrl| async move { self.open_relay_at(&url, signer, None).await };
+        let rules = RetryRules::new(&shared.settings, |_| Recovery::NextNode);
+        let (url, (node, _)) = shared.retry.run(rules, &nodes, None, select_first, open).await.ok()?;
+        shared.nodes[shared.index_of(&url)?].set_id(node);
+        Some(node)
     }
 
     /// Opens a relay through `node`. Given an inbox item number, connects to the owner who made that offer and is
@@ -84,6 +81,6 @@ impl Cluster {
             let stream = response.upgrade().await.map_err(|error| NodeRequestError::from_transport(&error))?;
             Ok((node, stream))
         };
-        timeout(RELAY_OPEN_TIMEOUT, upgrade).await.unwrap_or(Err(NodeRequestError::Timeout(RELAY_OPEN_TIMEOUT)))
+        self.shared.retry.monitor.run_until(address, Liveness::Lost, RELAY_OPEN_TIMEOUT, upgrade).await
     }
 }

@@ -93,26 +93,27 @@ pub struct ClientSettings {
     pub nodes: Vec<NodeAddress>,
     /// Overall deadline for a request, including retries.
     pub request_deadline: Duration,
-    /// Minimum timeout for one attempt of an image job. Twice the moving p99 of past attempts is used if that is
-    /// longer.
+    /// Minimum time that an image job waits at a live node before it is also sent to another one. Half of the request
+    /// deadline is used if that is longer.
     pub attempt_timeout: Duration,
     /// Time to wait for the coordinator's placement. A node that takes longer to respond to an announcement is
     /// considered slow.
     pub announce_timeout: Duration,
-    /// Time after which a hung announcement is aborted and the node is considered unresponsive.
+    /// Minimum time after which an announcement to a silent node is aborted.
     pub announce_hang: Duration,
-    /// Interval at which an unresponsive node is retried while there are requests to announce.
+    /// Interval at which a node is probed while a request waits for it, or while it is unresponsive.
     pub probe_interval: Duration,
-    /// Maximum backoff after the first failure, doubled after each further one. The actual delay is a random fraction
+    /// Maximum jitter after the first failure, doubled after each further one. The actual jitter is a random fraction
     /// of it, half on average (full jitter).
     pub back_off_base: Duration,
-    /// Upper bound on the client's own backoff. A node may request a longer delay.
+    /// Upper bound on the jitter, which is added to the delay that a node requests.
     pub back_off_cap: Duration,
-    /// Maximum number of concurrent uploads. Further uploads wait.
+    /// Maximum number of concurrent image jobs. Further jobs wait.
     pub upload_limit: usize,
     /// Maximum size of a result image, in bytes.
     pub answer_limit: u64,
-    /// Timeout for status queries, event queries and commands.
+    /// Timeout for status queries, event queries and commands. They fail sooner if the node is silent for about two
+    /// seconds while other nodes respond.
     pub query_timeout: Duration,
     /// Random seed for backoff jitter and for breaking ties between nodes.
     pub seed: u64,

@@ -128,7 +128,7 @@ impl Cluster {
     async fn send_standby_command(&self, node: NodeId, route: &str) -> Result<NodeControlResponse, ClientError> {
         let post = |url: String| {
             let request = self.unsigned_request(Method::POST, &format!("{url}{route}"));
-            self.with_query_timeout(http::send_for_json(request))
+            async move { self.query(&url, http::send_for_json(request)).await }
         };
         self.call_node(node, post).await
     }

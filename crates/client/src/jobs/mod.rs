@@ -13,18 +13,22 @@
 //!    announcement are batched into the next one (`api/job_announcer.rs`).
 //! 2. Each node responds with its load and its current coordinator. The coordinator's response includes the placement
 //!    (`image_cloud_core::job_placement`). If no placement arrives within 100 ms, the client picks the
-//!    least-loaded node (`announce_round.rs`).
+//!    least-loaded node (`announce_round.rs`). The baseline policies skip both steps (`placement.rs`).
 //! 3. The client uploads the image to the chosen node only, with the request ID as `Idempotency-Key` (`upload.rs`).
 //! 4. The node runs admission control before reading the image. If it is overloaded, it returns `Busy` with a retry
 //!    delay (`image_cloud_core::job_admission`).
 //! 5. A low-priority worker thread seals or labels the image ([`image`](image_cloud_image)). A decoder panic fails only
 //!    that request.
-//! 6. The response body is the output PNG. Lost or rejected attempts are retried with the same ID and full jitter until
-//!    a deadline (`run.rs`). Nodes serve duplicate IDs from a small bounded cache. If two nodes both run the job, the
-//!    client uses the first successful response.
+//! 6. The response body is the output PNG. Nodes serve duplicate IDs from a small bounded cache.
+//!
+//! The client waits at a live node, however long its queue is. If the node falls silent, the client repeats these steps
+//! with another node and the same ID, and takes the first response (`run.rs`, `api/retry/`). It then closes the other
+//! connection, which cancels the job there unless it is already running. Rejected attempts are retried until the
+//! deadline.
 
 mod announce_round;
-mod backoff;
+mod attempt_log;
+mod placement;
 mod run;
 mod upload;
 
@@ -114,7 +118,8 @@ pub struct JobAttempt {
     pub took: Duration,
     /// The portion of `took` spent choosing a node.
     pub announce: Duration,
-    /// The error code if the attempt failed: `busy`, `timeout`, `connection`, `not_active`, `dropped`, `no_node`, etc.
+    /// The error code if the attempt failed: `busy`, `connection`, `not_active`, `dropped`, `no_node`, etc. An attempt
+    /// that was still open when the job ended has `timeout`, or `cancelled` if an earlier attempt succeeded.
     pub failure: Option<String>,
 }
 
@@ -137,7 +142,7 @@ pub struct JobOutput {
 #[derive(Clone, Debug)]
 pub struct JobError {
     pub id: RequestId,
-    /// All attempts, in order. Empty if the job failed validation.
+    /// All attempts, in order. Empty if the job failed validation or was never sent.
     pub attempts: Vec<JobAttempt>,
     /// The error from the last attempt.
     pub last: NodeRequestError,

@@ -8,11 +8,13 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
+use reqwest::Url;
 use reqwest::header::HeaderMap;
-use reqwest::{Client, Url};
 
 use super::{Job, JobSpec};
-use crate::api::{ClientSettings, NodeRequestError, UserRequestSigner, http};
+use crate::api::cluster_client::ClusterClientState;
+use crate::api::retry::{NodeUrl, upload_body};
+use crate::api::{NodeRequestError, UserRequestSigner, http};
 
 /// The owner and access terms of a sealed image.
 #[derive(Clone, Debug)]
@@ -38,29 +40,31 @@ pub(super) struct JobUploadResponse {
     pub repeated: bool,
 }
 
-/// Uploads `job` to the node at `url` and reads the output image.
+/// Uploads `job` to the node at `base` and reads the output image.
 pub(super) async fn upload(
-    client: &Client,
-    url: &str,
+    shared: &ClusterClientState,
+    base: &NodeUrl,
     job: &Job,
-    settings: &ClientSettings,
 ) -> Result<JobUploadResponse, NodeRequestError> {
-    let url = job_url(url, job)?;
-    let request = client.post(url.clone());
+    let (settings, monitor) = (&shared.settings, &shared.retry.monitor);
+    let url = job_url(base, job)?;
+    let request = shared.http.post(url.clone());
     let request = match signature(&url, job) {
         Some(signature) => request.header("authorization", signature),
         None => settings.credentials.apply(url.as_str(), request),
     };
     let request = request
         .header(route::REQUEST_ID, job.id.to_string())
+        .header(route::CANCEL_ON_CLOSE, "true")
         .header("content-type", "application/octet-stream")
-        .body(job.image.clone());
+        .body(upload_body(monitor, base, job.image.clone()));
     let response = http::send(request).await?;
     let headers = response.headers();
     let node = header(headers, route::NODE).and_then(|text| text.parse().ok());
     let micros = header(headers, route::JOB_MICROS).and_then(|text| text.parse().ok());
     let repeated = header(headers, route::REPEATED) == Some("true");
-    let image = http::read_body(response, settings.answer_limit).await?;
+    let image =
+        http::read_body_with_progress(response, settings.answer_limit, || monitor.record_activity(base)).await?;
     Ok(JobUploadResponse { image, node, job_time: Duration::from_micros(micros.unwrap_or_default()), repeated })
 }
 

@@ -2,17 +2,12 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-use tokio::time::timeout;
 
 use super::error::P2pTransferError;
 use super::offer::{DownloadProgressFn, IncomingOffer};
 use super::partial_download::PartialDownload;
+use crate::api::NodeRequestError;
 use crate::sharing::{PreviewMetadata, UserSession, metadata_offset};
-
-/// The maximum time without data from a node.
-const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The maximum number of times a download is started or resumed. Each attempt may use a different node.
 const MAX_ATTEMPTS: usize = 6;
@@ -58,7 +53,8 @@ pub async fn fetch_from_cluster(
                 // Every node has been tried, and none has the blob.
                 Err(error) if is_empty => return Err(error),
                 Err(error) => last_error = error,
-                Ok(()) => {}
+                Ok(Some(cause)) => last_error = unavailable(&format!("the download was interrupted: {cause}")),
+                Ok(None) => {}
             }
             continue;
         }
@@ -84,26 +80,26 @@ pub async fn fetch_from_cluster(
     Err(last_error)
 }
 
-/// Downloads the remaining bytes until the end of the blob or a connection failure.
+/// Downloads the remaining bytes until the end of the blob. Returns the cause if the download was interrupted.
 async fn download_remaining(
     session: &UserSession,
     number: u64,
     partial: &mut PartialDownload,
     progress: &DownloadProgressFn<'_>,
-) -> Result<(), BlobFetchError> {
+) -> Result<Option<NodeRequestError>, BlobFetchError> {
     if partial.remaining() == 0 {
-        return Ok(());
+        return Ok(None);
     }
     let response = session.cluster.download_blob(session.signer(), number, partial.received()).await;
     let mut response = response.map_err(|error| BlobFetchError::Unavailable(error.reason()))?;
     if response.content_length() != Some(partial.remaining()) {
         return Err(BlobFetchError::Unavailable("its size does not match the offer".to_owned()));
     }
-    let connection_error =
-        |cause: &dyn std::fmt::Display| BlobFetchError::Unavailable(format!("connection lost: {cause}"));
     loop {
-        let chunk = timeout(READ_TIMEOUT, response.chunk()).await.map_err(|_| connection_error(&"read timed out"))?;
-        let Some(chunk) = chunk.map_err(|error| connection_error(&error))? else { return Ok(()) };
+        let chunk = match session.cluster.read_blob_chunk(&mut response).await {
+            Ok(Some(chunk)) => chunk,
+            end => return Ok(end.err()),
+        };
         partial.append(&chunk)?;
         if progress(partial.received()) == ControlFlow::Break(()) {
             return Err(BlobFetchError::Fatal(P2pTransferError::Stopped { have: partial.received() }));

@@ -144,7 +144,7 @@ impl UserSession {
         if response.content_length().is_none_or(|bytes| bytes > MAX_METADATA_BYTES) {
             return Ok(None);
         }
-        let Ok(Ok(sealed)) = timeout(FETCH_TIMEOUT, response.bytes()).await else { return Ok(None) };
+        let Ok(Ok(sealed)) = timeout(FETCH_TIMEOUT, self.cluster.read_blob(response)).await else { return Ok(None) };
         let metadata = PreviewMetadata::open(&sealed, &key);
         if let Some(metadata) = &metadata {
             self.identity.save_preview_metadata(image, metadata)?;

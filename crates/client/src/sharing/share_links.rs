@@ -248,7 +248,8 @@ impl UserSession {
         secret: &ShareLinkSecret,
     ) -> Result<ShareLinkManifest, SharingError> {
         for _ in 0..MAX_MANIFEST_ATTEMPTS {
-            let sealed = self.cluster.download_blob(self.signer(), link.number, 0).await?.bytes().await;
+            let response = self.cluster.download_blob(self.signer(), link.number, 0).await?;
+            let sealed = self.cluster.read_blob(response).await;
             let json = sealed.ok().and_then(|sealed| secret.list_key().open_with_nonce(&sealed));
             let manifest: Option<ShareLinkManifest> = json.and_then(|manifest| serde_json::from_slice(&manifest).ok());
             let is_complete = |manifest: &ShareLinkManifest| {

@@ -1,0 +1,45 @@
+//! A token bucket that limits speculative attempts to a fraction of the successful calls, as in gRPC and Finagle.
+
+/// The number of successful calls that earn one speculative attempt.
+const CALLS_PER_ATTEMPT: u32 = 10;
+
+/// The number of speculative attempts that a full bucket allows.
+const MAX_BURST: u32 = 10;
+
+/// One client's budget for speculative attempts. It starts full.
+#[derive(Debug, Default)]
+pub(super) struct RetryBudget {
+    /// The number of successful calls that would refill the bucket.
+    debt: u32,
+}
+
+impl RetryBudget {
+    pub fn record_success(&mut self) {
+        self.debt = self.debt.saturating_sub(1);
+    }
+
+    /// Spends one attempt, if the budget allows it.
+    pub fn try_spend(&mut self) -> bool {
+        let is_allowed = self.debt + CALLS_PER_ATTEMPT <= MAX_BURST * CALLS_PER_ATTEMPT;
+        if is_allowed {
+            self.debt += CALLS_PER_ATTEMPT;
+        }
+        is_allowed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn allows_a_burst_and_then_one_attempt_per_ten_successes() {
+        let mut budget = RetryBudget::default();
+        let drain = |budget: &mut RetryBudget| (0..1000).filter(|_| budget.try_spend()).count();
+        assert_eq!(drain(&mut budget), 10);
+        (0..29).for_each(|_| budget.record_success());
+        assert_eq!(drain(&mut budget), 2);
+        (0..1000).for_each(|_| budget.record_success());
+        assert_eq!(drain(&mut budget), 10);
+    }
+}

@@ -1,0 +1,124 @@
+//! Executes the effects of a [`CallState`] within the caller's task. Ending a call drops its open attempts, which
+//! closes their connections.
+
+use std::future::{Ready, ready};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::future::Fuse;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use image_cloud_base::time::now;
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tokio::time::sleep;
+
+use super::budget::RetryBudget;
+use super::call::{CallEffect, CallEnvironment, CallFailure, CallInput, CallState, RetryRules};
+use super::monitor::{LivenessMonitor, NodeWatch};
+use super::silence_detector::{Liveness, NodeUrl};
+use crate::api::error::NodeRequestError;
+use crate::api::settings::ClientSettings;
+
+/// Runs a client's calls, and holds the state that they share.
+pub(crate) struct RetryDriver {
+    pub monitor: LivenessMonitor,
+    pub rng: Mutex<StdRng>,
+    budget: Mutex<RetryBudget>,
+    on_wait: fn(&str),
+    has_reported_wait: AtomicBool,
+}
+
+/// Selects the preferred candidate, for calls that any node can serve.
+pub(crate) fn select_first(candidates: Vec<NodeUrl>) -> Ready<Result<NodeUrl, NodeRequestError>> {
+    ready(candidates.into_iter().next().ok_or(NodeRequestError::NoNode))
+}
+
+impl RetryDriver {
+    pub fn new(settings: &ClientSettings, monitor: LivenessMonitor) -> Self {
+        RetryDriver {
+            monitor,
+            rng: Mutex::new(StdRng::seed_from_u64(settings.seed)),
+            budget: Mutex::default(),
+            on_wait: settings.on_wait,
+            has_reported_wait: AtomicBool::new(false),
+        }
+    }
+
+    /// Runs a call, and returns its first successful response and the node that sent it. For each attempt, `select`
+    /// chooses one of the candidates, and `send` performs the request.
+    pub async fn run<T, Selection, Attempt>(
+        &self,
+        rules: RetryRules,
+        nodes: &[NodeUrl],
+        preferred: Option<NodeUrl>,
+        select: impl Fn(Vec<NodeUrl>) -> Selection,
+        send: impl Fn(NodeUrl) -> Attempt,
+    ) -> Result<(NodeUrl, T), CallFailure>
+    where
+        Selection: Future<Output = Result<NodeUrl, NodeRequestError>>,
+        Attempt: Future<Output = Result<T, NodeRequestError>>,
+    {
+        let mut call = CallState::new(now(), rules, nodes, preferred);
+        let mut selection = pin!(Fuse::terminated());
+        let mut attempts = FuturesUnordered::new();
+        let mut watches: Vec<NodeWatch> = Vec::new();
+        let mut changes = self.monitor.subscribe();
+        let mut input = CallInput::Wake;
+        loop {
+            let stepped_at = now();
+            for effect in call.step(stepped_at, input, self) {
+                match effect {
+                    CallEffect::Select(candidates) => selection.set(select(candidates).fuse()),
+                    CallEffect::Send(url) => attempts.push(send(url.clone()).map(move |result| (url, result))),
+                    CallEffect::Watch(url) => watches.push(self.monitor.watch(url)),
+                    CallEffect::ReportWait(reason) => self.report_wait_once(&reason),
+                    CallEffect::Fail(failure) => return Err(failure),
+                }
+            }
+            let wake_at = call.wake_at(stepped_at);
+            input = tokio::select! {
+                biased;
+                Some((url, result)) = attempts.next() => {
+                    self.monitor.record_result(&url, &result);
+                    match result {
+                        Ok(response) => {
+                            self.budget.lock().record_success();
+                            return Ok((url, response));
+                        }
+                        Err(error) => {
+                            verbose!("{url}: {error}");
+                            watches.retain(|watch| watch.url != url);
+                            CallInput::Failed(url, error)
+                        }
+                    }
+                }
+                selected = &mut selection => CallInput::Selected(selected),
+                Ok(()) = changes.changed(), if !watches.is_empty() => CallInput::Wake,
+                () = async { sleep(wake_at.since(now())).await } => CallInput::Wake,
+            };
+        }
+    }
+
+    /// Reports why a call is waiting for the cluster, at most once per client.
+    fn report_wait_once(&self, reason: &NodeRequestError) {
+        if !self.has_reported_wait.swap(true, Ordering::Relaxed) {
+            (self.on_wait)(&reason.to_string());
+        }
+    }
+}
+
+impl CallEnvironment for RetryDriver {
+    fn liveness(&self, url: &str) -> Liveness {
+        self.monitor.liveness(url)
+    }
+
+    fn try_spend_budget(&self) -> bool {
+        self.budget.lock().try_spend()
+    }
+
+    fn random(&self) -> f64 {
+        self.rng.lock().random()
+    }
+}

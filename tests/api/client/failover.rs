@@ -1,0 +1,114 @@
+//! Tests the retry policy and the placement baselines against fake nodes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use image_cloud_base::id::{ClusterId, NodeId};
+use image_cloud_client::jobs::PlacementPolicy;
+use image_cloud_client::{ClientSettings, Cluster, Job, JobPlacementSource, UserRequestSigner};
+use testkit::wait::wait_for;
+
+use super::fake_node::{FakeAnnounceBehavior, FakeNode, FakeUploadBehavior, fake_output};
+use super::{attempt_outcomes, connect, job, relaxed_settings, set_coordinator, start_nodes, unreachable_address};
+
+fn upload_counts(nodes: &[FakeNode]) -> Vec<usize> {
+    nodes.iter().map(|node| node.received().uploads.len()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_waits_at_a_live_node() {
+    let nodes: [FakeNode; 1] = start_nodes();
+    nodes[0].configure(|script| script.uploads = [FakeUploadBehavior::OkAfter(Duration::from_millis(1200))].into());
+    let settings = ClientSettings { attempt_timeout: Duration::from_millis(200), ..relaxed_settings(&nodes) };
+    let output = Cluster::new(settings).unwrap().run(job(1)).await.unwrap();
+    assert_eq!(attempt_outcomes(&output), ["ok"]);
+    assert!(nodes[0].received().probes > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_fails_over_from_a_silent_node_with_the_same_id() {
+    let nodes: [FakeNode; 2] = start_nodes();
+    set_coordinator(&nodes, 1, 2);
+    nodes[1].configure(|script| script.uploads = [FakeUploadBehavior::HangNode].into());
+    let cluster = connect(&nodes);
+    let image = Bytes::from(vec![7; 1 << 20]);
+    let output = cluster.run(Job { image: image.clone(), ..job(5) }).await.unwrap();
+    assert!(output.image == fake_output(&image));
+    assert_eq!(attempt_outcomes(&output), ["timeout", "ok"]);
+    let path: Vec<_> = output.attempts.iter().map(|attempt| (attempt.node, attempt.placed_by)).collect();
+    assert_eq!(
+        path,
+        [(Some(NodeId(2)), JobPlacementSource::Coordinator), (Some(NodeId(1)), JobPlacementSource::Client)],
+        "the client must avoid node 2 even though the coordinator still selects it"
+    );
+    assert!(nodes.iter().all(|node| node.received().uploads[0].0 == job(5).id));
+    assert_eq!(attempt_outcomes(&cluster.run(job(6)).await.unwrap()), ["ok"], "the silent node must be remembered");
+}
+
+/// There are more jobs than the retry budget allows, and they hold every upload permit.
+#[tokio::test(flavor = "multi_thread")]
+async fn all_jobs_leave_a_silent_node() {
+    const JOBS: usize = 50;
+    let nodes: [FakeNode; 2] = start_nodes();
+    nodes[0].configure(|script| script.uploads = vec![FakeUploadBehavior::HangNode; JOBS].into());
+    let settings = ClientSettings { upload_limit: JOBS, ..relaxed_settings(&nodes) };
+    let cluster = Cluster::new(settings).unwrap().with_placement(PlacementPolicy::Single);
+    let outputs = join_all((0..JOBS as u128).map(|number| cluster.run(job(number)))).await;
+    assert!(outputs.into_iter().all(|output| output.unwrap().node == NodeId(2)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_behind_a_hung_worker_is_hedged_before_the_deadline() {
+    let nodes: [FakeNode; 2] = start_nodes();
+    nodes[0].configure(|script| script.uploads = [FakeUploadBehavior::Hang].into());
+    nodes[1].configure(|script| script.uploads = [FakeUploadBehavior::Hang].into());
+    let (request_deadline, attempt_timeout) = (Duration::from_secs(2), Duration::ZERO);
+    let settings = ClientSettings { request_deadline, attempt_timeout, ..relaxed_settings(&nodes) };
+    let error = Cluster::new(settings).unwrap().with_placement(PlacementPolicy::Single).run(job(1)).await.unwrap_err();
+    assert_eq!((error.last.code(), error.attempts.len()), ("timeout".to_owned(), 2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blob_calls_do_not_wait_for_a_silent_node() {
+    let nodes: [FakeNode; 2] = start_nodes();
+    nodes[0].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Hang);
+    let (cluster, signer) = (connect(&nodes), UserRequestSigner::generate(ClusterId([1; 32])).unwrap());
+    // Each call starts at a random node, and would fail at its deadline if it stayed at the silent one.
+    let uploads = join_all((0..16).map(|_| cluster.upload_blob(&signer, Bytes::from_static(b"blob"))));
+    let downloads = join_all((0..16).map(|_| cluster.download_blob(&signer, 1, 0)));
+    let (uploads, downloads) = tokio::join!(uploads, downloads);
+    assert!(uploads.iter().all(Result::is_ok) && downloads.iter().all(Result::is_ok));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn query_waits_for_a_slow_node_but_not_for_a_silent_one() {
+    let nodes: [FakeNode; 2] = start_nodes();
+    nodes[0].configure(|script| script.status_delay = Duration::from_millis(2300));
+    nodes[1].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Hang);
+    let settings = ClientSettings { query_timeout: Duration::from_secs(60), ..relaxed_settings(&nodes) };
+    let reports = Cluster::new(settings).unwrap().status().await;
+    assert!(reports[0].result.is_ok(), "{reports:?}");
+    let error = reports[1].result.as_ref().unwrap_err();
+    assert!(error.starts_with("no response within") && !error.contains("60000"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn baselines_skip_unreachable_nodes_and_announce_nothing() {
+    for (policy, expected) in [(PlacementPolicy::RoundRobin, [3, 3]), (PlacementPolicy::Single, [6, 0])] {
+        let nodes: [FakeNode; 2] = start_nodes();
+        let mut settings = relaxed_settings(&nodes);
+        settings.nodes.insert(0, unreachable_address());
+        let cluster = Cluster::new(settings).unwrap().with_placement(policy);
+        let has_met_unreachable_node = async || (cluster.run(job(0)).await.unwrap().attempts.len() > 1).then_some(());
+        wait_for("the unreachable node is tried", has_met_unreachable_node).await;
+        let before = upload_counts(&nodes);
+        for number in 1..=6 {
+            assert_eq!(attempt_outcomes(&cluster.run(job(number)).await.unwrap()), ["ok"]);
+        }
+        let counts: Vec<usize> =
+            upload_counts(&nodes).iter().zip(before).map(|(after, before)| after - before).collect();
+        assert_eq!(counts, expected, "{policy}");
+        assert!(nodes.iter().all(|node| node.received().announce_calls == 0));
+    }
+}
