@@ -78,6 +78,7 @@ impl InteractiveShell {
             ("config", path(&target.config)),
             ("ca", path(&target.ca)),
             ("admin-token-file", path(&target.admin_token_file)),
+            ("timeout", target.timeout.map(|timeout| format!("{}ms", timeout.as_millis()).into())),
             ("json", reporter.is_json.then(|| "true".into())),
             ("user", user.clone().map(OsString::from)),
             ("keys", path(&keys.store.keys)),

@@ -15,7 +15,7 @@ use image_cloud_client::api::new_request_id;
 use image_cloud_client::{Cluster, ReadConsistency};
 use serde::Serialize;
 
-use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::cluster_selection::{ClusterConnectionArguments, QUERY_TIMEOUT};
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{
     OutputFormat, date, json_line, new_table, print_bytes, print_line, print_table, print_values,
@@ -33,9 +33,6 @@ pub struct CommonKvWriteFlags {
     /// Send the request to this node and report the coordinator
     #[arg(long, value_name = "NODE")]
     pub node: Option<NodeId>,
-    /// Time to keep retrying (loss of quorum is reported immediately)
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
-    pub timeout: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: OutputFormat,
@@ -50,9 +47,6 @@ pub struct CommonKvReadFlags {
     /// Send the request to this node and report the coordinator
     #[arg(long, value_name = "NODE")]
     pub node: Option<NodeId>,
-    /// Time to keep retrying (loss of quorum is reported immediately)
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
-    pub timeout: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: OutputFormat,
@@ -242,7 +236,7 @@ pub async fn set(arguments: KvSetArguments, target: &ClusterConnectionArguments)
 
 pub async fn get(arguments: KvGetArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let KvGetArguments { key, raw, read } = arguments;
-    let cluster = connect(read.node, target, read.timeout).await?;
+    let cluster = connect(read.node, target).await?;
     let value = cluster.get_key(&key, read.consistency()).await?;
     report_coordinator(read.node, &cluster).await;
     let Some(value) = value else {
@@ -283,7 +277,7 @@ pub async fn delete(arguments: KvDeleteArguments, target: &ClusterConnectionArgu
 
 pub async fn list(arguments: KvListArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let KvListArguments { prefix, read } = arguments;
-    let cluster = connect(read.node, target, read.timeout).await?;
+    let cluster = connect(read.node, target).await?;
     let mut items: Vec<KvItem> = Vec::new();
     loop {
         let after = items.last().map(|item| item.key.clone());
@@ -330,7 +324,7 @@ pub async fn cas(arguments: KvCasArguments, target: &ClusterConnectionArguments)
     let response = match send(operations, &write, target).await {
         Err(error) => {
             let would_match = |value: &str| expected.as_deref() == Some(value);
-            return Err(explain_invisible_characters(error, &key, would_match, &write, target).await);
+            return Err(explain_invisible_characters(error, &key, would_match, target).await);
         }
         Ok(response) => response,
     };
@@ -342,7 +336,7 @@ pub async fn incr(arguments: KvIncrementArguments, target: &ClusterConnectionArg
     let response = match send(vec![KvBatchOperation::Add { key: key.clone(), by, floor }], &write, target).await {
         Err(error) => {
             let would_match = |value: &str| value.parse::<i64>().is_ok();
-            return Err(explain_invisible_characters(error, &key, would_match, &write, target).await);
+            return Err(explain_invisible_characters(error, &key, would_match, target).await);
         }
         Ok(response) => response,
     };
@@ -358,12 +352,11 @@ async fn explain_invisible_characters(
     mut error: CommandError,
     key: &str,
     would_match: impl Fn(&str) -> bool,
-    write: &CommonKvWriteFlags,
     target: &ClusterConnectionArguments,
 ) -> CommandError {
     let is_conflict = error.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::Conflict);
     if is_conflict
-        && let Ok(cluster) = target.open(Some(write.timeout))
+        && let Ok(cluster) = target.open(Some(QUERY_TIMEOUT))
         && let Ok(Some(value)) = cluster.get_key(key, ReadConsistency::Linearizable).await
         && let Ok(value) = std::str::from_utf8(&value.bytes)
         && let trimmed = value.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
@@ -385,7 +378,7 @@ async fn send(
     write: &CommonKvWriteFlags,
     target: &ClusterConnectionArguments,
 ) -> Result<KvWriteResponse, CommandError> {
-    let cluster = connect(write.node, target, write.timeout).await?;
+    let cluster = connect(write.node, target).await?;
     let id = write.request_id.unwrap_or_else(new_request_id);
     let response = cluster.write(id, &KvAtomicBatch { operations }).await.map_err(|error| {
         let is_outcome_unknown = error.problem_code() == Some(ProblemCode::OutcomeUnknown);
@@ -397,12 +390,8 @@ async fn send(
 }
 
 /// Creates a cluster client, restricted to `node` if one is given.
-async fn connect(
-    node: Option<NodeId>,
-    target: &ClusterConnectionArguments,
-    timeout: Duration,
-) -> Result<Cluster, CommandError> {
-    let cluster = target.open(Some(timeout))?;
+async fn connect(node: Option<NodeId>, target: &ClusterConnectionArguments) -> Result<Cluster, CommandError> {
+    let cluster = target.open(Some(QUERY_TIMEOUT))?;
     match node {
         None => Ok(cluster),
         Some(node) => Ok(cluster.for_node(node).await?),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::secrets::ClusterConnectionDetails;
 use image_cloud_base::config::{ClusterConfig, expand_tilde};
+use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::{find_scheme, is_node_at, is_reachable};
 use image_cloud_client::keystore::{KeyStore, require_single_cluster};
 use image_cloud_client::node_runner::SelectedCluster;
@@ -17,6 +18,9 @@ use image_cloud_image::ImageSizeLimits;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::keystore::KeyStorePathArguments;
 use crate::support::report::{warn, warn_waiting};
+
+/// The default timeout of status queries, commands to one node, and the key-value store.
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ClusterConnectionArguments {
@@ -40,14 +44,17 @@ pub struct ClusterConnectionArguments {
     /// Admin token file [default: admin.token in the configured secrets directory, e.g. data/cluster]
     #[arg(long, global = true, env = "CLOUD_ADMIN_TOKEN_FILE", value_name = "FILE", help_heading = "Cluster")]
     pub admin_token_file: Option<PathBuf>,
+    /// Time limit for each request, including retries [default: 10s for queries and the key-value store, otherwise 30s]
+    #[arg(long, global = true, alias = "deadline", value_name = "TIME", value_parser = parse_duration, help_heading = "Cluster")]
+    pub timeout: Option<Duration>,
     /// Key directory passed to the command. Joined clusters are recorded next to the keys.
     #[arg(skip)]
     pub keys: Option<PathBuf>,
 }
 
 impl ClusterConnectionArguments {
-    /// Creates the client without sending a request.
-    pub fn open(&self, request_deadline: Option<Duration>) -> Result<Cluster, CommandError> {
+    /// Creates the client without sending a request. `default_timeout` applies unless `--timeout` is set.
+    pub fn open(&self, default_timeout: Option<Duration>) -> Result<Cluster, CommandError> {
         let mut settings = self.settings()?;
         if let Some(node) = settings.nodes.iter().find(|node| settings.credentials.withholds_token(node)) {
             warn(format!(
@@ -56,7 +63,7 @@ impl ClusterConnectionArguments {
                 node.url
             ));
         }
-        settings.request_deadline = request_deadline.unwrap_or(settings.request_deadline);
+        settings.request_deadline = self.timeout.or(default_timeout).unwrap_or(settings.request_deadline);
         settings.on_wait = warn_waiting;
         Ok(Cluster::new(settings)?)
     }
@@ -88,7 +95,20 @@ impl ClusterConnectionArguments {
             find_scheme(&mut nodes);
         }
         let answer_limit = self.limits().max_file_bytes();
-        Ok(ClientSettings { credentials, answer_limit, ..ClientSettings::new(nodes, rand::random()) })
+        Ok(self.with_timeout(ClientSettings {
+            credentials,
+            answer_limit,
+            ..ClientSettings::new(nodes, rand::random())
+        }))
+    }
+
+    /// Applies `--timeout` or its defaults.
+    pub fn with_timeout(&self, settings: ClientSettings) -> ClientSettings {
+        ClientSettings {
+            request_deadline: self.timeout.unwrap_or(settings.request_deadline),
+            query_timeout: self.timeout.unwrap_or(QUERY_TIMEOUT),
+            ..settings
+        }
     }
 
     /// Returns the cluster this machine has joined, unless a local cluster is configured, has data here or is running

@@ -9,7 +9,6 @@ use image_cloud_base::id::{ImageId, NodeId};
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::pluralize;
-use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::observe::ClusterOverview;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy, ensure_output_directory};
@@ -95,14 +94,6 @@ impl ImageOutputArguments {
     }
 }
 
-/// Flags for commands that send requests.
-#[derive(Clone, Debug, clap::Args)]
-pub struct DeadlineArguments {
-    /// Total timeout per request, including retries
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_duration)]
-    pub deadline: Duration,
-}
-
 /// Encoding of an encrypted image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum ImageEncodingArgument {
@@ -135,7 +126,7 @@ pub async fn with_slow_notice<T>(cluster: &Cluster, work: impl Future<Output = T
 
 async fn print_if_slow(cluster: &Cluster) -> Infallible {
     tokio::time::sleep(SLOW_NOTICE_DELAY).await;
-    let reports = cluster.status().await;
+    let reports = tokio::time::timeout(SLOW_NOTICE_DELAY, cluster.status()).await.unwrap_or_default();
     let unreachable_nodes = reports.iter().filter(|report| report.result.is_err());
     let unreachable_nodes: Vec<String> = unreachable_nodes
         .map(|report| report.node.map_or_else(|| report.address.clone(), |node| format!("node {node}")))
@@ -149,7 +140,7 @@ async fn print_if_slow(cluster: &Cluster) -> Infallible {
         true => format!(" ({}{unreachable_note})", ClusterOverview::from_reports(&reports).heading()),
         false => String::new(),
     };
-    warn(format!("no response yet; waiting until --deadline expires{cluster_state}"));
+    warn(format!("no response yet; waiting until --timeout expires{cluster_state}"));
     std::future::pending().await
 }
 

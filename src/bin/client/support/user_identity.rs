@@ -1,7 +1,6 @@
 //! Arguments that select the current user and load that user's local keys for the target cluster.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use image_cloud_base::config::secrets::{Passphrase, SecretsError, read_secret};
 use image_cloud_base::id::ClusterId;
@@ -79,9 +78,8 @@ impl KeyUnlockArguments {
         &self,
         user: Option<&str>,
         target: &ClusterConnectionArguments,
-        deadline: Option<Duration>,
     ) -> Result<UserSession, CommandError> {
-        self.open_with(target.open(deadline)?, user).await
+        self.open_with(target.open(None)?, user).await
     }
 
     /// Like [`KeyUnlockArguments::open`], with an existing cluster client.
@@ -106,12 +104,8 @@ impl UserIdentityArguments {
     }
 
     /// Fetches the cluster's identity and opens a session with the user's keys.
-    pub async fn open(
-        &self,
-        target: &ClusterConnectionArguments,
-        deadline: Option<Duration>,
-    ) -> Result<UserSession, CommandError> {
-        self.keys.open(self.user.as_deref(), target, deadline).await
+    pub async fn open(&self, target: &ClusterConnectionArguments) -> Result<UserSession, CommandError> {
+        self.keys.open(self.user.as_deref(), target).await
     }
 }
 

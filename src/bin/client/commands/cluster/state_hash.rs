@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::time::now;
-use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::{Cluster, NodeStatusResult};
 use serde::Serialize;
 
@@ -20,14 +19,12 @@ Examples:
   client hash
   client hash -o json | jq .equal
 
-Polls each node for a hash of its applied state until all reachable nodes have applied the same entries. A node that \
+Polls each node for a hash of its applied state until all reachable nodes have applied the same entries, for up to \
+5 s or --timeout. A node that \
 is partitioned from the majority receives no new entries and is given one second to rejoin. Exits with code 0 if the \
 hashes are equal, 6 if they differ, and 4 if they cannot be compared because fewer than two nodes respond or a node \
 is lagging.")]
 pub struct StateHashArguments {
-    /// Maximum time to wait for all nodes to apply the same entries
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
-    pub timeout: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: OutputFormat,
@@ -79,6 +76,9 @@ impl NodeStateHash {
 /// How long to wait for a node without quorum, which may have just reconnected.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The default time to wait for all nodes to apply the same entries.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Whether all connected nodes have applied the same entries. Nodes without quorum are ignored after
 /// [`REJOIN_TIMEOUT`].
 fn have_caught_up(rows: &[NodeStateHash], elapsed: Duration) -> bool {
@@ -95,7 +95,7 @@ pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArgu
         let reports = cluster.status().await;
         let rows = join_all(reports.iter().map(|report| NodeStateHash::fetch(&cluster, report))).await;
         let elapsed = now().since(start);
-        if have_caught_up(&rows, elapsed) || elapsed > arguments.timeout {
+        if have_caught_up(&rows, elapsed) || elapsed > target.timeout.unwrap_or(CATCH_UP_TIMEOUT) {
             break rows;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

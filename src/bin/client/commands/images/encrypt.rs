@@ -13,7 +13,7 @@ use image_cloud_client::sharing::output_file::OutputDestination;
 use crate::commands::sharing::rights::timestamp_after;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument, ImageOutputArguments, image_id, run_job};
+use crate::support::image_job::{ImageEncodingArgument, ImageOutputArguments, image_id, run_job};
 use crate::support::input_files::{self, InputImagesArgument};
 use crate::support::report::Reporter;
 use crate::support::seal::{
@@ -64,8 +64,6 @@ pub struct EncryptArguments {
     #[arg(long = "form", value_name = "FORM", value_enum, default_value_t)]
     pub encoding: ImageEncodingArgument,
     #[command(flatten)]
-    pub deadline: DeadlineArguments,
-    #[command(flatten)]
     pub keys: KeyUnlockArguments,
 }
 
@@ -83,7 +81,6 @@ pub async fn run(
         local,
         output,
         encoding: form,
-        deadline,
         keys,
     } = arguments;
     let destinations = match (pictures.single(), &output.output) {
@@ -91,7 +88,7 @@ pub async fn run(
         _ => resolve_outputs(pictures.paths(), &output, |_| Path::new(""))?,
     };
     pictures.check()?;
-    let (limits, deadline) = (target.limits(), Some(deadline.deadline));
+    let limits = target.limits();
     let read = |input: &Path| {
         let original = input_files::read_original(input, &limits)?;
         if image_cloud_image::has_sealed_prefix(&original) {
@@ -102,7 +99,7 @@ pub async fn run(
         Ok(original)
     };
     let Some(name) = owner else {
-        let cluster = target.open(deadline)?;
+        let cluster = target.open(None)?;
         cluster.ping_any().await?;
         let encrypt = async |input: &Path, original: Bytes, sink: &OutputDestination| {
             let sealed = run_job(input, original, JobSpec::Seal(form.into()), sink, &cluster, "encrypted").await?;
@@ -110,7 +107,7 @@ pub async fn run(
         };
         return for_each_image(&destinations, read, &cluster, reporter, encrypt).await;
     };
-    let session = keys.open(Some(&name), target, deadline).await?;
+    let session = keys.open(Some(&name), target).await?;
     let options = ShareOptions {
         to: merge_recipients(&to)?,
         expires: expires.map(timestamp_after),

@@ -10,7 +10,7 @@ use image_cloud_client::{Cluster, JobSpec};
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
-use crate::support::image_job::{DeadlineArguments, ImageOutputArguments, run_job, with_slow_notice};
+use crate::support::image_job::{ImageOutputArguments, run_job, with_slow_notice};
 use crate::support::input_files::{self, InputImageArgument};
 use crate::support::report::Reporter;
 use crate::support::user_identity::UserIdentityArguments;
@@ -36,8 +36,6 @@ pub struct EmbedLabelArguments {
     #[command(flatten)]
     pub output: ImageOutputArguments,
     #[command(flatten)]
-    pub deadline: DeadlineArguments,
-    #[command(flatten)]
     pub user: UserIdentityArguments,
 }
 
@@ -50,7 +48,7 @@ pub async fn run(
     let names = arguments.to.iter().flat_map(|names| names.split([',', ';']));
     let usernames = names.map(|name| name.trim().to_owned()).collect();
     let label = ImageLabel { usernames, quota: arguments.quota };
-    let (input, deadline) = (arguments.image.path(), Some(arguments.deadline.deadline));
+    let input = arguments.image.path();
     let image = input_files::read_original(input, &target.limits())?;
     let submit = async |cluster: &Cluster, work| {
         let processed =
@@ -58,7 +56,7 @@ pub async fn run(
         reporter.print(&processed.report.field("usernames", &label.usernames).field("quota", label.quota))
     };
     if arguments.user.user.is_none() {
-        let cluster = target.open(deadline)?;
+        let cluster = target.open(None)?;
         cluster.ping_any().await?;
         match submit(&cluster, JobSpec::Label(label.clone())).await {
             // The cluster requires authentication, so retry with a signed request.
@@ -66,6 +64,6 @@ pub async fn run(
             result => return result,
         }
     }
-    let session = arguments.user.open(target, deadline).await?;
+    let session = arguments.user.open(target).await?;
     submit(&session.cluster, JobSpec::SignedLabel(label.clone(), Arc::new(session.signer().clone()))).await
 }

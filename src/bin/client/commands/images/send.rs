@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::commands::images::test_images;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
-use crate::support::image_job::{DeadlineArguments, ImageEncodingArgument, image_id};
+use crate::support::image_job::{ImageEncodingArgument, image_id};
 use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
 
@@ -39,8 +39,6 @@ pub struct SendTestImagesArguments {
     /// Encoding of the encrypted images
     #[arg(long = "form", value_name = "FORM", value_enum, default_value_t)]
     pub encoding: ImageEncodingArgument,
-    #[command(flatten)]
-    pub deadline: DeadlineArguments,
 }
 
 pub async fn run(
@@ -49,7 +47,7 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let SendTestImagesArguments { client, requests, .. } = arguments;
-    let cluster = target.open(Some(arguments.deadline.deadline))?;
+    let cluster = target.open(None)?;
     cluster.ping_any().await?;
     let directory = arguments.out.clone().unwrap_or_else(|| PathBuf::from(format!("results/client-{client}")));
     std::fs::create_dir_all(&directory).map_err(|error| {

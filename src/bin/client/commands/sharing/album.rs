@@ -103,7 +103,7 @@ pub async fn run(
             "cannot add a pipe to an album; hint: specify regular files",
         ));
     }
-    let session = user.open(target, None).await?;
+    let session = user.open(target).await?;
     let Some(name) = name else { return print_albums(session.identity.albums()?, &session, output) };
     let _lock = session.identity.lock_albums()?;
     let albums = session.identity.albums()?;

@@ -65,7 +65,7 @@ pub async fn run(
         let message = format!("{0} is not a directory; hint: use -o {0}/ to create it", directory.display());
         return Err(CommandError::new(CliExitCode::Usage, message));
     }
-    let session = arguments.user.open(target, None).await?;
+    let session = arguments.user.open(target).await?;
     let mut offers = find_offers(&arguments.offers, &session).await?;
     let clients = P2pHttpClients::default();
     if offers.len() == 1 {

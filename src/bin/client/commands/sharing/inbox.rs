@@ -89,7 +89,7 @@ pub async fn request(
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let RequestViewsArguments { images: inputs, views, common } = arguments;
-    let (inputs, session) = (inputs.sealed_paths()?, common.user.open(target, None).await?);
+    let (inputs, session) = (inputs.sealed_paths()?, common.user.open(target).await?);
     let items = session.inbox().await?;
     let request = async |path: &Path| {
         let file = sealed_files::find(path, &common.user.keys, target)?;
@@ -127,7 +127,7 @@ pub async fn approve(
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let ApproveViewsArguments { numbers, views, common } = arguments;
-    let session = common.user.open(target, None).await?;
+    let session = common.user.open(target).await?;
     let user_id = session.identity.user();
     let is_eligible = |item: &InboxItem| {
         matches!(item.matter, InboxItemKind::Request { .. })
@@ -174,7 +174,7 @@ async fn close(
     target: &ClusterConnectionArguments,
     is_withdrawal: bool,
 ) -> Result<(), CommandError> {
-    let session = common.user.open(target, None).await?;
+    let session = common.user.open(target).await?;
     let user_id = session.identity.user();
     let is_eligible = |item: &InboxItem| {
         // A fetched offer can be fetched again until it is withdrawn.
@@ -256,7 +256,7 @@ pub async fn inbox(
     InboxArguments { all, common }: &InboxArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let session = common.user.open(target, None).await?;
+    let session = common.user.open(target).await?;
     let mut items = session.inbox().await?;
     let user_id = session.identity.user();
     // Without `--all`, hide closed items except for responses to the user's own requests, which users expect to find

@@ -75,7 +75,7 @@ pub async fn run(arguments: &ViewLeaseArguments, target: &ClusterConnectionArgum
             "--views and --for are required; hint: run `client lease locked.png --views 2 --for 24h`",
         ));
     };
-    let session = user.open(target, None).await?;
+    let session = user.open(target).await?;
     let seen_images = RefCell::new(BTreeSet::new());
     let lease_one = async |image: &Path| {
         let file = sealed_files::find(image, &user.keys, target)?;
@@ -102,7 +102,7 @@ async fn return_views(
     target: &ClusterConnectionArguments,
     format: OutputFormat,
 ) -> Result<(), CommandError> {
-    let session = user.open(target, None).await?;
+    let session = user.open(target).await?;
     let return_one = async |image: &Path| {
         let file = sealed_files::find(image, &user.keys, target)?;
         let (returned_views, response) = session.return_views(&file, views).await?;

@@ -157,7 +157,7 @@ pub struct BurnViewsArguments {
 
 pub async fn grant(arguments: &GrantViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let GrantViewsArguments { images, views, action } = arguments;
-    let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
+    let ((images, grantee), session) = (images.parts()?, action.user.open(target).await?);
     let (images, user) = resolve_grantee(images, &grantee, true, &session, &action.user.keys, target).await?;
     let message = format!("granted {grantee} {}", pluralize(*views, "more view", "more views"));
     apply_action(&session, &images, ImageRightsAction::Grant { user, views: *views }, action, target, &message).await
@@ -165,7 +165,7 @@ pub async fn grant(arguments: &GrantViewsArguments, target: &ClusterConnectionAr
 
 pub async fn quota(arguments: &ViewQuotaArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let ViewQuotaArguments { images, views, action } = arguments;
-    let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
+    let ((images, grantee), session) = (images.parts()?, action.user.open(target).await?);
     let (images, user) = resolve_grantee(images, &grantee, true, &session, &action.user.keys, target).await?;
     let message = format!("updated {grantee}'s quota");
     apply_action(&session, &images, ImageRightsAction::SetQuota { user, left: *views }, action, target, &message).await
@@ -173,7 +173,7 @@ pub async fn quota(arguments: &ViewQuotaArguments, target: &ClusterConnectionArg
 
 pub async fn revoke(arguments: &RevokeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let RevokeArguments { images, action } = arguments;
-    let ((images, grantee), session) = (images.parts()?, action.user.open(target, None).await?);
+    let ((images, grantee), session) = (images.parts()?, action.user.open(target).await?);
     let (images, user) = resolve_grantee(images, &grantee, false, &session, &action.user.keys, target).await?;
     let message = format!("revoked {grantee}'s access");
     apply_action(&session, &images, ImageRightsAction::Revoke { user }, action, target, &message).await
@@ -181,7 +181,7 @@ pub async fn revoke(arguments: &RevokeArguments, target: &ClusterConnectionArgum
 
 pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let ImageExpiryArguments { images, within, action, .. } = arguments;
-    let session = action.user.open(target, None).await?;
+    let session = action.user.open(target).await?;
     let images = expand_originals(images.paths()?, &session, target)?;
     let expires_at = within.map(timestamp_after);
     let message = expires_at.map_or_else(
@@ -196,7 +196,7 @@ pub async fn returns(
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let LeaseReturnPolicyArguments { images, allow, action, .. } = arguments;
-    let session = action.user.open(target, None).await?;
+    let session = action.user.open(target).await?;
     let images = expand_originals(images.paths()?, &session, target)?;
     let message = format!("leased views may {}be returned", if *allow { "" } else { "not " });
     apply_action(&session, &images, ImageRightsAction::AllowReturns { allowed: *allow }, action, target, &message).await
@@ -204,7 +204,7 @@ pub async fn returns(
 
 pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let BurnViewsArguments { images, yes, action } = arguments;
-    let (images, session) = (images.paths()?, action.user.open(target, None).await?);
+    let (images, session) = (images.paths()?, action.user.open(target).await?);
     if images.len() > 1 && !yes {
         let consequence = format!("you will forfeit all your remaining views of {} images", images.len());
         confirm(&consequence, "Continue?").await?;
@@ -248,7 +248,7 @@ pub async fn rights(
     ListRightsArguments { query: about }: &ListRightsArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let (images, session) = (about.images.paths()?, about.user.open(target, None).await?);
+    let (images, session) = (about.images.paths()?, about.user.open(target).await?);
     let images = expand_originals(images, &session, target)?;
     let query = async |image: &Path| {
         let file = sealed_files::find(image, &about.user.keys, target)?;

@@ -56,7 +56,7 @@ pub async fn run(
         CommandError::new(CliExitCode::Usage, text)
     };
     let directory = pictures.canonicalize().and_then(|path| path.read_dir().map(|_| path)).map_err(directory_error)?;
-    let session = Arc::new(user.open(target, None).await?);
+    let session = Arc::new(user.open(target).await?);
     let name = session.identity.name().to_owned();
     let gallery = GalleryAppState::new(session.clone(), &directory, &target.limits());
     let page = gallery.open(*page_port).map_err(|error| {

@@ -13,9 +13,7 @@ use crate::commands::sharing::seal_and_offer::{ExtraShareOptions, ImageSharer};
 use crate::commands::sharing::share_links::{self, LinkRecipientArgument};
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::image_job::{
-    DeadlineArguments, ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments,
-};
+use crate::support::image_job::{ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments};
 use crate::support::input_files::{InputImagesArgument, is_pipe};
 use crate::support::report::Reporter;
 use crate::support::seal::{
@@ -82,8 +80,6 @@ pub struct ShareArguments {
     #[arg(long)]
     pub no_keep: bool,
     #[command(flatten)]
-    pub deadline: DeadlineArguments,
-    #[command(flatten)]
     pub user: UserIdentityArguments,
 }
 
@@ -103,7 +99,6 @@ pub async fn run(
         output,
         encoding: form,
         no_keep,
-        deadline,
         user,
     } = arguments;
     if pictures.paths().iter().chain(&output).any(|path| is_pipe(path)) {
@@ -114,7 +109,7 @@ pub async fn run(
     let targets = resolve_outputs(pictures.paths(), &output, |input| input.parent().unwrap_or(Path::new("")))?;
     pictures.check()?;
     let limits = target.limits();
-    let session = user.open(target, Some(deadline.deadline)).await?;
+    let session = user.open(target).await?;
     if !link.is_empty() {
         share_links::create_links(pictures.paths(), &link, (expires, original), &session, &limits, reporter).await?;
         if to.is_empty() {

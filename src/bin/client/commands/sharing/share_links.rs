@@ -140,7 +140,7 @@ pub struct ShareLinksArguments {
 }
 
 pub async fn run(arguments: &ShareLinksArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let session = arguments.user.open(target, None).await?;
+    let session = arguments.user.open(target).await?;
     let links = session.share_links().await?;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&links)?);

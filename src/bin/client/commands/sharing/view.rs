@@ -124,7 +124,7 @@ impl ViewerSession {
         if *offline {
             return Ok(ViewerSession::Offline(Box::new(user.load(file.header.public.cluster_id)?)));
         }
-        Ok(ViewerSession::Online(Box::new(user.open(target, None).await?)))
+        Ok(ViewerSession::Online(Box::new(user.open(target).await?)))
     }
 
     /// Unseals an image and saves it.

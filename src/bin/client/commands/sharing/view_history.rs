@@ -90,7 +90,7 @@ pub async fn views(
     ViewHistoryArguments { query: about }: &ViewHistoryArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let (images, session) = (about.images.paths()?, about.user.open(target, None).await?);
+    let (images, session) = (about.images.paths()?, about.user.open(target).await?);
     let images = expand_originals(images, &session, target)?;
     let fetch = async |image: &Path| Ok(fetch_owner_report(&session, image, about, target).await?.audit);
     let audits = run_per_image(&images, fetch, |_| ()).await;
@@ -161,7 +161,7 @@ fn describe_action(entry: &ImageAuditEntry, names: &UserNames) -> String {
 }
 
 pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let session = arguments.user.open(target, None).await?;
+    let session = arguments.user.open(target).await?;
     let images = session.images(&target.limits()).await?;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&images)?);
@@ -199,7 +199,7 @@ fn display_name(entry: &CatalogEntry) -> String {
 
 pub async fn audit(arguments: &AuditArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let AuditSubcommand::Verify(query) = &arguments.command;
-    let (images, session) = (query.images.paths()?, query.user.open(target, None).await?);
+    let (images, session) = (query.images.paths()?, query.user.open(target).await?);
     let images = expand_originals(images, &session, target)?;
     let check = async |image: &Path| {
         let report = fetch_owner_report(&session, image, query, target).await?;

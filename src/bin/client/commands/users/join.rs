@@ -46,7 +46,7 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let invitation = read_invitation(arguments.file.as_deref())?;
-    let settings = ClientSettings::from_invitation(&invitation).await?;
+    let settings = target.with_timeout(ClientSettings::from_invitation(&invitation).await?);
     let cluster = Cluster::new(ClientSettings { on_wait: warn_waiting, ..settings })?;
     let cluster_identity = fetch_cluster_identity(&cluster).await?;
     let (keys, name) = (&arguments.keys, &*invitation.name);

@@ -79,7 +79,7 @@ pub async fn run(
                 return Err(CommandError::new(CliExitCode::Failure, message));
             }
             let sink = OutputDestination::check(output, OverwritePolicy::Refuse)?;
-            let UserSession { identity, about: cluster_identity, .. } = user.open(target, None).await?;
+            let UserSession { identity, about: cluster_identity, .. } = user.open(target).await?;
             let mut export = identity.file().clone();
             // Include the connection details, so that the other machine can find the cluster.
             export.joined = user.keys.store()?.find_cluster(cluster_identity.cluster_id)?;
@@ -150,7 +150,7 @@ async fn rotate(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let mut session = user.open(target, None).await?;
+    let mut session = user.open(target).await?;
     let keys = session.rotate_keys().await?;
     let (name, key) = (session.identity.name(), keys.id());
     let report = Report::new("keys_rotated", json!({ "name": name, "user": session.identity.user(), "key": key }));

@@ -36,7 +36,7 @@ struct WhoamiResult {
 }
 
 pub async fn run(arguments: &WhoamiArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let UserSession { cluster, about, identity } = arguments.user.open(target, None).await?;
+    let UserSession { cluster, about, identity } = arguments.user.open(target).await?;
     let registered = cluster.user(Some(identity.signer()), new_request_id(), &identity.user().to_string()).await?;
     let keys = identity.signer().keys();
     let result = WhoamiResult {
