@@ -209,7 +209,7 @@ async fn handle_upload(node: web::Data<FakeNodeHandlerState>, request: HttpReque
         FakeUploadBehavior::Hang => std::future::pending().await,
         FakeUploadBehavior::HangNode => {
             node.script.lock().unwrap().announce_behavior = FakeAnnounceBehavior::Hang;
-            std::future::pending().await
+            std::future::pending::<()>().await;
         }
         FakeUploadBehavior::EndlessBody => {
             let chunks = futures::stream::repeat_with(|| Ok::<_, std::io::Error>(web::Bytes::from_static(&[0; 4096])));
