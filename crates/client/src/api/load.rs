@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::load::{AddLoadRequest, ElectionDetails};
@@ -47,10 +48,8 @@ impl Cluster {
     /// # Errors
     /// Fails if no node responds.
     pub async fn election_details(&self) -> Result<Vec<ElectionDetails>, ClientError> {
-        let mut histories = Vec::new();
-        for node in &self.shared.nodes {
-            histories.extend(self.get_list_lenient::<ElectionDetails>(&node.url, route::ELECTIONS).await);
-        }
+        let queries = self.shared.nodes.iter().map(|node| self.get_list_lenient(&node.url, route::ELECTIONS));
+        let mut histories: Vec<Vec<ElectionDetails>> = join_all(queries).await.into_iter().flatten().collect();
         histories.sort_by_key(|history| history.last().map(|details| details.result.coordinator.term));
         let mut latest = histories.pop().ok_or_else(|| self.unavailable_error())?;
         for other in histories.into_iter().flatten().filter(|other| !other.load_parts.is_empty()) {
