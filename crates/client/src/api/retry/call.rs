@@ -159,6 +159,8 @@ pub(super) struct CallState {
     is_selecting: bool,
     /// The end of the current backoff.
     not_before: MonotonicTime,
+    /// When to ask an exhausted retry budget again.
+    budget_check_at: MonotonicTime,
     backoffs: u32,
     has_redirected: bool,
     last_failure: Option<(MonotonicTime, Option<NodeUrl>, NodeRequestError)>,
@@ -177,6 +179,7 @@ impl CallState {
             preferred: None,
             is_selecting: false,
             not_before: now,
+            budget_check_at: now,
             backoffs: 0,
             has_redirected: false,
             last_failure: None,
@@ -239,7 +242,11 @@ impl CallState {
         let opened = self.targets.iter().filter_map(|target| target.opened_at);
         let timers =
             opened.flat_map(|opened_at| [Some(opened_at + self.rules.probe_delay), self.overdue_at(opened_at)]);
-        timers.flatten().chain([self.not_before]).filter(|time| *time > now).fold(self.deadline(), MonotonicTime::min)
+        timers
+            .flatten()
+            .chain([self.not_before, self.budget_check_at])
+            .filter(|time| *time > now)
+            .fold(self.deadline(), MonotonicTime::min)
     }
 
     fn recover(
@@ -320,7 +327,7 @@ impl CallState {
         }
         let is_speculative = best == Liveness::Live || (best == Liveness::Silent && open > 1);
         if is_speculative && !environment.try_spend_budget() {
-            self.not_before = now + self.rules.probe_delay.max(DELAY_BOUNDS.0);
+            self.budget_check_at = now + self.rules.probe_delay.max(DELAY_BOUNDS.0);
             return None;
         }
         self.is_selecting = true;
