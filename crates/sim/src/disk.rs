@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::io;
-use std::ops::RangeBounds;
+use std::ops::{Range, RangeBounds, RangeInclusive};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use image_cloud_base::time::MonotonicTime;
 use image_cloud_node::raft::snapshot::{SnapshotStore, StoredSnapshot};
 use image_cloud_node::raft::types::{Entry, LogId, TypeConfig, Vote};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -14,6 +15,8 @@ use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+
+use crate::clock::now;
 
 /// The persistent state of a Raft log.
 #[derive(Clone, Default)]
@@ -76,12 +79,30 @@ pub struct SimDisk {
     /// Incremented on each crash. Writes through handles from earlier epochs are ignored.
     epoch: u64,
     /// While set, no sync completes.
-    is_stalled: bool,
+    stalled_since: Option<MonotonicTime>,
+    /// While set, syncs run one at a time and each takes a random time in this range.
+    slow_latency: Option<RangeInclusive<Duration>>,
+    /// The slow sync in progress and the one queued behind it.
+    slow_syncs: VecDeque<Range<MonotonicTime>>,
     fsync_mode: FsyncMode,
     rng: SmallRng,
     snapshot: Option<StoredSnapshot>,
     /// Entries purged since the checker's last observation. They are covered by a snapshot and therefore committed.
     pub purged: Vec<Entry>,
+}
+
+impl SimDisk {
+    /// Schedules a slow sync and returns the time until it completes, or `None` if the disk is not slow. As in the real
+    /// log, all writes that arrive during one sync share the next.
+    fn schedule_slow_sync(&mut self) -> Option<Duration> {
+        let (latency, now) = (self.slow_latency.clone()?, now());
+        self.slow_syncs.retain(|sync| sync.end > now);
+        if self.slow_syncs.len() < 2 {
+            let start = self.slow_syncs.back().map_or(now, |sync| sync.end);
+            self.slow_syncs.push_back(start..start + self.rng.random_range(latency));
+        }
+        self.slow_syncs.back().map(|sync| sync.end.since(now))
+    }
 }
 
 /// A shared handle to a simulated disk.
@@ -96,7 +117,9 @@ impl SharedSimDisk {
             pending: VecDeque::new(),
             write_count: 0,
             epoch: 0,
-            is_stalled: false,
+            stalled_since: None,
+            slow_latency: None,
+            slow_syncs: VecDeque::new(),
             fsync_mode,
             rng: SmallRng::seed_from_u64(seed),
             snapshot: None,
@@ -119,12 +142,26 @@ impl SharedSimDisk {
             disk.synced.apply(write);
         }
         disk.pending.clear();
+        disk.slow_syncs.clear();
         disk.visible = disk.synced.clone();
     }
 
     /// Stalls the disk, or resumes it so that pending syncs complete.
     pub fn set_stalled(&self, is_stalled: bool) {
-        self.lock().is_stalled = is_stalled;
+        self.lock().stalled_since = is_stalled.then(now);
+    }
+
+    /// Makes every later sync take a random time within `latency`. `None` restores the normal speed.
+    pub fn set_sync_latency(&self, latency: Option<RangeInclusive<Duration>>) {
+        self.lock().slow_latency = latency;
+    }
+
+    /// Returns how long the current sync has been running. Zero unless the disk is slow or stalled.
+    pub fn pending_sync_time(&self) -> Duration {
+        let (disk, now) = (self.lock(), now());
+        let slow_since = disk.slow_syncs.iter().find(|sync| sync.contains(&now)).map(|sync| sync.start);
+        let stalled_since = disk.stalled_since.filter(|_| !disk.pending.is_empty());
+        stalled_since.or(slow_since).map_or(Duration::ZERO, |since| now.since(since))
     }
 
     /// Opens the log for the current epoch.
@@ -186,8 +223,9 @@ impl SimRaftLog {
 
     /// Syncs all writes up to and including this one. Returns `false` if the node crashes first.
     async fn sync(&self, (sequence, latency): (u64, Duration)) -> bool {
-        SimRuntime::sleep(latency).await;
-        while self.disk.lock().is_stalled {
+        let slow_latency = self.disk.lock().schedule_slow_sync();
+        SimRuntime::sleep(slow_latency.unwrap_or(latency)).await;
+        while self.disk.lock().stalled_since.is_some() {
             SimRuntime::sleep(latency).await;
         }
         let mut disk = self.disk.lock();

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "the simulator reports failures by panicking")]
 
+mod clock;
 pub mod disk;
 pub mod history;
 pub mod invariants;

@@ -8,17 +8,17 @@ use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::state_sync::StateSyncResponse;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::failure_detector::{self, PortProbeOutcome};
 use image_cloud_core::{election, failure_injection, node_lifecycle};
 use image_cloud_node::actor::node_core::{
     NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings, NodeTickMeasurements,
 };
 use image_cloud_node::raft::RaftCommand;
-use openraft::{AsyncRuntime, Instant};
-use openraft_rt_sim::{SimInstant, SimRuntime};
+use openraft::AsyncRuntime;
+use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
 
+pub use super::clock::now;
 use super::raft_cluster::{NODES, SimMessageBody, SimWorld, member, members};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(5);
@@ -48,11 +48,6 @@ struct SimNode {
     is_paused: bool,
     /// The leadership that the node last announced for itself.
     announced: Option<ElectedCoordinator>,
-}
-
-/// Returns the current virtual time.
-pub fn now() -> MonotonicTime {
-    MonotonicTime(SimInstant::now().elapsed_since_start().as_micros() as u64)
 }
 
 impl SimCluster {
@@ -217,7 +212,7 @@ impl SimCluster {
                 workers: 1,
                 jobs_accepted: 0,
                 last_append: group.last_append(),
-                disk_waits: Duration::ZERO,
+                disk_waits: self.world.disk(index).pending_sync_time(),
                 unconfirmed: Duration::ZERO,
                 round_trip: group.round_trip(),
             };
@@ -240,6 +235,7 @@ impl SimCluster {
     }
 
     fn broadcast_heartbeat(&self, index: usize, sequence: u64, load: NodeLoad) {
+        let disk_waits_ms = self.world.disk(index).pending_sync_time().as_millis() as u32;
         let heartbeat = self.inspect(index, |core| Heartbeat {
             member: member(index),
             unix_ms: 0,
@@ -249,7 +245,7 @@ impl SimCluster {
             pressure: load,
             workers: 1,
             jobs_accepted: 0,
-            disk_waits_ms: 0,
+            disk_waits_ms,
             last_log: core.raft.last_log,
             coordinator: core.election.coordinator(),
         });

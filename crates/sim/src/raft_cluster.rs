@@ -223,7 +223,8 @@ impl SimWorld {
         self.state().slots[index].member
     }
 
-    fn disk(&self, index: usize) -> SharedSimDisk {
+    /// Returns the disk in the slot.
+    pub fn disk(&self, index: usize) -> SharedSimDisk {
         self.state().disks[index].clone()
     }
 
