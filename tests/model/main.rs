@@ -12,3 +12,4 @@ mod linearizability_checkers;
 mod raft_simulation;
 mod raft_storage;
 mod released_formats;
+mod slow_disks;

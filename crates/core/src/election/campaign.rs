@@ -46,6 +46,11 @@ impl Candidacy {
         }
     }
 
+    /// Whether a campaign without retries is in progress.
+    fn awaits_votes(&self) -> bool {
+        matches!(self.stage, CandidacyStage::Requested { retry_at: None, .. })
+    }
+
     /// The term from which the last campaign was started.
     pub fn campaign_term(&self) -> Option<Term> {
         match self.stage {
@@ -137,6 +142,10 @@ impl Election {
         campaign: CampaignKind,
         effects: &mut Vec<ElectionEffect>,
     ) {
+        // A campaign that is never retried ignores further nominations, so they must not change its record either.
+        if self.candidacy.as_ref().is_some_and(|candidacy| candidacy.vacancy == vacancy && candidacy.awaits_votes()) {
+            return;
+        }
         let queried_at = self.local_response(round, vacancy).map_or(now, |response| response.queried_at);
         let suspicion = vacancy.and_then(|vacancy| self.suspected.get(&vacancy.node));
         let detected_at = suspicion.map_or(queried_at, |suspicion| suspicion.since.min(queried_at));
@@ -146,6 +155,12 @@ impl Election {
         let stage = self.candidacy.as_ref().map_or(CandidacyStage::Ready, |candidacy| candidacy.stage);
         self.candidacy = Some(Candidacy { round, vacancy, cause, ranked, campaign, detected_at, deadline, stage });
         self.advance_candidacy(now, effects);
+    }
+
+    pub(super) fn extend_candidacy(&mut self, delay: Duration) {
+        if let Some(candidacy) = &mut self.candidacy {
+            candidacy.deadline = candidacy.deadline + delay;
+        }
     }
 
     pub(super) fn advance_candidacy(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
@@ -162,7 +177,9 @@ impl Election {
         let history = self.campaign_history.filter(|history| history.vacancy == candidacy.vacancy);
         let backoff_elapsed = !self.enforces(ElectionRule::BackOff)
             || history.is_none_or(|history| now.since(history.last_attempt_at) >= self.settings.back_off);
-        if !is_due || !backoff_elapsed {
+        // A slow sync may be a vote, which a new term would discard. Right after an agreed death, it is only a write.
+        let follows_death = candidacy.campaign == CampaignKind::AgreedDeath && history.is_none();
+        if !is_due || !backoff_elapsed || (self.is_paused() && !follows_death) {
             return;
         }
         let has_coordinator = self.coordinator().is_some() && candidacy.cause != ElectionCause::HandOver;

@@ -152,7 +152,8 @@ impl Election {
     /// a native Raft election.
     fn cause_without_candidacy(&self, now: MonotonicTime) -> (ElectionCause, Duration) {
         let is_valid = |notice: &LeaderTransferNotice| {
-            self.latest_leadership == Some(notice.from) && now.since(notice.received_at) < TRANSFER_NOTICE_TTL
+            self.latest_leadership == Some(notice.from)
+                && now.since(notice.received_at) < TRANSFER_NOTICE_TTL + self.slow_disk_delay()
         };
         if let Some(notice) = self.transfer_notice.filter(is_valid) {
             return (notice.cause, now.since(notice.received_at));

@@ -1,5 +1,5 @@
 //! The dead-man switch (E6): enables Raft's native elections after a few seconds without a coordinator. With strategy
-//! `raft`, they are always enabled.
+//! `raft`, they are always enabled. Either way, they are suspended while slow disks sync votes (E9).
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use super::{Election, ElectionEffect, ElectionStrategy, RaftElectionToggle};
 pub(super) struct DeadManSwitch {
     leaderless_since: Option<MonotonicTime>,
     enabled_at: Option<MonotonicTime>,
+    is_suspended: bool,
 }
 
 impl DeadManSwitch {
@@ -41,7 +42,7 @@ impl DeadManSwitch {
     }
 
     pub fn native_elections(&self) -> RaftElectionToggle {
-        if self.enabled_at.is_some() { RaftElectionToggle::On } else { RaftElectionToggle::Off }
+        if self.enabled_at.is_some() && !self.is_suspended { RaftElectionToggle::On } else { RaftElectionToggle::Off }
     }
 
     /// Whether there has been a coordinator since the switch was enabled. Until then, native elections are left to run.
@@ -53,17 +54,24 @@ impl DeadManSwitch {
 impl Election {
     /// Enables native elections when they are needed.
     pub(super) fn check_dead_man_switch(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
+        let previous = self.dead_man_switch.native_elections();
+        let is_suspended = self.is_paused() && self.coordinator().is_none();
         let should_enable = match self.settings.strategy {
             ElectionStrategy::Raft => true,
             ElectionStrategy::Bully => {
                 self.is_voter()
+                    && !is_suspended
                     && self.is_participating()
                     && self.dead_man_switch.is_leaderless_for(now, self.settings.dead_man)
             }
         };
-        if should_enable && self.dead_man_switch.enabled_at.is_none() {
-            self.dead_man_switch.enabled_at = Some(now);
-            effects.push(ElectionEffect::NativeElections(RaftElectionToggle::On));
+        if should_enable {
+            self.dead_man_switch.enabled_at.get_or_insert(now);
+        }
+        self.dead_man_switch.is_suspended = is_suspended;
+        let current = self.dead_man_switch.native_elections();
+        if current != previous {
+            effects.push(ElectionEffect::NativeElections(current));
         }
     }
 

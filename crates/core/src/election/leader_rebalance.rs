@@ -9,8 +9,8 @@
 //! measurement.
 //!
 //! A transfer is sufficient to handle a stalled disk: as long as the cluster can commit, some follower has all
-//! committed entries and the stalled node's vote is not needed. If all disks stall, e.g. on a single machine,
-//! leadership does not move.
+//! committed entries and the stalled node's vote is not needed. If all disks stall or are equally slow, e.g. on a
+//! single machine, leadership does not move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,6 +34,9 @@ const LOAD_GAP_DIVISOR: u32 = 4;
 /// Replication timeout as a multiple of `disk_stall`. It is longer because any member's disk or network link may be
 /// slow.
 const REPLICATION_STALL_FACTOR: u32 = 4;
+
+/// After a disk stall, the target's disk must be faster than the coordinator's by this factor.
+const MIN_DISK_SPEEDUP: u32 = 2;
 
 /// Coordinator-side state for deciding when to transfer leadership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -146,9 +149,11 @@ impl Election {
         }
     }
 
-    /// Whether the peer could take over immediately.
-    fn is_ready_to_lead(&self, report: &PeerElectionStatus) -> bool {
-        self.is_healthy_voter(report) && self.has_caught_up(report.member)
+    /// Whether the peer could take over immediately, and would not have to step down for the same cause.
+    fn is_ready_to_lead(&self, report: &PeerElectionStatus, cause: ElectionCause) -> bool {
+        let is_equally_slow =
+            cause == ElectionCause::DiskStall && MIN_DISK_SPEEDUP * report.disk.latency() >= self.disk.pending;
+        self.is_healthy_voter(report) && self.has_caught_up(report.member) && !is_equally_slow
     }
 
     /// Whether the peer could take over, ignoring replication lag.
@@ -157,7 +162,7 @@ impl Election {
             && !self.suspected.contains_key(&report.member.node)
             && matches!(report.state, NodeState::Active | NodeState::Recovering)
             // Colocated nodes may share a disk. If it stalls, the peer cannot even persist its own vote.
-            && report.pending_sync_time < self.settings.disk_stall / 2
+            && report.disk.pending < self.settings.disk_stall / 2
     }
 
     /// Transfers leadership to the best node that has been better for the hold time, unless the cooldown is active.
@@ -185,7 +190,7 @@ impl Election {
             Some(ElectionCause::PlannedStop)
         } else if now < self.step_down_until {
             Some(ElectionCause::MembershipChange)
-        } else if self.pending_sync_time >= self.settings.disk_stall {
+        } else if self.disk.pending >= self.settings.disk_stall {
             Some(ElectionCause::DiskStall)
         } else if self.is_replication_stalled() {
             Some(ElectionCause::HandOver)
@@ -197,7 +202,7 @@ impl Election {
     /// Whether an entry has waited too long for a quorum acknowledgment. This can happen with all nodes reachable, if a
     /// network link drops large packets but delivers heartbeats.
     pub(super) fn is_replication_stalled(&self) -> bool {
-        self.unacked_time >= REPLICATION_STALL_FACTOR * self.settings.disk_stall
+        self.unacked_time >= REPLICATION_STALL_FACTOR * self.settings.disk_stall + self.slow_disk_delay()
     }
 
     /// Steps down by transferring leadership to the best ready node, if there is one.
@@ -223,7 +228,7 @@ impl Election {
             )
         };
         if let Some(best) =
-            self.peer_reports.values().filter(|report| self.is_ready_to_lead(report)).min_by_key(sort_key)
+            self.peer_reports.values().filter(|report| self.is_ready_to_lead(report, cause)).min_by_key(sort_key)
         {
             self.start_transfer(now, best.member, term, cause, effects);
         }

@@ -76,8 +76,11 @@ impl Election {
         let is_leader = self.is_leader_in(term);
         match stage {
             LeaderTransferStage::CatchingUp { until } => {
-                let should_abort =
-                    !is_leader || self.suspected.contains_key(&to.node) || self.step_down_cause(now).is_some();
+                // On slow disks, a lower load is not worth a second election.
+                let should_abort = !is_leader
+                    || self.suspected.contains_key(&to.node)
+                    || self.step_down_cause(now).is_some()
+                    || self.slow_disk_delay() >= self.settings.hand_over;
                 if successor.is_some() || should_abort || now >= until {
                     self.finish_transfer(now, None, effects);
                 } else if self.has_caught_up(to) {
@@ -93,7 +96,7 @@ impl Election {
                     let elapsed = now.since(since);
                     self.finish_transfer(now, (successor.node == to.node).then_some(elapsed), effects);
                 }
-                None if now.since(since) >= self.settings.hand_over => {
+                None if now.since(since) >= self.settings.hand_over && !self.is_paused() => {
                     if is_leader {
                         self.stuck_transfer_term = Some(term);
                         let message =

@@ -78,6 +78,10 @@
 //! - **E8, check-quorum.** A coordinator that has had no contact with a quorum for 300 ms, or three round trips if that
 //!   is longer, stops sending appends and sends only one heartbeat per second until contact resumes. Otherwise its
 //!   messages might still arrive and prevent a new election. It still responds to handshakes, probes and vote requests.
+//! - **E9, slow disks.** Heartbeats report each node's pending fsync. If every reachable quorum includes a disk that
+//!   needed 100 ms or more within the last 10 s, elections back off while such a disk is syncing: the timeouts for
+//!   nominees and transfers pause, native elections are suspended, and only the first campaign after an agreed death
+//!   may start. One fsync pauses them for at most 5 s (`slow_disks.rs`).
 //!
 //! Conditions for E4:
 //!
@@ -89,10 +93,10 @@
 //! - *A coordinator must step down* if it is shutting down, if it is being removed from the membership, if its disk has
 //!   completed no fsync for `disk_stall_ms`, or if no entry has been acknowledged by a quorum for four times as long.
 //!   In the last case, the new coordinator does not wait for in-flight entries, because a network link may deliver
-//!   heartbeats but drop larger messages.
+//!   heartbeats but drop larger messages. That timeout grows by three fsyncs if the quorum's disks are slow (E9).
 //! - *The transfer target* is always a reachable voter that has all committed entries and whose disk is not currently
 //!   slow. It must be Active, except that a coordinator that must step down falls back to a Recovering node if no
-//!   Active node is ready.
+//!   Active node is ready. After a disk stall, the target's disk must have been twice as fast for the last 10 s.
 //! - *A transfer that does not complete* within 800 ms leaves a leader that rejects writes. That leader starts a round
 //!   for its own leadership. The other nodes treat this as proof that it is gone and agree immediately, as after a
 //!   crash (E3).
@@ -110,6 +114,7 @@ mod leadership_transfer;
 mod round;
 mod round_response;
 mod settings;
+mod slow_disks;
 #[cfg(test)]
 mod tests;
 
@@ -134,6 +139,7 @@ use leader_rebalance::LeaderRebalanceState;
 use leadership_transfer::{LeaderTransferNotice, LeadershipTransfer};
 use round::{ElectionRound, ElectionRoundBackoff, ElectionRoundStage};
 use round_response::ElectionRoundResponse;
+use slow_disks::SyncHistory;
 
 /// One node's election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -165,8 +171,9 @@ pub struct Election {
     transfer_policy: LeaderRebalanceState,
     /// The latest notice of a leadership transfer to this node.
     transfer_notice: Option<LeaderTransferNotice>,
-    /// Time that the local disk has spent syncing without completing an fsync.
-    pending_sync_time: Duration,
+    disk: SyncHistory,
+    /// The time of the last step, if slow disks paused the election timeouts in it (E9).
+    paused_at: Option<MonotonicTime>,
     /// Time that an entry sent by this leader has waited for a quorum acknowledgment.
     unacked_time: Duration,
     /// Until this time, the node steps down whenever it is leader, because it is being removed from the membership.
@@ -191,13 +198,13 @@ struct PeerSuspicion {
 }
 
 /// The election-related fields of a peer's latest heartbeat.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct PeerElectionStatus {
     member: MemberId,
     load: NodeLoad,
     state: NodeState,
     last_log: image_cloud_base::id::LogPosition,
-    pending_sync_time: Duration,
+    disk: SyncHistory,
 }
 
 /// This node's current election phase.
@@ -250,7 +257,8 @@ impl Election {
             transfer: None,
             transfer_policy: LeaderRebalanceState::default(),
             transfer_notice: None,
-            pending_sync_time: Duration::ZERO,
+            disk: SyncHistory::default(),
+            paused_at: None,
             unacked_time: Duration::ZERO,
             step_down_until: MonotonicTime::default(),
             stuck_transfer_term: None,
@@ -267,6 +275,7 @@ impl Election {
     pub fn step(&mut self, now: MonotonicTime, input: ElectionInput) -> Vec<ElectionEffect> {
         let mut effects = Vec::new();
         self.handle(now, input, &mut effects);
+        self.pause_for_slow_disks(now);
         self.check_quorum(now, &mut effects);
         if self.is_participating() {
             self.announce_if_leader(now, &mut effects);
@@ -306,7 +315,7 @@ impl Election {
             ElectionInput::Received { from, message } if self.is_participating() => {
                 self.handle_message(now, from, message, effects);
             }
-            ElectionInput::Disk { waits } => self.pending_sync_time = waits,
+            ElectionInput::Disk { waits } => self.disk.record(now, waits),
             ElectionInput::Entries { unconfirmed } => self.unacked_time = unconfirmed,
             ElectionInput::RoundTrip(round_trip) => self.round_trip = round_trip,
             ElectionInput::NotAMember => self.exclude_non_member(effects),
@@ -349,10 +358,10 @@ impl Election {
 
     fn handle_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat, effects: &mut Vec<ElectionEffect>) {
         let Heartbeat { member, load, state, last_log, coordinator, disk_waits_ms, .. } = heartbeat;
-        let pending_sync_time = Duration::from_millis(disk_waits_ms.into());
         if member.node != self.local_id() && self.is_participant(member) {
-            self.peer_reports
-                .insert(member.node, PeerElectionStatus { member, load, state, last_log, pending_sync_time });
+            let mut disk = self.peer_reports.remove(&member.node).map(|report| report.disk).unwrap_or_default();
+            disk.record(now, Duration::from_millis(disk_waits_ms.into()));
+            self.peer_reports.insert(member.node, PeerElectionStatus { member, load, state, last_log, disk });
             if let Some(leadership) = coordinator {
                 self.observe_leadership(leadership);
             }

@@ -335,6 +335,12 @@ impl Election {
         }
     }
 
+    pub(super) fn extend_nomination(&mut self, delay: Duration) {
+        if let Some(ElectionRound { stage: ElectionRoundStage::Nominated(nomination), .. }) = &mut self.round {
+            nomination.deadline = nomination.deadline + delay;
+        }
+    }
+
     /// Falls back to the next candidate after the nominee failed to win.
     fn nominate_next(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(ElectionRound { stage: ElectionRoundStage::Nominated(nomination), .. }) = &self.round else { return };

@@ -23,7 +23,7 @@ use super::options::NodeOptions;
 use super::set_log_level;
 use crate::data_dir::DataDir;
 use crate::http::ServerCertificate;
-use crate::services::{Node, health_warnings};
+use crate::services::{Node, SLOW_DISK_WARNING, health_warnings, slow_disk_warning};
 use crate::transport::NodeTlsConfig;
 
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -133,13 +133,19 @@ fn measure_resources(
 fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
     let now = unix_millis();
     let previous = node.shared.signs.lock().1.clone();
-    let current = health_warnings(node.shared.node(), &usage, now, auto_renews).map(|(topic, text)| {
-        let since = previous.iter().find(|old| old.about == topic).map(|old| old.since_unix_ms);
-        NodeHealthWarning { about: topic, text, since_unix_ms: since.unwrap_or(now) }
-    });
-    let current: Vec<NodeHealthWarning> = current.collect();
-    for warning in current.iter().filter(|warning| !previous.iter().any(|old| old.about == warning.about)) {
-        node.shared.record(log::Level::Warn, NodeEventKind::Alarm { text: warning.text.clone() });
+    let raft = &node.ledger.raft;
+    let slow_disk = slow_disk_warning(raft.sustained_sync_latency(), raft.disk_wait_time());
+    let mut current = Vec::new();
+    for (about, text) in health_warnings(node.shared.node(), &usage, now, auto_renews).chain(slow_disk) {
+        // A disk can be both full and slow.
+        let is_same_problem = |old: &&NodeHealthWarning| {
+            old.about == about && (old.text == SLOW_DISK_WARNING) == (text == SLOW_DISK_WARNING)
+        };
+        let since = previous.iter().find(is_same_problem).map(|old| old.since_unix_ms);
+        if since.is_none() {
+            node.shared.record(log::Level::Warn, NodeEventKind::Alarm { text: text.clone() });
+        }
+        current.push(NodeHealthWarning { about, text, since_unix_ms: since.unwrap_or(now) });
     }
     *node.shared.signs.lock() = (usage, current);
 }

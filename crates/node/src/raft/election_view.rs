@@ -44,8 +44,9 @@ fn view_from_metrics<R: AsyncRuntime>(
     let mut votes: Vec<NodeId> = Vec::new();
     let mut matched = BTreeMap::new();
     if is_leader {
-        votes = group.votes().voters(term).into_iter().chain([server.id.node]).collect();
+        votes = group.votes().voters(term).into_iter().chain([server.id]).map(|voter| voter.node).collect();
         votes.sort_unstable();
+        votes.dedup();
         for (member, progress) in data.replication.iter().flatten() {
             if voters.contains(member) {
                 matched.insert(*member, log_position(*progress));

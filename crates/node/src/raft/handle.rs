@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::protocol::codec;
@@ -23,6 +24,7 @@ use openraft::errors::{
     ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError, LinearizableReadError,
     RaftError as ApiError,
 };
+use openraft::raft::linearizable_read::LinearizerOption;
 use openraft::raft::{ReadPolicy, TransferLeaderError, TransferLeaderRequest};
 use openraft::storage::RaftLogStorage;
 use openraft::type_config::TypeConfigExt;
@@ -32,12 +34,14 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::raft::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError};
 use crate::raft::forward_response::{AppliedWrite, ForwardError};
+use crate::raft::late_votes::count_late_votes;
 use crate::raft::messages::{
     AppendResponse, LeaderTransferRejection, LeaderTransferRequest, RaftRequestEnvelope, RaftRpcRequest,
     RaftRpcResponse, SnapshotChunk,
 };
 use crate::raft::network::{self, MAX_APPEND_ENTRIES, RaftClientFactory, RaftTransport, ReplicationHealth};
 use crate::raft::read_index::ReadIndexBatcher;
+use crate::raft::stall_timer::StallTimer;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{RaftCommand, Snapshot, SnapshotMeta, TypeConfig, Vote, log_position};
 use crate::raft::vote_tracker::VoteTracker;
@@ -61,6 +65,9 @@ pub fn request_timeout_error() -> ProposeError {
 
 /// Timeout for a quorum to confirm leadership during a read.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum time that a slow disk adds to the timeouts of reads and queued writes.
+const MAX_SLOW_DISK_DELAY: Duration = Duration::from_secs(3);
 
 /// How long [`RaftGroup::loses_entries_to`] keeps reporting a link that lost entries.
 const ENTRY_LOSS_TTL: Duration = Duration::from_secs(30);
@@ -86,6 +93,7 @@ pub struct RaftGroup<R: AsyncRuntime> {
     read_index_batcher: ReadIndexBatcher,
     /// Why this node last asked Raft to start an election. Used only for logging.
     candidacy_reason: Arc<Mutex<Option<&'static str>>>,
+    sync_timer: Arc<StallTimer>,
 }
 
 impl<R: AsyncRuntime> Clone for RaftGroup<R> {
@@ -104,6 +112,7 @@ impl<R: AsyncRuntime> Clone for RaftGroup<R> {
             last_contact: self.last_contact.clone(),
             read_index_batcher: self.read_index_batcher.clone(),
             candidacy_reason: self.candidacy_reason.clone(),
+            sync_timer: self.sync_timer.clone(),
         }
     }
 }
@@ -140,10 +149,12 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let votes = Arc::new(VoteTracker::default());
         let (is_silent, round_trip_micros) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let replication_health = ReplicationHealth::default();
+        let (late_vote_sender, late_votes) = mpsc::channel(0);
         let network = RaftClientFactory {
             local_id: me,
             transport: transport.clone(),
             ballot: votes.clone(),
+            late_votes: late_vote_sender,
             is_muted: is_silent.clone(),
             round_trip_micros: round_trip_micros.clone(),
             replication_health: replication_health.clone(),
@@ -152,7 +163,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let raft = Raft::new(me, config, network, log_store, machine.clone())
             .await
             .map_err(|error| RaftError::Stopped { node: me, error: error.to_string() })?;
-        Ok(RaftGroup {
+        let group = RaftGroup {
             raft,
             me,
             machine,
@@ -166,7 +177,21 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             last_contact: Arc::default(),
             read_index_batcher: ReadIndexBatcher::default(),
             candidacy_reason: Arc::default(),
-        })
+            sync_timer: Arc::default(),
+        };
+        drop(R::spawn(count_late_votes(group.clone(), late_votes)));
+        Ok(group)
+    }
+
+    /// Sets the timer of the log's fsyncs, so that timeouts allow for a slow disk.
+    pub(crate) fn with_sync_timer(self, sync_timer: Arc<StallTimer>) -> Self {
+        RaftGroup { sync_timer, ..self }
+    }
+
+    /// Returns how much later a quorum may respond if its disks are as slow as the local one. A follower responds after
+    /// the fsync in progress and the next one.
+    pub(crate) fn slow_disk_delay(&self) -> Duration {
+        MAX_SLOW_DISK_DELAY.min(2 * self.sync_timer.latency(time::now()))
     }
 
     /// Returns the underlying openraft handle, for views and tests.
@@ -230,7 +255,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         *self.candidacy_reason.lock() = Some(reason);
     }
 
-    /// Returns the time at which this node last accepted an append, heartbeat or snapshot from a leader.
+    /// Returns the time at which this node last received an append, heartbeat or snapshot from a leader.
     pub fn last_append(&self) -> Option<MonotonicTime> {
         self.last_contact().as_ref().map(|contact| contact.node_time)
     }
@@ -437,8 +462,16 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Appends a command on the leader and waits until it is committed and applied.
     pub async fn propose(&self, command: RaftCommand) -> Result<AppliedCommand, ProposeError> {
-        let result = TypeConfig::<R>::timeout(REQUEST_TIMEOUT, self.raft.client_write(command)).await;
-        match result {
+        let write = async {
+            let result = self.raft.client_write(command.clone()).await;
+            let is_lease_expired = matches!(
+                &result,
+                Err(ApiError::APIError(ClientWriteError::ForwardToLeader(forward)))
+                    if forward.reason == ForwardReason::LeaseExpired
+            );
+            if is_lease_expired && self.renew_lease().await { self.raft.client_write(command).await } else { result }
+        };
+        match TypeConfig::<R>::timeout(REQUEST_TIMEOUT, write).await {
             Ok(Ok(response)) => {
                 Ok(AppliedCommand { position: log_position(Some(response.log_id)), outcome: response.data })
             }
@@ -449,6 +482,15 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             Ok(Err(ApiError::Fatal(fatal))) => Err(self.to_raft_error(&fatal).into()),
             Err(_) => Err(request_timeout_error()),
         }
+    }
+
+    /// Sends a heartbeat and returns whether a quorum acknowledged it promptly.
+    ///
+    /// openraft rejects writes unless a quorum has acknowledged a message sent within the lease. Followers acknowledge
+    /// nothing during an fsync, so on slow disks one write outlasts the lease.
+    async fn renew_lease(&self) -> bool {
+        let option = read_index_within(LOCAL_RAFT_TIMEOUT + self.round_trip());
+        self.raft.get_read_linearizer(option).await.is_ok()
     }
 
     /// Linearizable read barrier: waits until a quorum has confirmed this node's leadership and all previously
@@ -465,7 +507,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     async fn confirm_leadership(&self) -> Result<(), ProposeError> {
-        match TypeConfig::<R>::timeout(READ_INDEX_TIMEOUT, self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
+        let timeout = READ_INDEX_TIMEOUT + self.slow_disk_delay();
+        match TypeConfig::<R>::timeout(timeout, self.raft.ensure_linearizable(read_index_within(timeout))).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(ApiError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 Err(ProposeError::NotLeader { leader: self.leader_hint(&forward) })
@@ -483,7 +526,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns [`ProposeError::Overloaded`] if this node lags too far behind.
     pub async fn wait_until_applied(&self, entries: u64) -> Result<(), ProposeError> {
         let last = entries.checked_sub(1);
-        let applied = self.raft.wait(Some(READ_INDEX_TIMEOUT)).applied_index_at_least(last, "read barrier").await;
+        let timeout = READ_INDEX_TIMEOUT + self.slow_disk_delay();
+        let applied = self.raft.wait(Some(timeout)).applied_index_at_least(last, "read barrier").await;
         applied.map(drop).map_err(|_| ProposeError::Overloaded)
     }
 
@@ -564,6 +608,11 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let from = envelope.from;
         Ok(match envelope.request {
             RaftRpcRequest::Append(request) => {
+                // The response waits for the local disk, which must not make the leader appear unresponsive.
+                let is_from_leader = self.raft.server_metrics().borrow_watched().vote == request.vote;
+                if is_from_leader {
+                    self.record_leader_contact(from);
+                }
                 let appended =
                     AppendResponse::from(self.raft.append_entries(request.into()).await.map_err(into_fatal)?);
                 if !matches!(appended, AppendResponse::HigherVote(_)) {
@@ -690,6 +739,10 @@ fn request_kind(request: &RaftRpcRequest) -> RaftRequestKind {
         RaftRpcRequest::Position | RaftRpcRequest::ReadIndex => RaftRequestKind::Question,
         RaftRpcRequest::Write(_) => RaftRequestKind::Write,
     }
+}
+
+fn read_index_within(timeout: Duration) -> LinearizerOption {
+    LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout)
 }
 
 fn into_fatal<R: AsyncRuntime>(error: ApiError<TypeConfig<R>>) -> Fatal<TypeConfig<R>> {

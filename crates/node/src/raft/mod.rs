@@ -7,9 +7,10 @@
 //!          └─ proposal queue (batches pending writes into one entry)
 //! ```
 //!
-//! `election_view` converts openraft's metrics for the election. `vote_tracker` records the votes granted to this node. `membership_changes`
-//! changes the membership. `state_export` exports the state for backups and restores a cluster from one. `compaction` bounds
-//! the log size. `stall_timer` detects a stalled disk or quorum. `cluster_clock` provides the cluster time.
+//! `election_view` converts openraft's metrics for the election. `vote_tracker` records the votes granted to this node,
+//! and `late_votes` counts those from slow disks. `membership_changes` changes the membership. `state_export` exports
+//! the state for backups and restores a cluster from one. `compaction` bounds the log size. `stall_timer` detects a
+//! stalled disk or quorum. `cluster_clock` provides the cluster time.
 //!
 //! `handle`, `network` and `state_machine` are runtime-agnostic. The simulator runs them with in-memory stores.
 //!
@@ -70,6 +71,7 @@ mod cluster_clock;
 mod compaction;
 mod entry_display;
 pub mod forward_to_leader;
+mod late_votes;
 mod membership_changes;
 pub mod messages;
 mod network;
@@ -241,6 +243,7 @@ impl RaftNode {
         let (sync_timer, compaction_log, log) =
             (log_store.sync_timer(), log_store.downgrade(), Arc::new(log_store.downgrade()));
         let group = RaftGroup::start(&config, SnapshotPolicy::Never, transport, log_store, machine).await?;
+        let group = group.with_sync_timer(sync_timer.clone());
 
         // Once this call returns, openraft has published the state it loaded from disk. An empty view would be mistaken
         // for a first start.
@@ -515,6 +518,11 @@ impl RaftNode {
     /// Returns how long the log has waited for an fsync to complete. Zero if none is pending.
     pub fn disk_wait_time(&self) -> Duration {
         self.sync_timer.elapsed(time::now())
+    }
+
+    /// Returns how long each of the last few fsyncs took at least. Zero if the log has been idle for a minute.
+    pub(crate) fn sustained_sync_latency(&self) -> Duration {
+        self.sync_timer.sustained_latency(time::now())
     }
 
     /// Stops Raft on this node.

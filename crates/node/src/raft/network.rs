@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -25,7 +26,10 @@ use openraft::{AsyncRuntime, Instant as _, OptionalSend, RaftNetworkFactory, Raf
 use parking_lot::Mutex;
 use thiserror::Error;
 
-use crate::raft::messages::{AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, SnapshotChunk};
+use crate::raft::messages::{
+    AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, RequestVoteRequest, RequestVoteResponse,
+    SnapshotChunk,
+};
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::raft::vote_tracker::VoteTracker;
 
@@ -41,6 +45,9 @@ pub(crate) const MAX_APPEND_ENTRIES: u64 = 32;
 /// Timeout for an append or a snapshot chunk, on top of its transfer time. It is generous so that a slow disk is not
 /// mistaken for a dead peer, whose connection closes immediately anyway.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Timeout for a vote, which the voter must sync first. Nothing waits this long: see `late_votes.rs`.
+const LATE_VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Assumed minimum rate of snapshot installation. The last chunk is acknowledged only after the whole snapshot is
 /// decoded and on disk, so its timeout includes the installation time.
@@ -88,6 +95,8 @@ pub(crate) struct RaftClientFactory {
     pub local_id: MemberId,
     pub transport: Arc<dyn RaftTransport>,
     pub ballot: Arc<VoteTracker>,
+    /// Receives the candidate's vote whenever a voter grants it too late for openraft.
+    pub late_votes: mpsc::Sender<Vote>,
     /// While set, this node sends no appends. See `RaftGroup::set_muted`.
     pub is_muted: Arc<AtomicBool>,
     /// Round-trip time of the latest heartbeat.
@@ -117,6 +126,7 @@ impl RaftClientFactory {
             append_lane,
             transport: self.transport.clone(),
             ballot: self.ballot.clone(),
+            late_votes: self.late_votes.clone(),
             is_muted: self.is_muted.clone(),
             replication_health: self.replication_health.clone(),
             latency_micros,
@@ -148,6 +158,7 @@ pub(crate) struct RaftPeerClient {
     append_lane: RaftConnectionKind,
     transport: Arc<dyn RaftTransport>,
     ballot: Arc<VoteTracker>,
+    late_votes: mpsc::Sender<Vote>,
     is_muted: Arc<AtomicBool>,
     replication_health: ReplicationHealth,
     /// Response time of the last append.
@@ -213,6 +224,25 @@ impl RaftPeerClient {
         timeout: Duration,
     ) -> Result<RaftRpcResponse, RaftRpcError> {
         call(self.transport.as_ref(), self.local_id, self.target, lane, request, timeout).await
+    }
+
+    /// Requests a vote and records it if it is granted. The future can outlive this client.
+    fn request_vote(
+        &self,
+        request: RequestVoteRequest,
+    ) -> BoxFuture<'static, Result<RequestVoteResponse, RaftRpcError>> {
+        let (transport, ballot, from, to) = (self.transport.clone(), self.ballot.clone(), self.local_id, self.target);
+        let (vote, request) = (request.vote, RaftRpcRequest::Vote(request));
+        Box::pin(async move {
+            let response = call(transport.as_ref(), from, to, RaftConnectionKind::Vote, request, LATE_VOTE_TIMEOUT);
+            let RaftRpcResponse::Vote(response) = response.await? else {
+                return Err(RaftRpcError::UnexpectedResponse { to });
+            };
+            if response.is_granted && response.vote == vote {
+                ballot.record_vote(Term(vote.leader_id().term), to);
+            }
+            Ok(response)
+        })
     }
 
     /// Fails if this leader is muted or the peer is still unreachable. Checking first avoids reading all the entries
@@ -366,16 +396,21 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let timeout = option.soft_ttl();
         let vote = request.vote;
-        match self.call(RaftConnectionKind::Vote, RaftRpcRequest::Vote(request.into()), timeout).await {
-            Ok(RaftRpcResponse::Vote(response)) => {
-                if response.is_granted {
-                    self.ballot.record_vote(Term(vote.leader_id().term), self.target.node);
-                }
-                Ok(response.into())
+        let mut pending = self.request_vote(request.into());
+        let result = match TypeConfig::<R>::timeout(timeout, &mut pending).await {
+            Ok(result) => result,
+            Err(_) => {
+                let mut late_votes = self.late_votes.clone();
+                drop(R::spawn(async move {
+                    if pending.await.is_ok_and(|response| response.is_granted) {
+                        // Each sender has its own slot in the channel, so this fails only if Raft has stopped.
+                        let _ = late_votes.try_send(vote);
+                    }
+                }));
+                Err(TransportError::Timeout.into())
             }
-            Ok(_) => Err(self.to_rpc_error(self.unexpected_response(), RPCTypes::Vote, timeout)),
-            Err(error) => Err(self.to_rpc_error(error, RPCTypes::Vote, timeout)),
-        }
+        };
+        result.map(Into::into).map_err(|error| self.to_rpc_error(error, RPCTypes::Vote, timeout))
     }
 
     // openraft's default implementation grants every pre-vote.

@@ -50,7 +50,7 @@ const MAX_ENTRY_BYTES: u64 = 512 << 10;
 const MAX_NOOP_DEDUP_BYTES: u64 = 64 << 20;
 
 /// If an entry takes longer than this to commit, the writes queued after it are rejected with "no quorum". They were
-/// never proposed.
+/// never proposed. A slow disk extends this timeout.
 const COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which an idle leader checks for expired keys. Under load, regular entries trigger expiry.
@@ -328,6 +328,7 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         let applied = loop {
             match TypeConfig::<R>::timeout(COMMIT_STALL_TIMEOUT, &mut commit).await {
                 Ok(applied) => break applied,
+                Err(_) if start.elapsed() < COMMIT_STALL_TIMEOUT + group.slow_disk_delay() => {}
                 Err(_) => self.reject_queued(),
             }
         };

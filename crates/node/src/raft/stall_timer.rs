@@ -5,12 +5,23 @@ use std::time::Duration;
 use image_cloud_base::time::MonotonicTime;
 use parking_lot::{Mutex, MutexGuard};
 
+/// Recorded waits say nothing about the current latency once the timer has been idle for this long.
+const LATENCY_TTL: Duration = Duration::from_secs(60);
+
 #[derive(Debug, Default)]
 pub struct StallTimer {
     /// Start of the current wait, or `None` if the timer is stopped.
     started_at: Mutex<Option<MonotonicTime>>,
-    /// Number and total duration of the recorded waits.
-    totals: Mutex<(u64, Duration)>,
+    recorded: Mutex<RecordedWaits>,
+}
+
+#[derive(Debug, Default)]
+struct RecordedWaits {
+    count: u64,
+    total: Duration,
+    /// The last three waits, newest first.
+    latest: [Duration; 3],
+    last_ended_at: MonotonicTime,
 }
 
 impl StallTimer {
@@ -26,14 +37,36 @@ impl StallTimer {
     /// Stops the timer and adds the wait to the totals.
     pub fn stop_and_record(&self, now: MonotonicTime) {
         if let Some(started_at) = self.lock_started_at().take() {
-            let mut totals = self.totals.lock();
-            *totals = (totals.0 + 1, totals.1 + now.since(started_at));
+            let (wait, mut recorded) = (now.since(started_at), self.recorded.lock());
+            *recorded = RecordedWaits {
+                count: recorded.count + 1,
+                total: recorded.total + wait,
+                latest: [wait, recorded.latest[0], recorded.latest[1]],
+                last_ended_at: now,
+            };
         }
     }
 
     /// Returns the number and total duration of the recorded waits.
     pub fn totals(&self) -> (u64, Duration) {
-        *self.totals.lock()
+        let recorded = self.recorded.lock();
+        (recorded.count, recorded.total)
+    }
+
+    /// Returns the duration of the current or the previous wait, whichever is longer.
+    pub(crate) fn latency(&self, now: MonotonicTime) -> Duration {
+        let [previous, ..] = self.latest_waits(now);
+        previous.max(self.elapsed(now))
+    }
+
+    /// Returns the shortest of the last three waits, which ignores outliers.
+    pub(crate) fn sustained_latency(&self, now: MonotonicTime) -> Duration {
+        self.latest_waits(now).into_iter().min().unwrap_or_default()
+    }
+
+    fn latest_waits(&self, now: MonotonicTime) -> [Duration; 3] {
+        let recorded = self.recorded.lock();
+        if now.since(recorded.last_ended_at) < LATENCY_TTL { recorded.latest } else { Default::default() }
     }
 
     /// Returns the duration of the current wait, or zero if the timer is stopped.
@@ -62,5 +95,18 @@ mod tests {
         assert_eq!(timer.elapsed(ms(9500)), Duration::from_millis(500));
         timer.stop();
         assert_eq!(timer.elapsed(ms(9999)), Duration::ZERO);
+    }
+
+    #[test]
+    fn sustained_latency_needs_three_slow_waits_and_ends_with_one_fast_wait() {
+        let timer = StallTimer::default();
+        let wait = |start, millis| {
+            timer.start(ms(start));
+            timer.stop_and_record(ms(start + millis));
+            timer.sustained_latency(ms(start + millis)).as_millis()
+        };
+        assert_eq!([wait(0, 700), wait(1000, 600), wait(2000, 900)], [0, 0, 600]);
+        assert_eq!(timer.sustained_latency(ms(62_900)), Duration::ZERO, "the waits are outdated");
+        assert_eq!(wait(3000, 2), 2);
     }
 }

@@ -1,4 +1,4 @@
-//! Early warnings for a full ledger, low disk space and an expiring certificate. Each warning includes the remedy.
+//! Early warnings for a full ledger, a full or slow disk and an expiring certificate. Each warning includes the remedy.
 
 use std::time::Duration;
 
@@ -11,6 +11,14 @@ use crate::raft::reserved_bytes;
 
 /// Ledger usage above which a warning is raised, as a percentage of its limit.
 const LEDGER_WARNING_PERCENT: u64 = 80;
+
+/// A disk is slow if consecutive fsyncs take this long, and stalled if a single one takes [`MIN_STALLED_SYNC`].
+const MIN_SLOW_SYNC: Duration = Duration::from_millis(250);
+const MIN_STALLED_SYNC: Duration = Duration::from_secs(2);
+
+/// The text is the same on all nodes, so that `client status` lists the affected nodes on one line.
+pub(crate) const SLOW_DISK_WARNING: &str = "the data disk is slow (fsync takes 250 ms or more), which delays writes \
+    and elections; hint: find competing I/O with `iostat -x 1`, or move the data directory to a faster disk";
 
 /// Bounds of the low disk space threshold, which is 5% of the disk size.
 const MIN_DISK_THRESHOLD_BYTES: u64 = 1 << 30;
@@ -61,9 +69,27 @@ pub fn health_warnings(
     [ledger, disk, certificate].into_iter().flatten()
 }
 
+/// Returns a warning if the log's disk is slow or stalled. It shares its kind with the warning for low disk space,
+/// because released clients reject unknown kinds.
+pub(crate) fn slow_disk_warning(
+    sustained_latency: Duration,
+    pending_sync: Duration,
+) -> Option<(ResourceWarningKind, String)> {
+    let is_slow = sustained_latency >= MIN_SLOW_SYNC || pending_sync >= MIN_STALLED_SYNC;
+    is_slow.then(|| (ResourceWarningKind::Disk, SLOW_DISK_WARNING.to_owned()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn warns_about_slow_or_stalled_disk() {
+        let warns = |sustained_ms, pending_ms| {
+            slow_disk_warning(Duration::from_millis(sustained_ms), Duration::from_millis(pending_ms)).is_some()
+        };
+        assert_eq!([warns(249, 1_999), warns(250, 0), warns(0, 2_000)], [false, true, true]);
+    }
 
     #[test]
     fn warns_before_resources_are_exhausted() {

@@ -16,6 +16,7 @@ mod users;
 pub(crate) use blobs::BlobStoreError;
 pub use blobs::{BlobService, BlobStore, BlobTransferPermit, BlobWriter, store_problem};
 pub use health_warnings::health_warnings;
+pub(crate) use health_warnings::{SLOW_DISK_WARNING, slow_disk_warning};
 pub use ledger::{HELD_REQUEST_PERMITS, KvQuery, KvQueryResult, LedgerService};
 pub use members::MembershipService;
 pub use node_handle::{Node, ReadinessKind, RequestLimits, ShareLinkBaseUrl};

@@ -36,6 +36,27 @@ fn e3_agreed_death_uses_transfer_path() {
     );
 }
 
+/// An initiator that has already voted for the nominee nominates it again, this time for a pre-vote.
+#[test]
+fn e7_result_reports_campaign_that_won() {
+    let mut election = nominee_with_verdict(GONE);
+    election.step(ms(13), received(2, agreed_death()));
+    let (id, cause) = (round(2, 2), ElectionCause::ConnectionRefused);
+    election.step(ms(14), received(2, query(id, Some(leadership(1, 1)), cause)));
+    election.step(ms(15), probe_result(id, GONE));
+    let standings = vec![standing(3, 20, GONE), standing(2, 50, ProbeVerdict::Unknown)];
+    assert_eq!(
+        election.step(ms(16), received(2, nomination(id, standings, CampaignKind::PreVote))),
+        [send(2, ElectionMessage::Ok { round: id })]
+    );
+    let effects = election.step(ms(17), ElectionInput::Raft(view(2, Some(3))));
+    let campaign = effects.iter().find_map(|effect| match effect {
+        ElectionEffect::Decided(result) => result.campaign,
+        _ => None,
+    });
+    assert_eq!(campaign, Some(CampaignKind::AgreedDeath));
+}
+
 #[test]
 fn e3_nomination_is_accepted_during_own_round() {
     let mut election = nominee_with_verdict(GONE);

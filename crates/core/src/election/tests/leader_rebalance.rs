@@ -283,6 +283,38 @@ fn e4_disk_stall_triggers_transfer() {
     assert_eq!(follower.step(ms(1000), disk(5000)), [], "a follower has no leadership to transfer");
 }
 
+/// Returns a coordinator whose only peer finished a 700 ms fsync at 10 ms.
+fn coordinator_with_slow_peer() -> Election {
+    let mut election = coordinator();
+    let idle = peer_report(2, 0, NodeState::Active);
+    let ElectionInput::Heartbeat(heartbeat) = idle.clone() else { unreachable!("expected a heartbeat input") };
+    election.step(ms(5), ElectionInput::Heartbeat(Heartbeat { disk_waits_ms: 700, ..heartbeat }));
+    election.step(ms(10), idle);
+    election
+}
+
+/// E4: a disk that is idle between two slow syncs is still slow, until 10 s have passed.
+#[test]
+fn e4_disk_stall_requires_much_faster_target() {
+    let disk = |milliseconds| ElectionInput::Disk { waits: Duration::from_millis(milliseconds) };
+    let transfer = transfer_effects(2, ElectionCause::DiskStall);
+    let mut election = coordinator_with_slow_peer();
+    assert_eq!(election.step(ms(1000), disk(1400)), []);
+    assert_eq!(election.step(ms(1001), disk(1401)), transfer);
+    let mut election = coordinator_with_slow_peer();
+    assert_eq!(election.step(ms(10_000), disk(500)), []);
+    assert_eq!(election.step(ms(10_005), peer_report(2, 0, NodeState::Active)), transfer);
+}
+
+/// E4: the time that slow disks take is not mistaken for a replication stall.
+#[test]
+fn e4_replication_stall_allows_for_slow_disks() {
+    let entries = |milliseconds| ElectionInput::Entries { unconfirmed: Duration::from_millis(milliseconds) };
+    let mut election = coordinator_with_slow_peer();
+    assert_eq!(election.step(ms(1000), entries(4099)), []);
+    assert_ne!(election.step(ms(1001), entries(4100)), []);
+}
+
 /// E4: a coordinator transfers leadership after 2 s without a quorum acknowledgment. Its network link may deliver
 /// heartbeats but drop larger messages, so the new leader does not wait for in-flight entries.
 #[test]

@@ -1,4 +1,4 @@
-//! Election unit tests that assert on exact effects. Most test names start with the rule under test (E0 to E8).
+//! Election unit tests that assert on exact effects. Most test names start with the rule under test (E0 to E9).
 
 mod bootstrap;
 mod campaign;
@@ -9,6 +9,7 @@ mod leadership_transfer;
 mod load_oscillation;
 mod node_states;
 mod round;
+mod slow_disks;
 
 use std::time::Duration;
 

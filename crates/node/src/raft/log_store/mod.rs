@@ -71,7 +71,7 @@ pub struct LogStore(Arc<LogStoreInner>);
 /// An open log, which is closed when the last handle is dropped.
 struct LogStoreInner {
     shared: Arc<LogWriter>,
-    vote_marker: VoteMarkerFile,
+    vote_marker: Arc<VoteMarkerFile>,
     writer: Option<JoinHandle<()>>,
 }
 
@@ -132,7 +132,7 @@ impl LogStore {
         let shared = Arc::new(LogWriter::new(directory.to_owned(), segment_bytes, contents, segments));
         let writer_shared = shared.clone();
         let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || writer_shared.run())?;
-        let vote_marker = VoteMarkerFile { path: marker_path.to_owned(), marked: Mutex::new(has_voted) };
+        let vote_marker = Arc::new(VoteMarkerFile { path: marker_path.to_owned(), marked: Mutex::new(has_voted) });
         Ok(LogStore(Arc::new(LogStoreInner { shared, vote_marker, writer: Some(writer) })))
     }
 
@@ -303,7 +303,12 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         self.append_and_sync(RaftLogMutation::Vote(*vote)).await?;
-        self.0.vote_marker.mark()
+        if *self.0.vote_marker.marked.lock() {
+            return Ok(());
+        }
+        // Two slow syncs on this thread would stop the node's heartbeats.
+        let marker = self.0.vote_marker.clone();
+        tokio::task::spawn_blocking(move || marker.mark()).await.map_err(io::Error::other)?
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {

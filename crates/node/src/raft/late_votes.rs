@@ -1,0 +1,71 @@
+//! Counts the votes that arrive after openraft has stopped waiting for them.
+//!
+//! openraft waits less than the shortest election timeout for a vote, and never asks again in the same term. A voter
+//! must sync its vote before it responds, so a cluster with slower disks could never elect a leader. A granted vote
+//! does not expire, however. Once a quorum has granted theirs, this module reports the vote to openraft as committed,
+//! which makes the candidate the leader.
+
+use std::collections::BTreeSet;
+
+use futures::StreamExt;
+use futures::channel::mpsc;
+use image_cloud_base::id::{MemberId, Term};
+use image_cloud_base::protocol::membership::majority;
+use openraft::errors::RaftError;
+use openraft::raft::VoteRequest;
+use openraft::{AsyncRuntime, RaftState, ServerState};
+
+use crate::raft::handle::RaftGroup;
+use crate::raft::types::{TypeConfig, Vote};
+
+/// Tallies the votes again for each candidacy that `late_votes` yields. Runs until Raft stops.
+pub(super) async fn count_late_votes<R: AsyncRuntime>(group: RaftGroup<R>, mut late_votes: mpsc::Receiver<Vote>) {
+    while let Some(vote) = late_votes.next().await {
+        if let Err(error) = commit_if_elected(&group, vote).await {
+            verbose!("node {}: cannot count a late vote: {error}", group.me());
+        }
+    }
+}
+
+async fn commit_if_elected<R: AsyncRuntime>(group: &RaftGroup<R>, vote: Vote) -> Result<(), RaftError<TypeConfig<R>>> {
+    let (me, term) = (group.me(), vote.leader_id().term);
+    let mut granted = group.votes().voters(Term(term));
+    // openraft requests votes only after it has synced the candidate's own.
+    granted.insert(me);
+    // A candidate accepts no entries, so its log and membership are still those of the campaign.
+    let log_if_elected = move |state: &RaftState<TypeConfig<R>>| {
+        let is_candidate = state.server_state == ServerState::Candidate && *state.vote_ref() == vote;
+        let is_elected = is_candidate && is_quorum(&granted, state.membership_state.effective().get_joint_config());
+        is_elected.then(|| state.log_ids.last().copied())
+    };
+    if let Some(last_log) = group.raft().with_raft_state(log_if_elected).await? {
+        // openraft rejects this request if it has moved to a later term in the meantime.
+        group.raft().vote(VoteRequest::new(Vote::new_committed(term, me), last_log)).await?;
+    }
+    Ok(())
+}
+
+/// Whether `granted` has a majority in every configuration. There are two during a membership change.
+fn is_quorum(granted: &BTreeSet<MemberId>, configurations: &[BTreeSet<MemberId>]) -> bool {
+    configurations.iter().all(|voters| voters.intersection(granted).count() >= majority(voters.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{Incarnation, NodeId};
+
+    use super::*;
+
+    fn members(nodes: &[u16], incarnation: u64) -> BTreeSet<MemberId> {
+        nodes.iter().map(|node| MemberId { node: NodeId(*node), incarnation: Incarnation(incarnation) }).collect()
+    }
+
+    #[test]
+    fn quorum_requires_majority_of_each_configuration() {
+        let joint = [members(&[1, 2, 3], 7), members(&[1, 3, 4], 7)];
+        assert!(is_quorum(&members(&[1, 3], 7), &joint));
+        assert!(is_quorum(&members(&[1, 2, 4], 7), &joint));
+        assert!(!is_quorum(&members(&[1, 2], 7), &joint));
+        assert!(!is_quorum(&members(&[1, 3], 8), &joint), "other incarnations are not voters");
+    }
+}
