@@ -1,14 +1,15 @@
 //! Disk fault tests: a running node's disk fills up, fails or becomes read-only. The node exits with code 1 and a
 //! clear error while the others continue, and it restarts with all acknowledged writes. Faults are injected by the
-//! interposer (`crates/testkit/src/ld_preload/`).
+//! interposer (`crates/testkit/src/ld_preload/`). A disk that is only slow stops nothing.
 
 use std::fs;
+use std::time::Duration;
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_client::{ClientSettings, Cluster, ReadConsistency};
 use rustix::io::Errno;
-use testkit::{TestCluster, wait_for};
+use testkit::{TestCluster, nemesis, wait_for};
 
 /// Writes sequential keys through the current leader.
 struct SequentialKvWriter {
@@ -124,4 +125,45 @@ async fn full_disk_stops_node_until_space_is_freed() {
 async fn read_only_disk_stops_node() {
     let _shared = testkit::HOST_LOCK.read().await;
     run_disk_fault(Errno::ROFS, &["Read-only file system"]).await;
+}
+
+/// The leader stays while all disks are slow, and is replaced when it is killed. `client status` names the slow disks
+/// until they recover.
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_keeps_working_if_all_disks_are_slow() {
+    // The default timeouts apply, so other tests must not delay the heartbeats.
+    let _exclusive = testkit::HOST_LOCK.write().await;
+    let mut cluster = nemesis::start_cluster(3);
+    cluster.wait_until_stable().await;
+    let mut writer = SequentialKvWriter::new(&cluster);
+    let set_sync_delay = |cluster: &TestCluster, millis| {
+        (1..=3).for_each(|node| nemesis::set_sync_delay(cluster, node, Duration::from_millis(millis)));
+    };
+    let status_text = async |cluster: &TestCluster| {
+        let (_, stdout, stderr) = cluster.run_client("status").await;
+        stdout + &stderr
+    };
+
+    set_sync_delay(&cluster, 700);
+    // An entry that only the leader syncs slowly can still cause one transfer.
+    writer.write(1).await;
+    let first = cluster.wait_until_stable().await;
+    writer.write(6).await;
+    wait_for("`client status` names all slow disks", async || {
+        let names_all = |line: &str| line.contains("1, 2 and 3 have reported") && line.contains("disk is slow");
+        status_text(&cluster).await.lines().any(names_all).then_some(())
+    })
+    .await;
+    assert_eq!(cluster.wait_until_stable().await, first);
+
+    cluster.kill(first.node.0);
+    writer.write(2).await;
+    let second = cluster.wait_until_stable_after(first.term.0).await;
+    assert!(second.term.0 <= first.term.0 + 2, "{first:?} was followed by {second:?}");
+
+    set_sync_delay(&cluster, 0);
+    writer.write(2).await;
+    wait_for("the warning clears", async || (!status_text(&cluster).await.contains("disk is slow")).then_some(()))
+        .await;
+    writer.assert_all_present().await;
 }

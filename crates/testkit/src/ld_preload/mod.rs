@@ -25,6 +25,12 @@ pub fn packet_loss_library() -> PathBuf {
     PATH.get_or_init(|| build("packets")).clone()
 }
 
+/// Returns the library that delays fsync. Built once per test binary.
+pub fn slow_sync_library() -> PathBuf {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| build("slow_sync")).clone()
+}
+
 fn build(name: &str) -> PathBuf {
     // Build under a unique name and then rename, because another test process may have the library loaded.
     let (temporary, target) = (artifact(&format!("{name}.{}", std::process::id())), artifact(&format!("{name}.so")));

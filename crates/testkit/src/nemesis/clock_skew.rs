@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use crate::nemesis::packet_loss;
+use crate::nemesis::{packet_loss, slow_disk};
 use crate::{TestCluster, ld_preload};
 
 pub struct ClockSkewInjector {
@@ -19,19 +19,21 @@ impl ClockSkewInjector {
         ClockSkewInjector { directory }
     }
 
-    /// Starts a node with an adjustable clock. The offset persists across restarts.
+    /// Starts a node with an adjustable clock, packet loss and disk latency. All three persist across restarts.
     pub fn spawn(&self, cluster: &mut TestCluster, node: u16) {
         let clock_file = self.offset_file(node);
         if !clock_file.exists() {
             self.set_offset(node, 0);
         }
         let libraries =
-            format!("{}:{}", ld_preload::clock_skew_library().display(), ld_preload::packet_loss_library().display());
-        let packet_loss_file = packet_loss::control_file(cluster, node);
-        cluster.spawn_with_env(
-            node,
-            &[("LD_PRELOAD", libraries.into()), ("CLOCK_AHEAD", clock_file), ("LARGE_LOST", packet_loss_file)],
-        );
+            [ld_preload::clock_skew_library(), ld_preload::packet_loss_library(), ld_preload::slow_sync_library()];
+        let environment = [
+            ("LD_PRELOAD", std::env::join_paths(libraries).unwrap().into()),
+            ("CLOCK_AHEAD", clock_file),
+            ("LARGE_LOST", packet_loss::control_file(cluster, node)),
+            ("SYNC_DELAY", slow_disk::control_file(cluster, node)),
+        ];
+        cluster.spawn_with_env(node, &environment);
     }
 
     /// Sets a node's clock offset in seconds. Positive values run ahead of real time, negative values behind.

@@ -3,6 +3,7 @@
 
 mod clock_skew;
 mod packet_loss;
+mod slow_disk;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,6 +25,7 @@ use serde_json::json;
 
 use crate::{TestCluster, wait_for};
 use clock_skew::ClockSkewInjector;
+pub use slow_disk::set_sync_delay;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NemesisFault {
@@ -45,6 +47,8 @@ pub enum NemesisFault {
     Delay,
     /// Drops one node's large packets, so its heartbeats arrive but its log entries do not.
     DropLargePackets,
+    /// Delays every fsync, either on one node or on all of them.
+    SlowDisks,
     /// Skews one node's wall clock.
     ClockSkew,
     /// Restarts a node with stale data, as if restored from a backup. The node must stay out of the cluster until it is
@@ -53,7 +57,7 @@ pub enum NemesisFault {
 }
 
 /// The faults in one round, shuffled each time.
-const FAULTS_PER_ROUND: [NemesisFault; 15] = [
+const FAULTS_PER_ROUND: [NemesisFault; 16] = [
     NemesisFault::Kill,
     NemesisFault::Kill,
     NemesisFault::KillTwo,
@@ -66,6 +70,7 @@ const FAULTS_PER_ROUND: [NemesisFault; 15] = [
     NemesisFault::Partition,
     NemesisFault::Delay,
     NemesisFault::DropLargePackets,
+    NemesisFault::SlowDisks,
     NemesisFault::ClockSkew,
     NemesisFault::ClockSkew,
     NemesisFault::RestoreStaleData,
@@ -87,7 +92,7 @@ pub struct Nemesis {
     pub fault_counts: BTreeMap<NemesisFault, usize>,
 }
 
-/// Starts a cluster whose clocks the nemesis can control.
+/// Starts a cluster whose clocks, packets and disks the nemesis can control.
 pub fn start_cluster(nodes: u16) -> TestCluster {
     let mut cluster = TestCluster::configure(nodes, "");
     let clocks = ClockSkewInjector::new(&cluster);
@@ -159,6 +164,14 @@ impl Nemesis {
                 packet_loss::set_drop_large(cluster, victim, true);
                 self.sleep(1_000..4_000).await;
                 packet_loss::set_drop_large(cluster, victim, false);
+            }
+            NemesisFault::SlowDisks => {
+                let nodes = if self.rng.random_bool(0.5) { cluster.running() } else { vec![victim] };
+                for node in &nodes {
+                    set_sync_delay(cluster, *node, self.random_duration(300..1_000));
+                }
+                self.sleep(1_500..3_500).await;
+                nodes.iter().for_each(|node| set_sync_delay(cluster, *node, Duration::ZERO));
             }
             NemesisFault::ClockSkew => {
                 let is_ahead = self.rng.random_bool(0.5);
