@@ -163,7 +163,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let raft = Raft::new(me, config, network, log_store, machine.clone())
             .await
             .map_err(|error| RaftError::Stopped { node: me, error: error.to_string() })?;
-        let group = RaftGroup {
+        drop(R::spawn(count_late_votes(raft.clone(), votes.clone(), late_votes)));
+        Ok(RaftGroup {
             raft,
             me,
             machine,
@@ -178,9 +179,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             read_index_batcher: ReadIndexBatcher::default(),
             candidacy_reason: Arc::default(),
             sync_timer: Arc::default(),
-        };
-        drop(R::spawn(count_late_votes(group.clone(), late_votes)));
-        Ok(group)
+        })
     }
 
     /// Sets the timer of the log's fsyncs, so that timeouts allow for a slow disk.

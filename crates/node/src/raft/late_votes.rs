@@ -6,6 +6,7 @@
 //! which makes the candidate the leader.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::channel::mpsc;
@@ -13,23 +14,32 @@ use image_cloud_base::id::{MemberId, Term};
 use image_cloud_base::protocol::membership::majority;
 use openraft::errors::RaftError;
 use openraft::raft::VoteRequest;
-use openraft::{AsyncRuntime, RaftState, ServerState};
+use openraft::{AsyncRuntime, Raft, RaftState, ServerState};
 
-use crate::raft::handle::RaftGroup;
+use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{TypeConfig, Vote};
+use crate::raft::vote_tracker::VoteTracker;
 
 /// Tallies the votes again for each candidacy that `late_votes` yields. Runs until Raft stops.
-pub(super) async fn count_late_votes<R: AsyncRuntime>(group: RaftGroup<R>, mut late_votes: mpsc::Receiver<Vote>) {
+pub(super) async fn count_late_votes<R: AsyncRuntime>(
+    raft: Raft<TypeConfig<R>, StateMachine>,
+    votes: Arc<VoteTracker>,
+    mut late_votes: mpsc::Receiver<Vote>,
+) {
     while let Some(vote) = late_votes.next().await {
-        if let Err(error) = commit_if_elected(&group, vote).await {
-            verbose!("node {}: cannot count a late vote: {error}", group.me());
+        if let Err(error) = commit_if_elected(&raft, &votes, vote).await {
+            verbose!("node {}: cannot count a late vote: {error}", vote.leader_id().voted_for);
         }
     }
 }
 
-async fn commit_if_elected<R: AsyncRuntime>(group: &RaftGroup<R>, vote: Vote) -> Result<(), RaftError<TypeConfig<R>>> {
-    let (me, term) = (group.me(), vote.leader_id().term);
-    let mut granted = group.votes().voters(Term(term));
+async fn commit_if_elected<R: AsyncRuntime>(
+    raft: &Raft<TypeConfig<R>, StateMachine>,
+    votes: &VoteTracker,
+    vote: Vote,
+) -> Result<(), RaftError<TypeConfig<R>>> {
+    let (me, term) = (vote.leader_id().voted_for, vote.leader_id().term);
+    let mut granted = votes.voters(Term(term));
     // openraft requests votes only after it has synced the candidate's own.
     granted.insert(me);
     // A candidate accepts no entries, so its log and membership are still those of the campaign.
@@ -38,9 +48,9 @@ async fn commit_if_elected<R: AsyncRuntime>(group: &RaftGroup<R>, vote: Vote) ->
         let is_elected = is_candidate && is_quorum(&granted, state.membership_state.effective().get_joint_config());
         is_elected.then(|| state.log_ids.last().copied())
     };
-    if let Some(last_log) = group.raft().with_raft_state(log_if_elected).await? {
+    if let Some(last_log) = raft.with_raft_state(log_if_elected).await? {
         // openraft rejects this request if it has moved to a later term in the meantime.
-        group.raft().vote(VoteRequest::new(Vote::new_committed(term, me), last_log)).await?;
+        raft.vote(VoteRequest::new(Vote::new_committed(term, me), last_log)).await?;
     }
     Ok(())
 }
