@@ -6,6 +6,7 @@
 //!
 //! Times are multiples of the fastest node's time for a job of mean size.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeLoad;
@@ -42,7 +43,7 @@ impl JobCostModel {
             variable_share: mean(|time| f64::from(time.variable_percent.min(100)) / 100.0),
             best_time: f64::INFINITY,
         };
-        let best_time = measured.map(|time| model.mean_job_time(time)).fold(f64::INFINITY, f64::min);
+        let best_time = measured.map(|time| model.mean_job_time(time).end).fold(f64::INFINITY, f64::min);
         JobCostModel { best_time, ..model }
     }
 
@@ -56,14 +57,19 @@ impl JobCostModel {
         (1.0 - self.variable_share) * jobs + self.variable_share * work / self.mean_work
     }
 
-    /// A node's time for the mean job, in seconds.
-    fn mean_job_time(&self, time: ServiceTime) -> f64 {
-        time.mean_micros.max(1) as f64 / 1e6 / self.cost(1.0, time.mean_work.0.max(1) as f64)
+    /// Bounds on a node's time for the mean job, in seconds: its measured time, with and without scaling for size.
+    ///
+    /// A node is slow only if it is slow either way. Slow nodes receive the smallest jobs, so an error in the scaling
+    /// could otherwise keep an equal node slow forever.
+    fn mean_job_time(&self, time: ServiceTime) -> Range<f64> {
+        let measured = time.mean_micros.max(1) as f64 / 1e6;
+        let scaled = measured / self.cost(1.0, time.mean_work.0.max(1) as f64);
+        measured.min(scaled)..measured.max(scaled)
     }
 
     /// How many times as long as the fastest node a slow node takes, or `None` if it is not known to be slow.
     pub fn slowdown(&self, node: &NodeLoadEntry) -> Option<f64> {
-        let time = self.mean_job_time(node.work?.service_time?);
+        let time = self.mean_job_time(node.work?.service_time?).start;
         let is_slow = time > self.best_time * MIN_SLOWDOWN && time > self.best_time + MIN_EXTRA_TIME.as_secs_f64();
         is_slow.then(|| time / self.best_time)
     }

@@ -217,6 +217,19 @@ fn equal_nodes_share_jobs_evenly_whether_or_not_size_matters() {
     }
 }
 
+/// The cost per byte differs between image formats, so a line fits the job times poorly.
+#[test]
+fn equal_nodes_share_jobs_evenly_if_the_cost_model_is_wrong() {
+    let job = |rng: &mut SmallRng| {
+        let size = SIZES[rng.random_range(0..SIZES.len())];
+        (size << 10, (0.4 + (size as f64 / 500.0).powi(2)) * rng.random_range(0.3..1.7))
+    };
+    compare(Scenario { clients: 30, job, seconds: 30, ..EQUAL }, |by_time, by_load| {
+        let fair_share = by_time.placed.iter().sum::<usize>() / 3;
+        by_time.throughput >= 0.95 * by_load.throughput && by_time.placed.iter().all(|jobs| *jobs > fair_share * 8 / 10)
+    });
+}
+
 #[test]
 fn random_job_times_do_not_reduce_throughput() {
     let job = |rng: &mut SmallRng| (1000, -rng.random_range(1e-6..1.0_f64).ln());
