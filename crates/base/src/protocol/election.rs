@@ -5,6 +5,7 @@ use utoipa::ToSchema;
 
 use crate::id::{LogPosition, MemberId, NodeId, NodeLoad};
 pub use crate::protocol::election_cause::ElectionCause;
+use crate::protocol::load::CandidateLoadParts;
 use crate::protocol::status::{ElectedCoordinator, NodeState};
 
 /// A heartbeat, sent to every peer over a dedicated connection (every 20 ms by default).
@@ -170,6 +171,17 @@ pub struct ElectionResult {
     pub took_micros: u64,
     /// The node to which the winner then transferred leadership, if the least-loaded node's log was behind.
     pub handed_over_to: Option<NodeId>,
+}
+
+/// An election, with details that are not stored in the log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ElectionDetails {
+    /// The record in the log.
+    #[serde(flatten)]
+    pub result: ElectionResult,
+    /// The parts of the candidates' loads. Only the winner reports them, and only until it restarts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub load_parts: Vec<CandidateLoadParts>,
 }
 
 impl ElectionCause {

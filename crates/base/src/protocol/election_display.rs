@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::protocol::election::{CampaignKind, ElectionCause, ElectionResult};
-use crate::protocol::load::{CandidateLoadParts, ElectionDetails};
+use crate::protocol::election::{CampaignKind, ElectionCause, ElectionDetails, ElectionResult};
+use crate::protocol::load::CandidateLoadParts;
 use crate::protocol::status::NodeState;
 
 impl fmt::Display for ElectionCause {

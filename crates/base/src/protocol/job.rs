@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{NodeId, NodeLoad, RequestId};
+use crate::protocol::load::JobWork;
 use crate::protocol::status::{ElectedCoordinator, NodeState};
 
 /// The operation to perform on an image.
@@ -22,6 +23,22 @@ impl std::fmt::Display for ImageJobKind {
         formatter.pad(match self {
             ImageJobKind::Seal => "seal",
             ImageJobKind::Label => "label",
+        })
+    }
+}
+
+impl JobWork {
+    /// Labeling decodes and encodes every pixel, so it takes roughly this many times as long per byte as sealing.
+    const LABEL_COST: u64 = 16;
+    /// Sizes are announced by clients. The limit keeps sums of work from overflowing.
+    const MAX_BYTES: u64 = 1 << 32;
+
+    /// Estimates the work of an operation on an image of `bytes` bytes.
+    pub fn new(operation: ImageJobKind, bytes: u64) -> JobWork {
+        let bytes = bytes.clamp(1, Self::MAX_BYTES);
+        JobWork(match operation {
+            ImageJobKind::Seal => bytes,
+            ImageJobKind::Label => bytes * Self::LABEL_COST,
         })
     }
 }

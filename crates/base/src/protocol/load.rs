@@ -7,8 +7,6 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{NodeId, NodeLoad};
-use crate::protocol::election::ElectionResult;
-use crate::protocol::job::ImageJobKind;
 
 /// The parts of a node's load, in jobs per worker. The load is their sum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -108,36 +106,9 @@ pub struct CandidateLoadParts {
     pub parts: LoadParts,
 }
 
-/// An election, with details that are not stored in the log.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ElectionDetails {
-    /// The record in the log.
-    #[serde(flatten)]
-    pub result: ElectionResult,
-    /// The parts of the candidates' loads. Only the winner reports them, and only until it restarts.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub load_parts: Vec<CandidateLoadParts>,
-}
-
 /// The size of a job, in bytes to seal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobWork(pub u64);
-
-impl JobWork {
-    /// Labeling decodes and encodes every pixel, so it takes roughly this many times as long per byte as sealing.
-    const LABEL_COST: u64 = 16;
-    /// Sizes are announced by clients. The limit keeps sums of work from overflowing.
-    const MAX_BYTES: u64 = 1 << 32;
-
-    /// Estimates the work of an operation on an image of `bytes` bytes.
-    pub fn new(operation: ImageJobKind, bytes: u64) -> JobWork {
-        let bytes = bytes.clamp(1, Self::MAX_BYTES);
-        JobWork(match operation {
-            ImageJobKind::Seal => bytes,
-            ImageJobKind::Label => bytes * Self::LABEL_COST,
-        })
-    }
-}
 
 /// How long a node's workers took for recent jobs, excluding time in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_base::protocol::election::ElectionDetails;
 use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::load::{AddLoadRequest, ElectionDetails};
+use image_cloud_base::protocol::load::AddLoadRequest;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 
 use super::cluster_client::Cluster;

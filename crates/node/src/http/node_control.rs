@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use actix_web::http::header::{ACCEPT, USER_AGENT};
 use actix_web::{HttpRequest, HttpResponse, web};
+use image_cloud_base::protocol::election::ElectionDetails;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
-use image_cloud_base::protocol::load::{AddLoadRequest, ElectionDetails};
+use image_cloud_base::protocol::load::AddLoadRequest;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
