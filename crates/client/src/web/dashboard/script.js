@@ -120,7 +120,13 @@ const duration = (milliseconds) => (milliseconds == null ? '–' : milliseconds 
 const figure = (value, digits) => (value == null ? '–' : value.toFixed(digits));
 
 // Formats the numbers as the report does.
-const significant = (value) => (value >= 1000 ? Math.round(value).toLocaleString('en') : value.toFixed(value < 10 ? 2 : value < 100 ? 1 : 0));
+function significant(value) {
+  if (value >= 1000) return Math.round(value).toLocaleString('en');
+  const digits = value < 10 ? 2 : value < 100 ? 1 : 0;
+  // Rust rounds an exact tie to the even digit, and toFixed rounds it up.
+  const roundsDown = Number.isInteger(value * 8) && (value * 10 ** digits) % 2 === 0.5;
+  return (roundsDown ? value - 0.001 : value).toFixed(digits);
+}
 
 function showTotals(totals) {
   const list = byId('totals');
