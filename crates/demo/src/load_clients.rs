@@ -47,6 +47,8 @@ pub enum RequestArrivalModel {
 pub const MAX_IN_FLIGHT_PER_CLIENT: usize = 8;
 /// In the open-loop model, a request that falls this far behind schedule is dropped.
 pub const MAX_SEND_DELAY: Duration = Duration::from_secs(30);
+/// How long after the end of a timed run a client that is behind schedule may still send.
+const LATE_SEND_WINDOW: Duration = Duration::from_secs(1);
 
 /// Live counters for a run.
 #[derive(Debug, Default)]
@@ -221,7 +223,9 @@ impl<S: LoadTestTarget> RequestSender<S> {
                 } => slot,
             };
             while in_flight.try_join_next().is_some() {}
-            match slot.filter(|_| now().since(intended) <= MAX_SEND_DELAY) {
+            let is_too_late = now().since(intended) > MAX_SEND_DELAY
+                || self.limits.is_over(now().since(load.start).saturating_sub(LATE_SEND_WINDOW));
+            match slot.filter(|_| !is_too_late) {
                 Some(slot) => {
                     let request = self.clone().send(planned, sequence, Some(intended));
                     in_flight.spawn(async move {
