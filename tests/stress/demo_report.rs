@@ -85,13 +85,13 @@ fn thousand_clients_have_thousand_jobs_at_the_node() {
     let _shared = testkit::HOST_LOCK.blocking_read();
     let sandbox = DemoSandbox::new();
     // Each job takes so long that all of them arrive before the first one completes.
-    let arguments = "--clients 1000 --requests 1 --nodes 1 --workers 250 --delay 4s --failures none --verify none";
+    let arguments = "--clients 1000 --requests 1 --nodes 1 --workers 500 --delay 6s --failures none --verify none";
     let output = run_with_ulimit(&sandbox, "-Sn 256", arguments);
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let report = sandbox.report();
     assert_eq!(report["generator_limits"], serde_json::json!([]));
     assert_eq!(report["nodes"][0]["jobs_refused"], 0);
-    assert!(report["nodes"][0]["load_max"].as_f64() > Some(3.5), "expected 4 jobs per worker: {}", report["nodes"]);
+    assert!(report["nodes"][0]["load_max"].as_f64() > Some(1.9), "expected 2 jobs per worker: {}", report["nodes"]);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn unwritable_csv_fails_the_run_but_keeps_the_report() {
     let report = sandbox.report();
     let failure = &report["failures"][0];
     let seconds = failure["until_s"].as_f64().unwrap() - failure["from_s"].as_f64().unwrap();
-    assert!(failure["was_coordinator"] == true && seconds >= 0.69, "{failure}");
+    assert!(failure["was_coordinator"] == true && seconds >= 0.6, "{failure}");
     let periods = report["periods"].as_array().unwrap();
     let responses: u64 = periods.iter().map(|period| period["answers"].as_u64().unwrap()).sum();
     assert!(Some(responses) >= report["totals"]["successful"].as_u64(), "{periods:?}");

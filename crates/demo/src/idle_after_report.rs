@@ -34,7 +34,7 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     } else {
         "and the demo will not inject failures"
     };
-    if !terminal::print(&format!("\nThe nodes are still running, {failure_note}. Press Ctrl-C to stop them.\n")) {
+    if !terminal::print(&format!("\nThe nodes are still running, {failure_note}.\nPress Ctrl-C to stop them.\n")) {
         return;
     }
     let mut random_failures = RandomFailureScheduler::new(options.seed, Duration::ZERO);

@@ -127,9 +127,12 @@ impl LoadRequestRecord {
         }
     }
 
-    /// Returns the node of each failed attempt.
+    /// Returns the node of each failed attempt. An attempt that was canceled because an earlier one succeeded did not
+    /// fail.
     pub fn failed_nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.attempts.iter().filter(|attempt| attempt.failure.is_some()).filter_map(|attempt| attempt.node)
+        let has_failed =
+            |attempt: &&RequestAttemptRecord| attempt.failure.as_deref().is_some_and(|code| code != "cancelled");
+        self.attempts.iter().filter(has_failed).filter_map(|attempt| attempt.node)
     }
 
     /// Returns the failure code, or `None` if the request succeeded.
