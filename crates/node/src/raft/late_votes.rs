@@ -4,6 +4,13 @@
 //! must sync its vote before it responds, so a cluster with slower disks could never elect a leader. A granted vote
 //! does not expire, however. Once a quorum has granted theirs, this module reports the vote to openraft as committed,
 //! which makes the candidate the leader.
+//!
+//! Safety depends on three properties of openraft, which must be checked again when it is upgraded:
+//!
+//! - A candidate syncs its own vote before it requests others, and a voter syncs its vote before it responds.
+//! - A vote request is rejected if the local vote has a later term, even if the request's vote is committed.
+//! - openraft keeps its own tally after this module has made the node leader. If that tally also reaches a quorum, it
+//!   does not establish the same leader a second time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
