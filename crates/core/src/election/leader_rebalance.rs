@@ -38,6 +38,12 @@ const REPLICATION_STALL_FACTOR: u32 = 4;
 /// After a disk stall, the target's disk must be faster than the coordinator's by this factor.
 const MIN_DISK_SPEEDUP: u32 = 2;
 
+/// Maximum number of times that a node's cooldown doubles after repeated transfers for load.
+const MAX_COOLDOWN_DOUBLINGS: u32 = 4;
+
+/// A transfer for load is a repeat if it follows the node's previous one within this many of its cooldowns.
+const REPEAT_WINDOW_COOLDOWNS: u32 = 4;
+
 /// Coordinator-side state for deciding when to transfer leadership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct LeaderRebalanceState {
@@ -47,6 +53,10 @@ pub(super) struct LeaderRebalanceState {
     last_compared: MonotonicTime,
     /// End of the cooldown, which suppresses transfers to a better node.
     cooldown_until: MonotonicTime,
+    /// Number of times that the cooldown has doubled.
+    cooldown_doublings: u32,
+    /// Until this time, another transfer for load doubles the cooldown.
+    repeat_until: MonotonicTime,
     /// Targets that were not ready to take over. A coordinator that must step down tries them last.
     rejected_targets: BTreeSet<NodeId>,
     /// Earliest time at which a coordinator that must step down may try the next target.
@@ -59,6 +69,16 @@ impl LeaderRebalanceState {
         self.cooldown_until = self.cooldown_until.max(until);
     }
 
+    /// Records a transfer for load, and backs off if it is a repeat. Load that leadership itself causes, e.g. CPU
+    /// starvation under a tight quota, follows the role and would otherwise move it after every cooldown.
+    fn record_load_transfer(&mut self, now: MonotonicTime, base_cooldown: Duration) {
+        let is_repeat = now < self.repeat_until;
+        self.cooldown_doublings = if is_repeat { MAX_COOLDOWN_DOUBLINGS.min(self.cooldown_doublings + 1) } else { 0 };
+        let cooldown = base_cooldown.saturating_mul(1 << self.cooldown_doublings);
+        self.extend_cooldown(now + cooldown);
+        self.repeat_until = now + cooldown.saturating_mul(REPEAT_WINDOW_COOLDOWNS);
+    }
+
     /// Records that `node` was not ready to take over.
     pub fn record_rejection(&mut self, retry_at: MonotonicTime, node: NodeId) {
         self.rejected_targets.insert(node);
@@ -67,8 +87,13 @@ impl LeaderRebalanceState {
 
     /// Resets everything except the cooldown. Called when this node gains or loses leadership.
     pub fn reset(&mut self) {
-        let cooldown_until = self.cooldown_until;
-        *self = LeaderRebalanceState { cooldown_until, ..LeaderRebalanceState::default() };
+        let LeaderRebalanceState { cooldown_until, cooldown_doublings, repeat_until, .. } = *self;
+        *self = LeaderRebalanceState {
+            cooldown_until,
+            cooldown_doublings,
+            repeat_until,
+            ..LeaderRebalanceState::default()
+        };
     }
 }
 
@@ -181,6 +206,9 @@ impl Election {
             && let Some(cause) = self.preference_cause(best)
         {
             self.start_transfer(now, best.member, term, cause, effects);
+            if cause == ElectionCause::LessLoaded {
+                self.transfer_policy.record_load_transfer(now, self.settings.hand_over_cool_down);
+            }
         }
     }
 

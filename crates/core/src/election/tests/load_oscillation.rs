@@ -197,8 +197,19 @@ fn e4_countdown_predicts_the_transfer() {
 fn e4_sustained_imbalance_transfers_at_most_once_per_cooldown() {
     assert_eq!(simulate(None, 1, |_| [500, 100, 50]), [(60_000, node(3))]);
     for transfers in [simulate(None, 1, rotating_spikes(40_000)), simulate(None, 1, alternating_spikes)] {
-        assert!(transfers.len() > 10 && shortest_interval(&transfers) >= Some(60_000), "{transfers:?}");
+        assert!(transfers.len() > 5 && shortest_interval(&transfers) >= Some(60_000), "{transfers:?}");
     }
+}
+
+/// E4: if leadership itself causes the load, transfers become rare.
+#[test]
+fn e4_load_that_follows_the_coordinator_backs_off() {
+    let mut cluster = Cluster::new(None);
+    for now in (0..2 * HOUR_MS).step_by(STEP_MS as usize) {
+        cluster.step(now, [1, 2, 3].map(|node| if node == cluster.leader { 300 } else { 0 }));
+    }
+    let in_second_hour = cluster.transfers.iter().filter(|(at, _)| *at >= HOUR_MS).count();
+    assert!((1..=8).contains(&in_second_hour), "{:?}", cluster.transfers);
 }
 
 /// E4: the tests above would fail without the margin, the hold time or the cooldown.
