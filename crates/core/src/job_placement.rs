@@ -154,7 +154,7 @@ impl NodeLoadTable {
                 } else {
                     jobs_accepted - node_entry.jobs_accepted
                 };
-                node_entry.pending.remove_oldest(usize::try_from(arrived).unwrap_or(usize::MAX));
+                node_entry.pending.record_arrivals(usize::try_from(arrived).unwrap_or(usize::MAX));
                 node_entry.work = None;
                 (node_entry.is_active, node_entry.load, node_entry.workers, node_entry.jobs_accepted) =
                     (state == NodeState::Active, load, workers, jobs_accepted);
@@ -314,6 +314,18 @@ mod tests {
         place(&mut placement, 3);
         placement.step(MonotonicTime::from_millis(1100), JobPlacementInput::Place);
         assert_eq!(placement.entries()[0].uncovered, 1);
+    }
+
+    #[test]
+    fn abandoned_placements_expire_while_other_jobs_arrive() {
+        let mut placement = table([report(1, 0.0, 0)]);
+        place(&mut placement, 10);
+        for accepted in 1..=110 {
+            let now = MonotonicTime::from_millis(10 * accepted);
+            placement.step(now, JobPlacementInput::Place);
+            placement.step(now, report(1, 0.0, accepted));
+        }
+        assert_eq!(placement.entries()[0].uncovered, 0);
     }
 
     #[test]

@@ -1,20 +1,25 @@
 //! The jobs that were assigned to a node but are not yet reflected in its reports.
+//!
+//! A report says how many jobs arrived, but not which. Jobs arrive roughly in order, so an arrival removes the oldest
+//! size. It removes the *newest* time, however. Otherwise, a steady stream of jobs would keep renewing the placements
+//! whose jobs never arrive, and the node would look loaded indefinitely.
 
 use std::collections::VecDeque;
 
 use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::time::MonotonicTime;
 
-/// Pending placements, oldest first.
+/// Pending placements. Both queues have the same length, and the oldest entry first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingPlacements {
-    placements: VecDeque<(MonotonicTime, JobWork)>,
+    times: VecDeque<MonotonicTime>,
+    sizes: VecDeque<JobWork>,
     work: u64,
 }
 
 impl PendingPlacements {
     pub fn len(&self) -> usize {
-        self.placements.len()
+        self.times.len()
     }
 
     /// The total size of the jobs.
@@ -23,18 +28,30 @@ impl PendingPlacements {
     }
 
     pub fn push(&mut self, now: MonotonicTime, work: JobWork) {
-        self.placements.push_back((now, work));
+        self.times.push_back(now);
+        self.sizes.push_back(work);
         self.work = self.work.saturating_add(work.0);
+    }
+
+    /// Removes one placement for each of the `count` jobs that have arrived.
+    pub fn record_arrivals(&mut self, count: usize) {
+        self.times.truncate(self.len().saturating_sub(count));
+        self.remove_surplus_sizes();
     }
 
     /// Removes the `count` oldest placements, or all if there are fewer.
     pub fn remove_oldest(&mut self, count: usize) {
-        for (_, work) in self.placements.drain(..count.min(self.placements.len())) {
-            self.work = self.work.saturating_sub(work.0);
-        }
+        self.times.drain(..count.min(self.len()));
+        self.remove_surplus_sizes();
     }
 
     pub fn remove_older_than(&mut self, time: MonotonicTime) {
-        self.remove_oldest(self.placements.partition_point(|(placed_at, _)| *placed_at < time));
+        self.remove_oldest(self.times.partition_point(|placed_at| *placed_at < time));
+    }
+
+    fn remove_surplus_sizes(&mut self) {
+        for work in self.sizes.drain(..self.sizes.len() - self.times.len()) {
+            self.work = self.work.saturating_sub(work.0);
+        }
     }
 }
