@@ -141,7 +141,7 @@ async fn cluster_keeps_working_if_all_disks_are_slow() {
     };
     let status_text = async |cluster: &TestCluster| {
         let (_, stdout, stderr) = cluster.run_client("status").await;
-        stdout + &stderr
+        stdout + stderr.as_str()
     };
 
     set_sync_delay(&cluster, 700);
