@@ -112,3 +112,20 @@ async fn baselines_skip_unreachable_nodes_and_announce_nothing() {
         assert!(nodes.iter().all(|node| node.received().announce_calls == 0));
     }
 }
+
+/// The coordinator would count each of these jobs against a node that never receives it.
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_placed_while_the_coordinator_is_late_are_not_announced_to_it_afterwards() {
+    let nodes: [FakeNode; 2] = start_nodes();
+    set_coordinator(&nodes, 1, 1);
+    nodes[0].configure(|script| script.announce_behavior = FakeAnnounceBehavior::RespondAfter(Duration::from_secs(1)));
+    let settings = ClientSettings { announce_timeout: Duration::from_millis(100), ..relaxed_settings(&nodes) };
+    let cluster = Cluster::new(settings).unwrap();
+    for number in 0..5 {
+        cluster.run(job(number)).await.unwrap();
+    }
+    wait_for("the second announcement arrives", async || (nodes[0].received().announce_calls >= 2).then_some(())).await;
+    // The jobs ran one after another, so at most one was waiting for each announcement.
+    let received = nodes[0].received();
+    assert!(received.announced.len() <= received.announce_calls, "{received:?}");
+}

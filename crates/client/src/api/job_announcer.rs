@@ -78,6 +78,7 @@ impl JobAnnouncer {
         let mut pending: VecDeque<PendingJobAnnouncement> = VecDeque::new();
         let mut last_sent_at = MonotonicTime::default();
         let mut last_batch_size = 0;
+        let mut was_late = false;
         loop {
             if pending.is_empty() {
                 match self.queue.recv().await {
@@ -95,9 +96,9 @@ impl JobAnnouncer {
             while let Ok(next) = self.queue.try_recv() {
                 pending.push_back(next);
             }
-            // Drop requests that have been placed in the meantime. If a recovering node is the coordinator, it would
+            // Drop requests that have been placed in the meantime. If a late node is the coordinator, it would
             // otherwise count jobs that never arrive. If none are left, an empty announcement serves as a health probe.
-            if self.node.health() != NodeResponsiveness::Responsive {
+            if was_late || self.node.health() != NodeResponsiveness::Responsive {
                 pending.retain(|item| !item.events.is_closed());
             }
             // An announcement has a single signature, so other users' requests go into the next batch.
@@ -108,6 +109,7 @@ impl JobAnnouncer {
             last_sent_at = now();
             last_batch_size = batch.len();
             self.announce(batch).await;
+            was_late = now().since(last_sent_at) >= self.settings.announce_timeout;
         }
     }
 
