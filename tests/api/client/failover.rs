@@ -129,3 +129,19 @@ async fn jobs_placed_while_the_coordinator_is_late_are_not_announced_to_it_after
     let received = nodes[0].received();
     assert!(received.announced.len() <= received.announce_calls, "{received:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_gives_up_early_on_a_silent_node_that_its_peers_have_lost() {
+    // Every fake node reports that it has lost contact with node 3.
+    let nodes: [FakeNode; 3] = start_nodes();
+    nodes[2].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Hang);
+    let mut settings = ClientSettings { query_timeout: Duration::from_secs(60), ..relaxed_settings(&nodes) };
+    settings.nodes[2].node = Some(NodeId(3));
+    // Silence alone takes two seconds. A busy machine may need several tries to beat that.
+    wait_for("the query gives up early", async || {
+        let cluster = Cluster::new(settings.clone()).unwrap();
+        let reports = tokio::time::timeout(Duration::from_millis(1700), cluster.status()).await.ok()?;
+        (reports[0].result.is_ok() && reports[2].result.is_err()).then_some(())
+    })
+    .await;
+}

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::future::pending;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -15,7 +16,9 @@ use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus, PeerStatus};
+use image_cloud_base::time::now;
+use parking_lot::Mutex;
 use reqwest::{Method, RequestBuilder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -26,6 +29,12 @@ use super::http;
 use super::node_state::TrackedNodeState;
 use super::retry::{CallFailure, Liveness};
 use super::settings::{ClientSettings, NodeAddress};
+
+/// A status query gives up on a silent node after this time if the node's peers have lost contact with it too.
+const HUNG_NODE_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// A node has lost contact with a peer after this long without a heartbeat, in milliseconds.
+const LOST_CONTACT_MS: u64 = 300;
 
 /// The result of a status query to one address.
 #[derive(Clone, Debug)]
@@ -75,6 +84,13 @@ pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<ElectedCoordina
     let coordinator = statuses.iter().filter_map(|status| status.coordinator).max()?;
     let has_lost_quorum = |status: &&NodeStatus| status.node == coordinator.node && status.without_quorum_ms.is_some();
     (!statuses.iter().any(has_lost_quorum)).then_some(coordinator)
+}
+
+/// Whether `peers` includes `node`, and shows no recent heartbeat from it.
+fn have_lost_contact(peers: &[PeerStatus], node: &TrackedNodeState) -> bool {
+    let address = node.url.split_once("://").map(|(_, address)| address);
+    let reports = peers.iter().filter(|peer| Some(peer.node) == node.id() || peer.address.as_deref() == address);
+    reports.map(|peer| peer.last_seen_ms.unwrap_or(u64::MAX)).min().is_some_and(|age_ms| age_ms >= LOST_CONTACT_MS)
 }
 
 impl Cluster {
@@ -130,11 +146,9 @@ impl Cluster {
     }
 
     async fn query_configured_nodes(&self) -> Vec<NodeStatusResult> {
+        let peers: Mutex<Vec<PeerStatus>> = Mutex::default();
         let query = async |node: &TrackedNodeState| {
-            let result = self.get::<NodeStatus>(&node.url, route::STATUS).await;
-            if let Ok(status) = &result {
-                node.set_id(status.node);
-            }
+            let result = self.query_status(node, &peers).await;
             NodeStatusResult {
                 address: node.url.clone(),
                 node: node.id(),
@@ -142,6 +156,36 @@ impl Cluster {
             }
         };
         join_all(self.shared.nodes.iter().map(|node| query(node))).await
+    }
+
+    /// Queries one node's status. `peers` collects what the nodes report about each other, which distinguishes a hung
+    /// node from one whose link to this client is slow.
+    async fn query_status(
+        &self,
+        node: &TrackedNodeState,
+        peers: &Mutex<Vec<PeerStatus>>,
+    ) -> Result<NodeStatus, NodeRequestError> {
+        let start = now();
+        let hang = async {
+            tokio::time::sleep(HUNG_NODE_TIMEOUT).await;
+            self.shared.retry.monitor.wait_for(&node.url, Liveness::Silent).await;
+            let is_confirmed = have_lost_contact(&peers.lock(), node);
+            if !is_confirmed {
+                pending::<()>().await;
+            }
+        };
+        let status = tokio::select! {
+            biased;
+            result = self.get::<NodeStatus>(&node.url, route::STATUS) => result?,
+            () = hang => {
+                let error = NodeRequestError::Timeout(now().since(start));
+                *node.last_error.lock() = Some(error.clone());
+                return Err(error);
+            }
+        };
+        node.set_id(status.node);
+        peers.lock().extend_from_slice(&status.peers);
+        Ok(status)
     }
 
     /// Returns as soon as any node responds, even with an error.
