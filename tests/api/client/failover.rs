@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud_base::id::{ClusterId, NodeId};
+use image_cloud_base::id::{ClusterId, NodeId, RequestId};
 use image_cloud_client::jobs::PlacementPolicy;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobPlacementSource, UserRequestSigner};
 use testkit::wait::wait_for;
@@ -142,6 +142,18 @@ async fn status_gives_up_early_on_a_silent_node_that_its_peers_have_lost() {
         let cluster = Cluster::new(settings.clone()).unwrap();
         let reports = tokio::time::timeout(Duration::from_millis(1700), cluster.status()).await.ok()?;
         (reports[0].result.is_ok() && reports[2].result.is_err()).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invitation_is_not_hedged_against_a_live_node() {
+    // On a busy machine, the first node can appear silent.
+    wait_for("only one node receives the invitation", async || {
+        let nodes: [FakeNode; 2] = start_nodes();
+        connect(&nodes).invite(RequestId([7; 16]), 60_000, None).await.unwrap_err();
+        let invitations: usize = nodes.iter().map(|node| node.received().invitations).sum();
+        (invitations == 1).then_some(())
     })
     .await;
 }

@@ -16,6 +16,7 @@ use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, 
 use image_cloud_base::protocol::kv::{KvItem, KvListResponse, StateHashResponse, route as kv_route};
 use image_cloud_base::protocol::ledger::{LedgerTime, VersionedKeyValue};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::sharing_api::route as sharing_route;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::{
     ElectedCoordinator, NodeResources, NodeState, NodeStatus, PeerStatus, RaftRole,
@@ -74,6 +75,7 @@ pub struct FakeNodeRequestLog {
     pub fail_durations_ms: Vec<u64>,
     pub hash_calls: usize,
     pub probes: usize,
+    pub invitations: usize,
 }
 
 pub struct FakeNode {
@@ -122,6 +124,7 @@ impl FakeNode {
                     .route(route::LABEL, web::post().to(handle_upload))
                     .route(route::LIVEZ, web::get().to(handle_probe))
                     .route(blob_route::BLOBS, web::route().to(handle_blob))
+                    .route(sharing_route::INVITATIONS, web::post().to(handle_invitation))
                     .route(route::STATUS, web::get().to(handle_status))
                     .route(route::EVENTS, web::get().to(handle_events))
                     .route(route::FAIL, web::post().to(handle_fail))
@@ -248,6 +251,13 @@ async fn handle_blob(node: web::Data<FakeNodeHandlerState>, body: web::Bytes) ->
     HttpResponse::Ok().json(BlobRef { hash: FileHash([0; 32]), bytes: body.len() as u64 })
 }
 
+/// Rejects the invitation after a second, as if the disks were slow.
+async fn handle_invitation(node: web::Data<FakeNodeHandlerState>, _body: web::Bytes) -> HttpResponse {
+    node.script.lock().unwrap().received.invitations += 1;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    problem_response(&ProblemDetails::new(ProblemCode::Conflict, "the name is taken"))
+}
+
 async fn handle_status(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
     hang_if_scripted(&node).await;
     let script = node.script.lock().unwrap().clone();
@@ -323,12 +333,12 @@ async fn handle_fail(
     HttpResponse::Accepted().json(command.into_inner())
 }
 
-/// Serves a store with a single key, `session`, which expires at the end of 2030.
 /// Responds as a node of an older release does.
 async fn handle_unknown_route() -> HttpResponse {
     problem_response(&ProblemDetails::new(ProblemCode::NotFound, "no such route"))
 }
 
+/// Serves a store with a single key, `session`, which expires at the end of 2030.
 async fn handle_kv(node: web::Data<FakeNodeHandlerState>, request: HttpRequest) -> HttpResponse {
     if let Some(problem) = &node.script.lock().unwrap().store_error {
         return problem_response(problem);

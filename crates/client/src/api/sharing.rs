@@ -19,6 +19,7 @@ use super::cluster_client::Cluster;
 use super::error::ClientError;
 use super::http::{self, to_json};
 use super::request_signer::UserRequestSigner;
+use super::retry::Hedging;
 
 impl Cluster {
     /// Returns the cluster's identity, which a client needs before it can sign requests.
@@ -114,7 +115,8 @@ impl Cluster {
             let request = self.unsigned_request(Method::POST, &format!("{base}{}", route::INVITATIONS));
             request.header(REQUEST_ID, id.to_string()).header("content-type", "application/json").body(body.clone())
         };
-        self.call_leader(build, http::read_json).await
+        // The request ID does not deduplicate invitations, so each attempt that arrives creates another one.
+        self.call_leader_with(Hedging::OnSilence, build, http::read_json).await.map_err(|failure| failure.error)
     }
 
     /// Removes a user from the cluster. Requires the admin token.
