@@ -463,3 +463,19 @@ fn outcome_unknown(request_id: RequestId, reason: &str) -> ProblemDetails {
     );
     ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stalled_read_is_reported_as_no_quorum() {
+        let problem = explain_stalled_read(ProblemDetails::new(ProblemCode::Overloaded, STALLED_DETAIL));
+        // Without a retry delay, clients would give up instead of waiting for replication to resume.
+        assert_eq!((problem.code, problem.retry_after_ms), (ProblemCode::NoQuorum, Some(OVERLOAD_RETRY_AFTER_MS)));
+        assert!(problem.detail.contains("replication is stalled; hint: "), "{}", problem.detail);
+
+        let overloaded = ProblemDetails::new(ProblemCode::Overloaded, OVERLOADED_DETAIL);
+        assert_eq!(explain_stalled_read(overloaded.clone()), overloaded);
+    }
+}
