@@ -13,7 +13,7 @@ use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::request_signer::{UserRequestSigner, new_request_id};
-use super::retry::{Liveness, NodeUrl, Recovery, RetryRules, select_first, upload_body};
+use super::retry::{Liveness, NodeUrl, Recovery, RetryRules, UploadProgress, select_first, upload_body};
 
 /// The maximum time without data from a live node during a download.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
@@ -33,7 +33,8 @@ impl Cluster {
             let authorization = signer.authorization("PUT", route::BLOBS, hash, id);
             let request = self.shared.http.put(format!("{url}{}", route::BLOBS));
             let request = request.header("authorization", authorization).header(REQUEST_ID, id.to_string());
-            http::send_for_json(request.body(upload_body(&self.shared.retry.monitor, &url, blob.clone())))
+            let body = upload_body(&self.shared.retry.monitor, &url, blob.clone(), UploadProgress::default());
+            http::send_for_json(request.body(body))
         };
         self.call_blob_store(transfer_time, put).await
     }

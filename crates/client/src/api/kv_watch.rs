@@ -7,14 +7,14 @@ use image_cloud_base::protocol::kv::{KvWatchEvent, route};
 use image_cloud_base::time::{MonotonicTime, now};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, Response};
-use tokio::time::timeout;
 
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::retry::{NodeUrl, Recovery, RetryRules, select_first};
+use super::retry::{Liveness, NodeUrl, Recovery, RetryRules, select_first};
 
-/// A node is considered lost if it sends nothing for this long. Nodes send more than two keepalives in this time.
+/// Even a node that responds to probes is left if it sends nothing for this long.
+/// Nodes send more than two keepalives in this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Minimum interval between connections.
@@ -91,9 +91,12 @@ impl KvWatchStream {
                 }
                 self.has_reported_outage = false;
             }
+            let url = self.address();
             let Some(response) = &mut self.response else { continue };
-            match timeout(READ_TIMEOUT, response.chunk()).await {
-                Ok(Ok(Some(chunk))) => {
+            let chunk = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
+            let result = self.cluster.shared.retry.monitor.run_until(&url, Liveness::Silent, READ_TIMEOUT, chunk).await;
+            match result {
+                Ok(Some(chunk)) => {
                     // The two newlines that end an event may be split across chunks, so rescan the last byte.
                     let scanned = self.buffer.len().saturating_sub(1);
                     self.buffer.extend_from_slice(&chunk);

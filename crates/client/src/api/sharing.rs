@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::cluster_client::Cluster;
-use super::error::ClientError;
+use super::error::{ClientError, NodeRequestError};
 use super::http::{self, to_json};
 use super::request_signer::UserRequestSigner;
 use super::retry::Hedging;
@@ -150,8 +150,9 @@ impl Cluster {
         self.post_signed(signer, id, route::RIGHTS, request).await
     }
 
-    /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried, in order.
-    /// The last one responded, and the earlier ones redirected or failed. Nodes with an unknown ID appear as `None`.
+    /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried.
+    /// The last one responded, and the others redirected, failed or were slower.
+    /// Nodes with an unknown ID appear as `None`.
     pub async fn apply_rights_action_traced(
         &self,
         signer: &UserRequestSigner,
@@ -165,9 +166,12 @@ impl Cluster {
         };
         let trace = |base: &str| attempted_urls.lock().push(base.to_owned());
         let result = self.send_signed_traced(signer, id, (Method::POST, route::RIGHTS), body, trace).await;
-        let attempted_urls = attempted_urls.into_inner();
+        let mut attempted_urls = attempted_urls.into_inner();
+        if let Ok((responder, _)) | Err(ClientError::Exchange { address: responder, .. }) = &result {
+            move_responder_last(&mut attempted_urls, responder);
+        }
         let node = |url: &String| self.shared.nodes.iter().find(|node| node.url == *url).and_then(|node| node.id());
-        (attempted_urls.iter().map(node).collect(), result)
+        (attempted_urls.iter().map(node).collect(), result.map(|(_, response)| response))
     }
 
     /// Reads an image's rights without spending a view.
@@ -228,10 +232,11 @@ impl Cluster {
         path: &str,
         body: Vec<u8>,
     ) -> Result<T, ClientError> {
-        self.send_signed_traced(signer, id, (method, path), body, |_| {}).await
+        self.send_signed_traced(signer, id, (method, path), body, |_| {}).await.map(|(_, response)| response)
     }
 
-    /// Like [`send_signed`](Self::send_signed), but calls `trace` with the address of each node that is tried.
+    /// Like [`send_signed`](Self::send_signed), but calls `trace` with the address of each node that is tried,
+    /// and also returns the URL that responded.
     async fn send_signed_traced<T: DeserializeOwned>(
         &self,
         signer: &UserRequestSigner,
@@ -239,7 +244,7 @@ impl Cluster {
         (method, path): (Method, &str),
         body: Vec<u8>,
         trace: impl Fn(&str),
-    ) -> Result<T, ClientError> {
+    ) -> Result<(String, T), ClientError> {
         let hash = BodyHash::from_body(&body);
         let build = |base: &str| -> RequestBuilder {
             trace(base);
@@ -253,6 +258,31 @@ impl Cluster {
                 request.header("content-type", "application/json").body(body.clone())
             }
         };
-        self.call_leader(build, http::read_json).await
+        self.call_leader(build, read_url_and_json::<T>).await
+    }
+}
+
+async fn read_url_and_json<T: DeserializeOwned>(response: reqwest::Response) -> Result<(String, T), NodeRequestError> {
+    let url = response.url().to_string();
+    Ok((url, http::read_json(response).await?))
+}
+
+/// Moves the last attempt at the responder's node to the end, because an attempt can finish before its hedges.
+fn move_responder_last(attempted_urls: &mut [String], responder: &str) {
+    let origin = |url: &str| reqwest::Url::parse(url).ok().map(|url| url.origin());
+    if let Some(index) = attempted_urls.iter().rposition(|url| origin(url) == origin(responder)) {
+        attempted_urls[index..].rotate_left(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trace_ends_with_the_responder_even_if_it_was_hedged() {
+        let mut urls = ["http://a:1", "http://b:1", "http://c:1"].map(String::from);
+        move_responder_last(&mut urls, "http://b:1/v1/rights");
+        assert_eq!(urls, ["http://a:1", "http://c:1", "http://b:1"]);
     }
 }

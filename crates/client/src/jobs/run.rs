@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::attempt_log::AttemptLog;
 use super::upload::{self, JobUploadResponse};
 use super::{Job, JobError, JobOutput, JobPlacementSource};
-use crate::api::retry::{Hedging, NodeUrl, Recovery, RetryRules};
+use crate::api::retry::{Hedging, NodeUrl, Recovery, RetryRules, UploadProgress};
 use crate::api::{ClientSettings, Cluster, NodeRequestError};
 
 impl Cluster {
@@ -45,12 +45,13 @@ impl Cluster {
                 }
             }
         };
+        let progress = &UploadProgress::default();
         let send = move |url: NodeUrl| async move {
-            let result = upload::upload(shared, &url, job).await;
+            let result = upload::upload(shared, &url, job, progress).await;
             result.inspect_err(|error| log.lock().fail(now(), shared.index_of(&url), error))
         };
         let rules = job_rules(&shared.settings, deadline.saturating_sub(now().since(start)));
-        let result = shared.retry.run(rules, &shared.urls, None, select, send).await;
+        let result = shared.retry.run_with_progress(rules, &shared.urls, None, Some(progress), select, send).await;
         let attempts =
             |winner| std::mem::take(&mut *log.lock()).finish(now(), winner, |index| shared.nodes[index].id());
         match result {

@@ -13,7 +13,7 @@ use reqwest::header::HeaderMap;
 
 use super::{Job, JobSpec};
 use crate::api::cluster_client::ClusterClientState;
-use crate::api::retry::{NodeUrl, upload_body};
+use crate::api::retry::{NodeUrl, UploadProgress, upload_body};
 use crate::api::{NodeRequestError, UserRequestSigner, http};
 
 /// The owner and access terms of a sealed image.
@@ -45,6 +45,7 @@ pub(super) async fn upload(
     shared: &ClusterClientState,
     base: &NodeUrl,
     job: &Job,
+    progress: &UploadProgress,
 ) -> Result<JobUploadResponse, NodeRequestError> {
     let (settings, monitor) = (&shared.settings, &shared.retry.monitor);
     let url = job_url(base, job)?;
@@ -57,7 +58,7 @@ pub(super) async fn upload(
         .header(route::REQUEST_ID, job.id.to_string())
         .header(route::CANCEL_ON_CLOSE, "true")
         .header("content-type", "application/octet-stream")
-        .body(upload_body(monitor, base, job.image.clone()));
+        .body(upload_body(monitor, base, job.image.clone(), progress.clone()));
     let response = http::send(request).await?;
     let headers = response.headers();
     let node = header(headers, route::NODE).and_then(|text| text.parse().ok());

@@ -2,6 +2,9 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use image_cloud_base::time::{MonotonicTime, now};
 
 use super::error::P2pTransferError;
 use super::offer::{DownloadProgressFn, IncomingOffer};
@@ -9,8 +12,34 @@ use super::partial_download::PartialDownload;
 use crate::api::NodeRequestError;
 use crate::sharing::{PreviewMetadata, UserSession, metadata_offset};
 
-/// The maximum number of times a download is started or resumed. Each attempt may use a different node.
+/// The maximum number of times a download fails without progress. Each attempt may use a different node.
 const MAX_ATTEMPTS: usize = 6;
+
+/// How long after the last progress a silent node does not count as a failure.
+const SILENCE_PATIENCE: Duration = Duration::from_secs(90);
+
+/// Decides whether to resume a download.
+#[derive(Default)]
+struct ResumeLimit {
+    /// Only exceeding this counts as progress, so a corrupt blob is not downloaded forever.
+    most_received: u64,
+    progress_at: MonotonicTime,
+    failures: usize,
+}
+
+impl ResumeLimit {
+    fn record_attempt(&mut self, now: MonotonicTime, received: u64, was_silent: bool) {
+        if received > self.most_received {
+            *self = ResumeLimit { most_received: received, progress_at: now, failures: 0 };
+        } else if !was_silent || now.since(self.progress_at) >= SILENCE_PATIENCE {
+            self.failures += 1;
+        }
+    }
+
+    fn allows_attempt(&self) -> bool {
+        self.failures < MAX_ATTEMPTS
+    }
+}
 
 /// An error from downloading a blob.
 pub enum BlobFetchError {
@@ -38,12 +67,15 @@ pub async fn fetch_from_cluster(
     let key = session.unseal_blob_key(offer.image, blob);
     let key = key.ok_or_else(|| unavailable("it is encrypted for keys that are not on this machine"))?;
     let mut last_error = unavailable("no node can serve it");
-    for _ in 0..MAX_ATTEMPTS {
+    let mut limit = ResumeLimit { progress_at: now(), ..ResumeLimit::default() };
+    while limit.allows_attempt() {
         let mut partial = PartialDownload::open(path, blob.file.hash, blob.file.bytes)?;
         let result = download_remaining(session, offer.number, &mut partial, progress).await;
         if let Err(BlobFetchError::Fatal(error)) = result {
             return Err(error.into());
         }
+        let was_silent = matches!(result, Ok(Some(NodeRequestError::Timeout(_))));
+        limit.record_attempt(now(), partial.received(), was_silent);
         if partial.remaining() > 0 {
             let is_empty = partial.received() == 0;
             if is_empty {
@@ -104,5 +136,20 @@ async fn download_remaining(
         if progress(partial.received()) == ControlFlow::Break(()) {
             return Err(BlobFetchError::Fatal(P2pTransferError::Stopped { have: partial.received() }));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_failures_without_progress_end_a_download() {
+        let mut limit = ResumeLimit::default();
+        for second in 1..=195_u64 {
+            assert!(limit.allows_attempt(), "{second}");
+            limit.record_attempt(MonotonicTime::from_millis(second * 1000), second.min(100), second > 100);
+        }
+        assert!(!limit.allows_attempt());
     }
 }

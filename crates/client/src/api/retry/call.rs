@@ -3,7 +3,8 @@
 //! - An attempt has no timeout of its own. It stays open until the call ends.
 //! - When every open attempt is on a silent node, the call *hedges*: it starts another attempt on a live node.
 //! - Failing over from one silent node is free, because it adds no work for the live nodes. Hedges beyond that, and
-//!   hedges against a live node, are speculative and spend the retry budget.
+//!   hedges against a live node, are speculative and spend the retry budget. Replacing a rejected hedge is free,
+//!   and so is leaving a node at which another call's attempt was *overtaken* by its hedge.
 //! - A node that cannot serve the call is *excluded*, and the next one is tried immediately. Other transient errors
 //!   are retried with exponential backoff and full jitter (M. Brooker, "Exponential Backoff and Jitter", 2015).
 
@@ -41,7 +42,7 @@ pub(crate) enum Hedging {
     /// The call is not idempotent.
     Never,
     OnSilence,
-    /// Also after this long at a live node, which may have a hung worker or be cut off from its peers.
+    /// Also after this long without upload progress at a live node, which may have a hung worker or be cut off from its peers.
     OnSilenceOrAfter(Duration),
 }
 
@@ -90,6 +91,8 @@ impl RetryRules {
 /// The state that a call shares with the client's other calls.
 pub(super) trait CallEnvironment {
     fn liveness(&self, url: &str) -> Liveness;
+    /// Returns when an attempt at this node last lost to its hedge.
+    fn overtaken_at(&self, url: &str) -> Option<MonotonicTime>;
     /// Spends one attempt of the retry budget, if any is left.
     fn try_spend_budget(&self) -> bool;
     /// Returns a number in `[0, 1)`.
@@ -161,6 +164,10 @@ pub(super) struct CallState {
     not_before: MonotonicTime,
     /// When to ask an exhausted retry budget again.
     budget_check_at: MonotonicTime,
+    /// The number of concurrent hedges that the retry budget has granted.
+    granted_hedges: usize,
+    /// When the request body last moved.
+    progress_at: MonotonicTime,
     backoffs: u32,
     has_redirected: bool,
     last_failure: Option<(MonotonicTime, Option<NodeUrl>, NodeRequestError)>,
@@ -180,6 +187,8 @@ impl CallState {
             is_selecting: false,
             not_before: now,
             budget_check_at: now,
+            granted_hedges: 0,
+            progress_at: now,
             backoffs: 0,
             has_redirected: false,
             last_failure: None,
@@ -249,6 +258,18 @@ impl CallState {
             .fold(self.deadline(), MonotonicTime::min)
     }
 
+    /// Records that the request body moved at `time`, which postpones a hedge against a live node.
+    pub fn record_progress(&mut self, time: MonotonicTime) {
+        self.progress_at = self.progress_at.max(time);
+    }
+
+    /// Returns the nodes whose open attempt started before the one at `winner`.
+    pub fn overtaken_by(&self, winner: &str) -> Vec<NodeUrl> {
+        let open = || self.targets.iter().filter(|target| target.opened_at.is_some());
+        let winner_opened_at = open().find(|target| &*target.url == winner).and_then(|target| target.opened_at);
+        open().filter(|target| target.opened_at < winner_opened_at).map(|target| target.url.clone()).collect()
+    }
+
     fn recover(
         &mut self,
         now: MonotonicTime,
@@ -298,6 +319,7 @@ impl CallState {
         }
         // The number of open attempts, and the best verdict on their nodes.
         let (mut open, mut best) = (0, Liveness::Lost);
+        let mut is_overtaken = true;
         for target in &self.targets {
             let Some(opened_at) = target.opened_at else { continue };
             let liveness = if target.is_watched { environment.liveness(&target.url) } else { Liveness::Live };
@@ -305,6 +327,7 @@ impl CallState {
             if self.rules.hedging == Hedging::Never || (liveness == Liveness::Live && !is_overdue) {
                 return None;
             }
+            is_overtaken &= environment.overtaken_at(&target.url).is_some_and(|time| time >= opened_at);
             (open, best) = (open + 1, best.min(liveness));
         }
         let is_live = |target: &&Target| environment.liveness(&target.url) == Liveness::Live;
@@ -326,9 +349,13 @@ impl CallState {
             candidates = self.eligible().map(|target| target.url.clone()).collect();
         }
         let is_speculative = best == Liveness::Live || (best == Liveness::Silent && open > 1);
-        if is_speculative && !environment.try_spend_budget() {
-            self.budget_check_at = now + self.rules.probe_delay.max(DELAY_BOUNDS.0);
-            return None;
+        if is_speculative && open > self.granted_hedges {
+            let is_free = open == 1 && is_overtaken;
+            if !is_free && !environment.try_spend_budget() {
+                self.budget_check_at = now + self.rules.probe_delay.max(DELAY_BOUNDS.0);
+                return None;
+            }
+            self.granted_hedges = open;
         }
         self.is_selecting = true;
         Some(CallEffect::Select(candidates))
@@ -340,6 +367,10 @@ impl CallState {
             return None;
         }
         let exclusions = || self.targets.iter().filter_map(|target| Some((&target.url, target.exclusion.as_ref()?)));
+        // The node that has not responded may be the only one that has the resource.
+        if self.has_open_attempt() && exclusions().any(|(_, error)| is_not_found(error)) {
+            return None;
+        }
         match exclusions().find(|(_, error)| error.is_diagnostic()) {
             Some((url, rejection)) => Some(self.fail(Some(url.clone()), rejection.clone())),
             None if best == Liveness::Lost => {
@@ -355,7 +386,8 @@ impl CallState {
         let open = self.targets.iter().find(|target| target.opened_at.is_some());
         match &self.last_failure {
             Some((failed_at, url, error))
-                if open.is_none() || (error.is_diagnostic() && now.since(*failed_at) <= REJECTION_TTL) =>
+                if open.is_none()
+                    || (error.is_diagnostic() && !is_not_found(error) && now.since(*failed_at) <= REJECTION_TTL) =>
             {
                 self.fail(url.clone(), error.clone())
             }
@@ -404,12 +436,17 @@ impl CallState {
     }
 
     fn overdue_at(&self, opened_at: MonotonicTime) -> Option<MonotonicTime> {
-        if let Hedging::OnSilenceOrAfter(delay) = self.rules.hedging { Some(opened_at + delay) } else { None }
+        let Hedging::OnSilenceOrAfter(delay) = self.rules.hedging else { return None };
+        Some(opened_at.max(self.progress_at) + delay)
     }
 
     fn deadline(&self) -> MonotonicTime {
         self.started_at + self.rules.deadline
     }
+}
+
+fn is_not_found(error: &NodeRequestError) -> bool {
+    error.problem_code() == Some(ProblemCode::NotFound)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Executes the effects of a [`CallState`] within the caller's task. Ending a call drops its open attempts, which
 //! closes their connections.
 
+use std::collections::BTreeMap;
 use std::future::{Ready, ready};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::future::Fuse;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use image_cloud_base::time::now;
+use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -18,6 +19,7 @@ use super::budget::RetryBudget;
 use super::call::{CallEffect, CallEnvironment, CallFailure, CallInput, CallState, RetryRules};
 use super::monitor::{LivenessMonitor, NodeWatch};
 use super::silence_detector::{Liveness, NodeUrl};
+use super::upload_body::UploadProgress;
 use crate::api::error::NodeRequestError;
 use crate::api::settings::ClientSettings;
 
@@ -26,6 +28,8 @@ pub(crate) struct RetryDriver {
     pub monitor: LivenessMonitor,
     pub rng: Mutex<StdRng>,
     budget: Mutex<RetryBudget>,
+    /// When an attempt at each node last lost to its hedge.
+    overtaken_at: Mutex<BTreeMap<NodeUrl, MonotonicTime>>,
     on_wait: fn(&str),
     has_reported_wait: AtomicBool,
 }
@@ -41,6 +45,7 @@ impl RetryDriver {
             monitor,
             rng: Mutex::new(StdRng::seed_from_u64(settings.seed)),
             budget: Mutex::default(),
+            overtaken_at: Mutex::default(),
             on_wait: settings.on_wait,
             has_reported_wait: AtomicBool::new(false),
         }
@@ -60,6 +65,23 @@ impl RetryDriver {
         Selection: Future<Output = Result<NodeUrl, NodeRequestError>>,
         Attempt: Future<Output = Result<T, NodeRequestError>>,
     {
+        self.run_with_progress(rules, nodes, preferred, None, select, send).await
+    }
+
+    /// Like [`run`](Self::run), but does not hedge against a live node while `progress` advances.
+    pub async fn run_with_progress<T, Selection, Attempt>(
+        &self,
+        rules: RetryRules,
+        nodes: &[NodeUrl],
+        preferred: Option<NodeUrl>,
+        progress: Option<&UploadProgress>,
+        select: impl Fn(Vec<NodeUrl>) -> Selection,
+        send: impl Fn(NodeUrl) -> Attempt,
+    ) -> Result<(NodeUrl, T), CallFailure>
+    where
+        Selection: Future<Output = Result<NodeUrl, NodeRequestError>>,
+        Attempt: Future<Output = Result<T, NodeRequestError>>,
+    {
         let mut call = CallState::new(now(), rules, nodes, preferred);
         let mut selection = pin!(Fuse::terminated());
         let mut attempts = FuturesUnordered::new();
@@ -68,6 +90,9 @@ impl RetryDriver {
         let mut input = CallInput::Wake;
         loop {
             let stepped_at = now();
+            if let Some(progress) = progress {
+                call.record_progress(progress.last_moved_at());
+            }
             for effect in call.step(stepped_at, input, self) {
                 match effect {
                     CallEffect::Select(candidates) => selection.set(select(candidates).fuse()),
@@ -85,6 +110,9 @@ impl RetryDriver {
                     match result {
                         Ok(response) => {
                             self.budget.lock().record_success();
+                            for overtaken in call.overtaken_by(&url) {
+                                self.overtaken_at.lock().insert(overtaken, now());
+                            }
                             return Ok((url, response));
                         }
                         Err(error) => {
@@ -112,6 +140,10 @@ impl RetryDriver {
 impl CallEnvironment for RetryDriver {
     fn liveness(&self, url: &str) -> Liveness {
         self.monitor.liveness(url)
+    }
+
+    fn overtaken_at(&self, url: &str) -> Option<MonotonicTime> {
+        self.overtaken_at.lock().get(url).copied()
     }
 
     fn try_spend_budget(&self) -> bool {

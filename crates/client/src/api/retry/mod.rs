@@ -14,7 +14,7 @@
 //! | `budget` | pure: the token bucket that limits speculative attempts |
 //! | `driver` | runs a call's attempts and timers |
 //! | `monitor` | runs the probes, which all calls of a client share |
-//! | `upload_body` | reports upload progress to the monitor |
+//! | `upload_body` | reports upload progress to the monitor and the call |
 //!
 //! A call that finishes within the probe interval sends no probe and spawns no task.
 
@@ -29,4 +29,4 @@ pub(crate) use call::{CallFailure, Hedging, Recovery, RetryRules};
 pub(crate) use driver::{RetryDriver, select_first};
 pub(crate) use monitor::LivenessMonitor;
 pub(crate) use silence_detector::{Liveness, NodeUrl};
-pub(crate) use upload_body::upload_body;
+pub(crate) use upload_body::{UploadProgress, upload_body};

@@ -11,6 +11,7 @@ use super::*;
 #[derive(Default)]
 struct Environment {
     verdicts: BTreeMap<&'static str, Liveness>,
+    overtaken_at: Option<MonotonicTime>,
     budget: Cell<u32>,
     random: f64,
 }
@@ -18,6 +19,10 @@ struct Environment {
 impl CallEnvironment for Environment {
     fn liveness(&self, url: &str) -> Liveness {
         self.verdicts.get(url).copied().unwrap_or_default()
+    }
+
+    fn overtaken_at(&self, _: &str) -> Option<MonotonicTime> {
+        self.overtaken_at
     }
 
     fn try_spend_budget(&self) -> bool {
@@ -43,7 +48,7 @@ fn rules() -> RetryRules {
     RetryRules::new(&ClientSettings::new(Vec::new(), 0), |error| match error {
         NodeRequestError::Refused(problem) => match (problem.code, &problem.leader) {
             (_, Some(leader)) => Recovery::Redirect(leader.as_str().into()),
-            (ProblemCode::NoQuorum, _) => Recovery::NextNode,
+            (ProblemCode::NoQuorum | ProblemCode::NotFound, _) => Recovery::NextNode,
             (code, _) if code.is_retryable() => Recovery::Backoff,
             _ => Recovery::Fail,
         },
@@ -222,4 +227,45 @@ fn deadline_reports_a_recent_rejection_instead_of_a_timeout() {
         let mut call = Call::start(rules(), &[]);
         assert_eq!(call.at(failed_at).fail("a", busy(1)).at(30_000).failure().unwrap().1, code);
     }
+}
+
+fn hedged_call(budget: u32) -> Call {
+    let hedging = Hedging::OnSilenceOrAfter(Duration::from_millis(500));
+    let call = Call::start(RetryRules { hedging, ..rules() }, &[]);
+    call.environment.budget.set(budget);
+    call
+}
+
+#[test]
+fn leaving_a_node_that_was_overtaken_needs_no_budget() {
+    let mut call = hedged_call(0);
+    call.at(600).environment.overtaken_at = Some(MonotonicTime::from_millis(600));
+    assert_eq!(call.at(5000).sent, ["a@0", "b@700"]);
+    assert_eq!(call.state.overtaken_by("b"), [NodeUrl::from("a")]);
+    assert!(call.state.overtaken_by("a").is_empty());
+}
+
+#[test]
+fn hedge_that_is_redirected_to_the_open_attempt_continues_elsewhere_for_free() {
+    let mut call = hedged_call(1);
+    call.at(500).fail("b", redirect("a")).fail("c", redirect("a")).at(600);
+    assert_eq!(call.sent, ["a@0", "b@500", "c@500", "b@550"]);
+}
+
+#[test]
+fn moving_upload_is_not_hedged() {
+    let mut call = hedged_call(1);
+    for time in [400, 800, 1200] {
+        call.at(time).state.record_progress(MonotonicTime::from_millis(time));
+    }
+    assert_eq!(call.at(2000).sent, ["a@0", "b@1700"]);
+}
+
+#[test]
+fn not_found_is_not_reported_while_a_node_is_silent() {
+    let not_found = || rejection(ProblemDetails::new(ProblemCode::NotFound, ""));
+    let mut call = Call::start(rules(), &[]);
+    call.at(500).judge("a", Liveness::Silent).fail("b", not_found()).fail("c", not_found());
+    assert_eq!(call.at(2000).judge("a", Liveness::Lost).at(29_999).failure(), None);
+    assert_eq!(call.at(30_000).failure(), Some((Some("a"), "timeout".into(), true)));
 }
