@@ -87,7 +87,8 @@ pub fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages
     let mut loaded = LoadedImages { pictures: Vec::new(), skipped: Vec::new() };
     let mut total_bytes = 0;
     for path in paths.into_iter().filter(|path| path.is_file()) {
-        let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        // Nodes reject names with control characters, and terminals would interpret them.
+        let name = path.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, "?");
         total_bytes += fs::metadata(&path).map_or(0, |metadata| metadata.len());
         if total_bytes > MAX_TOTAL_BYTES {
             return Err(InputImageError::TooMuch { path: directory.to_owned() });
@@ -152,6 +153,16 @@ mod tests {
         assert_eq!(loaded.pictures.len(), 2);
         assert_eq!([properties(0), properties(1)], [("jpeg", (640, 480), true), ("heic", (0, 0), false)]);
         assert_eq!(loaded.skipped, ["notes.png"]);
+    }
+
+    #[test]
+    fn control_characters_in_file_names_are_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("two\nlines.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();
+        fs::write(directory.path().join("\x1b[31m.txt"), "not an image").unwrap();
+        let loaded = load(directory.path(), false).unwrap();
+        assert_eq!(loaded.pictures[0].name, "two?lines.heic");
+        assert_eq!(loaded.skipped, ["?[31m.txt"]);
     }
 
     #[test]
