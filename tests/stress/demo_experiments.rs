@@ -46,6 +46,9 @@ fn interrupted_sweep_reports_its_finished_runs() {
     assert_eq!(fs::read_to_string(out.join("runs.csv")).unwrap().lines().count(), 3);
     assert!(fs::read_to_string(out.join("report.html")).unwrap().contains("run-1-rate-200/report.html"));
     assert_exit(&demo(&sandbox, "compare out out"), 3, "e.g. out/run-1-rate-200");
+    for arguments in ["--out out", "--clients 1,2 --out out"] {
+        assert_exit(&demo(&sandbox, arguments), 2, "already contains a sweep");
+    }
     sandbox.assert_cleaned_up();
 }
 

@@ -96,6 +96,9 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     }
     // Keep the seed short so that it is easy to retype.
     let load_test = plan_load_test(matches, (unix_millis() ^ (u64::from(std::process::id()) << 8)) % 1_000_000)?;
+    if let Some(out) = matches.get_one::<PathBuf>("out") {
+        sweep::check_not_overwritten(out)?;
+    }
     if !is_child
         && !matches.contains_id("attach")
         && let Some(notice) = local_nodes::running_notice()

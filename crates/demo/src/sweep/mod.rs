@@ -152,6 +152,17 @@ fn write_reports(directory: &Path, results: &SweepResults, host: &HostMachineSpe
     })
 }
 
+/// Refuses an output directory that holds a sweep's results, which a run or another sweep would overwrite.
+pub fn check_not_overwritten(out: &Path) -> Result<(), SetupError> {
+    let summary = fs::read(out.join(SUMMARY_FILE)).unwrap_or_default();
+    let summary: serde_json::Value = serde_json::from_slice(&summary).unwrap_or_default();
+    if summary["finished_runs"].as_u64().is_some_and(|finished| finished > 0) {
+        let message = format!("{} already contains a sweep; hint: choose another --out DIR", out.display());
+        return Err(SetupError::Usage(message));
+    }
+    Ok(())
+}
+
 /// Returns an error message if `path`, which should name a single run, names a sweep.
 pub fn reject_as_run(path: &Path) -> Option<String> {
     let directory = if path.ends_with(SUMMARY_FILE) { path.parent()? } else { path };
@@ -164,4 +175,19 @@ pub fn reject_as_run(path: &Path) -> Option<String> {
         directory.join(example).display(),
         directory.join("report.html").display()
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_sweep_with_finished_runs_is_protected() {
+        let out = tempfile::tempdir().unwrap();
+        assert!(check_not_overwritten(out.path()).is_ok());
+        fs::write(out.path().join(SUMMARY_FILE), r#"{"finished_runs": 0}"#).unwrap();
+        assert!(check_not_overwritten(out.path()).is_ok());
+        fs::write(out.path().join(SUMMARY_FILE), r#"{"finished_runs": 1}"#).unwrap();
+        assert!(check_not_overwritten(out.path()).unwrap_err().to_string().contains("already contains a sweep"));
+    }
 }
