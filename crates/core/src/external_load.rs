@@ -18,6 +18,9 @@ const MIN_LATENESS: Duration = Duration::from_millis(10);
 /// A longer delay counts as this long, so that a single pause, such as a suspend, stays below [`TOLERATED_FRACTION`].
 const MAX_LATENESS: Duration = Duration::from_secs(1);
 
+/// A tick that is this late means that the whole process was paused.
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+
 /// Time constant of the moving average.
 const SMOOTHING_WINDOW: Duration = Duration::from_secs(5);
 
@@ -31,6 +34,9 @@ const MAX_STARVATION_LOAD: f64 = 4.0;
 #[derive(Clone, Debug, Default)]
 pub struct ExternalLoad {
     last_tick: Option<MonotonicTime>,
+    tick_interval: Duration,
+    /// When the latest pause ended.
+    resumed_at: Option<MonotonicTime>,
     /// Moving average of the fraction of time spent waiting for a tick that was due.
     late_fraction: f64,
     /// The added load and its expiry time.
@@ -40,12 +46,26 @@ pub struct ExternalLoad {
 impl ExternalLoad {
     /// Records a tick of a timer that should fire once per `interval`.
     pub fn record_tick(&mut self, now: MonotonicTime, interval: Duration) {
+        self.tick_interval = interval;
+        if self.is_resuming(now) {
+            self.resumed_at = Some(now);
+        }
         let Some(last_tick) = self.last_tick.replace(now) else { return };
         let elapsed = now.since(last_tick);
         let lateness = Some(elapsed.saturating_sub(interval)).filter(|late| *late >= MIN_LATENESS).unwrap_or_default();
         let decay = |time: Duration| (-time.div_duration_f64(SMOOTHING_WINDOW)).exp();
         self.late_fraction *= decay(elapsed - lateness);
         self.late_fraction = 1.0 - (1.0 - self.late_fraction) * decay(lateness.min(MAX_LATENESS));
+    }
+
+    /// Whether the process has been paused since `start`, e.g. by a suspend or a virtual machine migration.
+    pub fn was_paused_since(&self, now: MonotonicTime, start: MonotonicTime) -> bool {
+        self.is_resuming(now) || self.resumed_at.is_some_and(|resumed_at| resumed_at > start)
+    }
+
+    /// Whether a pause has just ended, and the timer has not fired yet.
+    fn is_resuming(&self, now: MonotonicTime) -> bool {
+        self.last_tick.is_some_and(|last_tick| now.since(last_tick) >= self.tick_interval + MIN_PAUSE)
     }
 
     /// Returns the load that stands for the node's CPU starvation.
@@ -117,5 +137,18 @@ mod tests {
         assert_eq!(load.added(at(2000)), None);
         load.set_added(at(0), 0.0.into(), Duration::from_secs(2));
         assert_eq!(load.added(at(500)), None);
+    }
+
+    #[test]
+    fn pause_is_detected_before_and_after_the_next_tick() {
+        let (mut load, ms) = (ExternalLoad::default(), MonotonicTime::from_millis);
+        let interval = Duration::from_millis(20);
+        load.record_tick(ms(100), interval);
+        load.record_tick(ms(200), interval);
+        assert!(!load.was_paused_since(ms(210), ms(110)), "a short delay is not a pause");
+        assert!(load.was_paused_since(ms(2200), ms(190)));
+        load.record_tick(ms(2201), interval);
+        assert!(load.was_paused_since(ms(2202), ms(190)));
+        assert!(!load.was_paused_since(ms(2260), ms(2210)));
     }
 }

@@ -95,11 +95,11 @@ impl ServiceTimeEstimator {
         self.running.insert(id, RunningJob { work, started_at: now, follows_idle_period });
     }
 
-    /// Ends an admitted job. Only successful jobs are measured, or a node that fails every job would seem the fastest.
-    pub fn finish(&mut self, now: MonotonicTime, id: RequestId, work: JobWork, has_succeeded: bool) {
+    /// Ends an admitted job, and measures it if its time `is_representative` of the node's speed.
+    pub fn finish(&mut self, now: MonotonicTime, id: RequestId, work: JobWork, is_representative: bool) {
         self.jobs = self.jobs.saturating_sub(1);
         self.work = self.work.saturating_sub(work.0);
-        let Some(job) = self.running.remove(&id).filter(|_| has_succeeded) else { return };
+        let Some(job) = self.running.remove(&id).filter(|_| is_representative) else { return };
         let time = now.since(job.started_at);
         if job.follows_idle_period && time.as_secs_f64() * RECOVERY_FACTOR < self.completed.predict(work) {
             self.completed = JobTimeRegression::default();

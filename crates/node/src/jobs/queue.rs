@@ -318,7 +318,9 @@ impl Drop for JobPermit {
             (cached, size)
         });
         let mut state = self.queue.state();
-        state.service_time.finish(now, self.id, self.work, cached.is_some());
+        // A failed job would make a broken node seem the fastest, and a paused job would make a healthy node seem slow.
+        let was_paused = self.started_at.is_some_and(|start| state.external_load.was_paused_since(now, start));
+        state.service_time.finish(now, self.id, self.work, cached.is_some() && !was_paused);
         state.admission.finish(now, self.id, self.bytes, phase, cached);
         drop(state);
         self.queue.finished.notify_waiters();
