@@ -174,7 +174,7 @@ async fn lesson_waits_for_user_input() {
     let browser = WebDriverBrowser::start().await;
     let sandbox = DemoSandbox::new();
     let mut lesson = Command::from(sandbox.base_command(&["lesson", "election", "--page"]));
-    let mut lesson = lesson.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut lesson = lesson.stdout(Stdio::piped()).stderr(Stdio::inherit()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(lesson.stdout.take().unwrap()).lines();
     let address = loop {
         let line = lines.next_line().await.unwrap().unwrap();

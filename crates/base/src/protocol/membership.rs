@@ -30,6 +30,8 @@ pub const MAX_CATCH_UP_LAG: u64 = 128;
 
 /// Default offset of the peer port from the HTTP port.
 pub const PEER_PORT_OFFSET: u16 = 1000;
+/// The offset from a node's HTTP port to its share link port.
+pub const SHARE_LINK_PORT_OFFSET: u16 = 2000;
 
 /// Returns the quorum size for this many voters.
 pub const fn majority(voters: usize) -> usize {

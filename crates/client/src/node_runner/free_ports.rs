@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 
-use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::membership::{MemberAddresses, SHARE_LINK_PORT_OFFSET};
 use parking_lot::Mutex;
 
 /// Candidate HTTP ports. They and their peer ports are below the ephemeral range, so no outgoing connection takes them.
@@ -23,7 +23,8 @@ static PORT_SEARCH: Mutex<PortSearch> = Mutex::new(PortSearch { tried: 0, reserv
 struct PortSearch {
     /// Number of candidates tried so far. The search continues after them, so a released port is not reused soon.
     tried: u32,
-    reservations: VecDeque<[UdpSocket; 2]>,
+    /// Each node's HTTP, peer and share link ports.
+    reservations: VecDeque<[UdpSocket; 3]>,
 }
 
 impl PortSearch {
@@ -34,7 +35,7 @@ impl PortSearch {
             self.tried = self.tried.wrapping_add(1);
             let http = HTTP_PORTS.start + (start.wrapping_add(self.tried) % HTTP_PORTS.len() as u32) as u16;
             let peer = http.checked_add(peer_offset)?;
-            Some((http, peer, [reserve(http)?, reserve(peer)?]))
+            Some((http, peer, [reserve(http)?, reserve(peer)?, reserve(http + SHARE_LINK_PORT_OFFSET)?]))
         })?;
         if self.reservations.len() == MAX_RESERVATIONS {
             self.reservations.pop_front();
@@ -44,7 +45,7 @@ impl PortSearch {
     }
 }
 
-/// Finds and reserves two free loopback ports for a node.
+/// Finds and reserves free loopback ports for a node.
 pub fn find_free_addresses() -> Option<MemberAddresses> {
     find_free_addresses_with_offset(PEER_PORT_OFFSET)
 }
@@ -75,5 +76,14 @@ mod tests {
         let [first, second] = searches.each_mut().map(|search| search.find(PEER_PORT_OFFSET).unwrap());
         assert_ne!(first.http, second.http);
         assert_ne!(first.peer, second.peer);
+    }
+
+    #[test]
+    fn share_link_port_is_not_given_to_another_node() {
+        let mut search = PortSearch { tried: 0, reservations: VecDeque::new() };
+        let first = search.find(PEER_PORT_OFFSET).unwrap();
+        search.tried += u32::from(SHARE_LINK_PORT_OFFSET) - 1;
+        let second = search.find(PEER_PORT_OFFSET).unwrap();
+        assert_ne!(second.http.port(), first.http.port() + SHARE_LINK_PORT_OFFSET);
     }
 }

@@ -4,14 +4,14 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
 
 use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::protocol::membership::SHARE_LINK_PORT_OFFSET;
 
 use crate::admin::NodeError;
 use crate::http;
 use crate::services::{Node, ShareLinkBaseUrl};
 
-/// Returns the share link port: the HTTP port + 2000.
 fn share_link_port(http_port: u16) -> Option<u16> {
-    http_port.checked_add(2000)
+    http_port.checked_add(SHARE_LINK_PORT_OFFSET)
 }
 
 /// Starts the share link server. If the port is in use, the node runs without it.
