@@ -108,13 +108,20 @@ impl ClusterOverview {
             let expiry = status.added_load.map(|added| format!(" (expires in {} s)", seconds(added.remaining_ms)));
             Some(format!("node {}: load {} = {parts}{}", status.node, status.load, expiry.unwrap_or_default()))
         });
-        let is_coordinator = |status: &&NodeStatus| self.coordinator.is_some_and(|leader| leader.node == status.node);
-        let countdown = statuses().filter(is_coordinator).filter_map(|status| {
-            let PlannedTransfer { to, remaining_ms } = status.planned_transfer?;
-            let (node, seconds) = (status.node, seconds(remaining_ms));
-            Some(format!("node {node} transfers leadership to node {to} in {seconds} s unless the loads change"))
-        });
-        parts.chain(countdown).collect()
+        parts.chain(self.transfer_countdown().map(|countdown| format!("node {countdown}"))).collect()
+    }
+
+    /// Describes the coordinator's planned leadership transfer, starting with its ID, e.g. `1 transfers leadership…`.
+    pub(crate) fn transfer_countdown(&self) -> Option<String> {
+        let node = self.coordinator?.node;
+        let status = self.nodes.iter().filter_map(|row| row.status.as_ref()).find(|status| status.node == node)?;
+        let PlannedTransfer { to, remaining_ms } = status.planned_transfer?;
+        let seconds = remaining_ms.div_ceil(1000);
+        Some(if status.added_load.is_some_and(|added| added.remaining_ms < remaining_ms) {
+            format!("{node} would transfer leadership to node {to} in {seconds} s, but its added load expires first")
+        } else {
+            format!("{node} transfers leadership to node {to} in {seconds} s unless the loads change")
+        })
     }
 
     /// Whether nodes are reachable, and none of them has seen an election.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::load::{AddedLoad, PlannedTransfer};
+use image_cloud_base::protocol::load::AddedLoad;
 use serde::Serialize;
 
 use crate::observe::ClusterOverview;
@@ -19,17 +19,12 @@ pub struct AddedLoadDisplay {
 
 impl AddedLoadDisplay {
     pub(super) fn from_overview(overview: &ClusterOverview) -> AddedLoadDisplay {
-        let statuses = || overview.nodes.iter().filter_map(|row| row.status.as_ref());
-        let added = statuses().filter_map(|status| {
+        let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
+        let added = statuses.filter_map(|status| {
             let AddedLoad { load, remaining_ms } = status.added_load?;
             Some((status.node, format!("+{load} for {}\u{a0}s", remaining_ms.div_ceil(1000))))
         });
-        let coordinator = overview.coordinator.and_then(|leader| statuses().find(|status| status.node == leader.node));
-        let transfer = coordinator.and_then(|status| {
-            let PlannedTransfer { to, remaining_ms } = status.planned_transfer?;
-            let (node, seconds) = (status.node, remaining_ms.div_ceil(1000));
-            Some(format!("Node {node} transfers leadership to node {to} in {seconds} s unless the loads change."))
-        });
+        let transfer = overview.transfer_countdown().map(|countdown| format!("Node {countdown}."));
         AddedLoadDisplay { added: added.collect(), transfer }
     }
 }

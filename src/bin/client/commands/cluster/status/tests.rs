@@ -108,6 +108,10 @@ fn load_parts_and_countdown_are_listed_below_the_table() {
     let expected = "\nnode 1: load 5.50 = jobs 0.50 + CPU starvation 0.00 + added 5.00 (expires in 118 s)\n\
                     node 1 transfers leadership to node 2 in 28 s unless the loads change";
     assert!(table.contains(expected), "{table}");
+
+    reports[0].result.as_mut().unwrap().added_load = Some(AddedLoad { load: 5.0.into(), remaining_ms: 19_000 });
+    let table = render(&ClusterOverview::from_reports(&reports), None);
+    assert!(table.contains("would transfer leadership to node 2 in 28 s, but its added load expires first"), "{table}");
 }
 
 #[test]
