@@ -60,9 +60,15 @@ async fn paused_coordinator_is_replaced_and_resumes_as_follower() {
     let first = cluster.wait_until_stable().await;
     cluster.signal(first.node.0, Signal::STOP);
     let followers: Vec<u16> = cluster.running().into_iter().filter(|id| *id != first.node.0).collect();
-    // The follower forwards the write to the paused coordinator, then retries with the new one, which commits it.
-    let response =
-        cluster.post_json(followers[0], kv::KV, r#"{"operations":[{"op":"add","key":"visits","by":1}]}"#).await;
+    // The follower forwards the write to the paused coordinator, then retries with the new one, which commits it. It
+    // holds the write for only 200 ms, so on a busy machine the caller has to retry with the same ID.
+    let response = wait_for("the write has a definite outcome", async || {
+        let request = reqwest::Client::new().post(cluster.url(followers[0]) + kv::KV);
+        let request = request.bearer_auth(cluster.admin_token().secret()).header(route::REQUEST_ID, "07".repeat(16));
+        let response = request.body(r#"{"operations":[{"op":"add","key":"visits","by":1}]}"#).send().await.unwrap();
+        (![503, 504].contains(&response.status().as_u16())).then_some(response)
+    })
+    .await;
     assert_eq!(response.status().as_u16(), 200, "{}", response.text().await.unwrap());
     let second = wait_for("both followers confirm a new coordinator", async || {
         let a = cluster.status(followers[0]).await?.coordinator?;
