@@ -170,7 +170,8 @@ async fn assert_first_screen_shows(browser: &WebDriverBrowser, selector: &str, s
 /// A lesson advances only when the user clicks to continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn lesson_waits_for_user_input() {
-    let _shared = testkit::HOST_LOCK.read().await;
+    // A lesson gives five nodes 10 s to elect a coordinator, which is too short while the other browsers start.
+    let _exclusive = testkit::HOST_LOCK.write().await;
     let browser = WebDriverBrowser::start().await;
     let sandbox = DemoSandbox::new();
     let mut lesson = Command::from(sandbox.base_command(&["lesson", "election", "--page"]));
