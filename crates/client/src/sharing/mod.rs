@@ -46,6 +46,7 @@ pub mod audit;
 mod error;
 mod inbox;
 mod lease;
+mod link_image;
 pub mod output_file;
 mod owned_images;
 mod preview;
@@ -60,11 +61,12 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use error::SharingError;
 pub use inbox::{DecryptedInboxItem, UploadedBlob};
 pub use lease::ViewLeaseReceipt;
+pub use link_image::{LinkImageWarning, ShareLinkImageCopy};
 pub use preview::{PreviewMetadata, metadata_offset};
 pub use registration::{RegistrationOptions, check_registration, join, register};
 pub use seal::{ShareOptions, seal_on_node};
 pub use sealed_file::SealedImageFile;
-pub use share_links::{CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, ShareLinkImageCopy, ShareLinkOptions};
+pub use share_links::{CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, ShareLinkOptions};
 pub use view::{
     ImageViewOutcome, OpenedImage, PreparedImageView, SavedImageView, SavedOfflineView, ViewOutputTarget, request_view,
     save_cover, view_offline,

@@ -50,8 +50,13 @@ impl PreviewMetadata {
     /// Adds a thumbnail of `original`. Corrupt images and unsupported formats get none.
     #[must_use]
     pub fn with_preview(self, original: &[u8], kind: PreviewKind, limits: &ImageSizeLimits) -> PreviewMetadata {
-        let thumbnail = preview(original, kind, limits).ok().flatten();
-        PreviewMetadata { preview: thumbnail.map(|jpeg| BASE64_STANDARD.encode(jpeg)), ..self }
+        self.with_thumbnail(preview(original, kind, limits).ok().flatten())
+    }
+
+    /// Adds an existing JPEG thumbnail.
+    #[must_use]
+    pub(crate) fn with_thumbnail(self, jpeg: Option<impl AsRef<[u8]>>) -> PreviewMetadata {
+        PreviewMetadata { preview: jpeg.map(|jpeg| BASE64_STANDARD.encode(jpeg)), ..self }
     }
 
     /// Seals the metadata for appending to the blob.

@@ -2,12 +2,10 @@
 //! cluster stores.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
 use image_cloud_base::config::secrets::random_bytes;
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::identity::{BlobKey, HpkeBinding, ShareLinkSecret, open, seal};
@@ -18,13 +16,13 @@ use image_cloud_base::protocol::share_links::{
 };
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::units::format::pluralize;
-use image_cloud_image::{ImageError, ImageFileFormat, ImageSizeLimits, PreviewKind};
+use image_cloud_image::{ImageFileFormat, ImageSizeLimits, PreviewKind};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{PreviewMetadata, SealedImageFile, ShareOptions, SharingError, UserSession};
+use super::{PreviewMetadata, SealedImageFile, ShareLinkImageCopy, ShareOptions, SharingError, UserSession};
 use crate::api::new_request_id;
-use crate::keystore::{CatalogEntry, OriginalImageHash};
+use crate::keystore::CatalogEntry;
 
 /// The maximum length of a share link's recipient name, in characters.
 pub const MAX_NAME_CHARS: usize = 64;
@@ -76,45 +74,6 @@ pub struct CreatedShareLink {
     pub url: String,
     /// Whether the URL is reachable from other machines. False if `links.address` is not set.
     pub is_public: bool,
-}
-
-/// The version of an image that a share link serves.
-#[derive(Clone, Debug)]
-pub struct ShareLinkImageCopy {
-    name: String,
-    bytes: Bytes,
-    original: OriginalImageHash,
-    /// Whether the image was downscaled and stripped of location metadata.
-    pub is_smaller: bool,
-}
-
-impl ShareLinkImageCopy {
-    /// The size in bytes.
-    pub fn size(&self) -> usize {
-        self.bytes.len()
-    }
-
-    /// Creates a downscaled rendition. The original is used unchanged if `keep_original` is set or the format cannot
-    /// be decoded, e.g. HEIC.
-    ///
-    /// # Errors
-    /// Fails if the image is corrupt or exceeds the limits.
-    pub fn from_original(
-        name: &str,
-        original: Bytes,
-        keep_original: bool,
-        limits: &ImageSizeLimits,
-    ) -> Result<ShareLinkImageCopy, ImageError> {
-        let (hash, name) = (OriginalImageHash::from_bytes(&original), image_cloud_image::seal::sanitize_name(name));
-        let resized = if keep_original { None } else { image_cloud_image::downscale(&original, limits)? };
-        Ok(match resized {
-            Some(jpeg) => {
-                let name = format!("{}.jpg", Path::new(&name).file_stem().unwrap_or_default().display());
-                ShareLinkImageCopy { name, bytes: jpeg.into(), original: hash, is_smaller: true }
-            }
-            None => ShareLinkImageCopy { name, bytes: original, original: hash, is_smaller: false },
-        })
-    }
 }
 
 /// A share link's private details, replicated on every node but sealed to the owner.
