@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::id::{KeyId, hexadecimal_id};
+use crate::id::{ImageId, KeyId, hexadecimal_id};
 
 /// Chunk size for blob transfers between nodes, in bytes.
 pub const CHUNK_BYTES: u64 = 128 << 10;
@@ -38,6 +38,55 @@ pub struct OfferBlob {
     pub file: BlobRef,
     /// The blob key, encrypted to the recipient and base64-encoded.
     pub key: String,
+}
+
+/// How many of the referenced blobs one node stores.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BlobStatus {
+    /// Whether the node caught up with the ledger and checked its disk for this request. Otherwise the other fields are
+    /// the last known values.
+    pub is_current: bool,
+    /// Number of blobs that offers and share links reference: the sum of `stored`, `missing` and `lost`.
+    pub referenced: u64,
+    /// Total size of the referenced blobs, in bytes.
+    pub referenced_bytes: u64,
+    /// Number of referenced blobs on the node's disk.
+    pub stored: u64,
+    /// Number of blobs that are absent or corrupt on this node, and not known to be lost.
+    pub missing: u64,
+    /// Total size of the missing blobs, in bytes.
+    pub missing_bytes: u64,
+    /// Number of blobs of which every member confirmed that it has no intact copy.
+    pub lost: u64,
+    /// Why the node cannot store blobs, and the remedy.
+    pub problem: Option<String>,
+}
+
+impl BlobStatus {
+    /// Whether the node is known to store every blob that still exists.
+    pub fn is_complete(&self) -> bool {
+        self.is_current && self.missing == 0
+    }
+}
+
+/// The caller's offers and share links whose blobs are lost.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LostShareList {
+    /// The affected offers and share links, oldest first.
+    pub shares: Vec<LostShare>,
+}
+
+/// An offer or a share link with a blob of which no node has an intact copy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LostShare {
+    /// The number of the offer or share link.
+    pub number: u64,
+    /// Whether this is a share link.
+    pub is_link: bool,
+    /// The images that cannot be downloaded.
+    pub images: Vec<ImageId>,
 }
 
 /// A node-to-node blob request.
@@ -80,4 +129,8 @@ pub mod route {
     /// `PUT` (signed): stores the body as a blob and returns its [`BlobRef`](super::BlobRef). `GET` (signed):
     /// downloads the blob of the offer given by `letter=`, starting at byte offset `from=`.
     pub const BLOBS: &str = "/api/v1/kept";
+    /// `GET`: returns the node's [`BlobStatus`](super::BlobStatus).
+    pub const STATUS: &str = "/api/v1/kept/status";
+    /// `GET` (signed): returns the caller's [`LostShareList`](super::LostShareList).
+    pub const LOST: &str = "/api/v1/kept/lost";
 }

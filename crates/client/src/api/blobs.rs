@@ -1,13 +1,14 @@
-//! Blob upload and download.
+//! Blob upload, download and status.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::blobs::{BlobRef, route};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::blobs::{BlobRef, BlobStatus, LostShareList, route};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::BodyHash;
-use reqwest::Response;
+use reqwest::{Method, Response};
 
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
@@ -57,6 +58,38 @@ impl Cluster {
             http::send(request.header("authorization", authorization).header(REQUEST_ID, id.to_string()))
         };
         self.call_blob_store(Duration::ZERO, get).await
+    }
+
+    /// Returns how many of the referenced blobs a node stores, or `None` if its release does not report that.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown, does not respond or rejects the request.
+    pub async fn blob_status(&self, node: NodeId) -> Result<Option<BlobStatus>, ClientError> {
+        self.call_node(node, |url| async move { self.query_blob_status(&url).await }).await
+    }
+
+    /// Like [`blob_status`](Self::blob_status), for the node at `url`.
+    ///
+    /// # Errors
+    /// Fails if the node does not respond or rejects the request.
+    pub async fn blob_status_at(&self, url: &str) -> Result<Option<BlobStatus>, ClientError> {
+        self.query_blob_status(url).await.map_err(|source| ClientError::Exchange { address: url.to_owned(), source })
+    }
+
+    async fn query_blob_status(&self, url: &str) -> Result<Option<BlobStatus>, NodeRequestError> {
+        let request = self.unsigned_request(Method::GET, &format!("{url}{}", route::STATUS));
+        match self.query(url, http::send_for_json(request)).await {
+            Err(error) if error.problem_code() == Some(ProblemCode::NotFound) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Returns the signer's offers and share links whose blobs are lost.
+    ///
+    /// # Errors
+    /// Fails if no node responds, or if the node's release does not detect lost blobs.
+    pub async fn lost_shares(&self, signer: &UserRequestSigner) -> Result<LostShareList, ClientError> {
+        self.send_signed(signer, new_request_id(), Method::GET, route::LOST, Vec::new()).await
     }
 
     /// Returns the next chunk of a download, or `None` at its end. Fails as soon as the node is silent, so that the
