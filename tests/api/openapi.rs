@@ -338,6 +338,8 @@ async fn check_sharing_routes(cluster: &TestCluster, base_url: &str, contract: &
     assert_eq!(contract.check(BLOBS, get_blob(2), 200).await.body, vec![7; 100]);
     contract.check(BLOBS, get_blob(99), 404).await;
     let link = json!({"id": "1".repeat(64), "until": 1, "list": blob, "pictures": [], "views": 1, "note": ""});
+    let edit = json!({"link": link, "change": {"previous_list": null, "removed": [], "resets_views": false}});
+    contract.check(SHARE_LINKS, signed(&alice, "PUT", SHARE_LINKS, json(edit)), 400).await;
     contract.check(SHARE_LINKS, signed(&alice, "POST", SHARE_LINKS, json(link)), 400).await;
     contract.check(SHARE_LINKS, signed(&alice, "GET", SHARE_LINKS, Vec::new()), 200).await;
     contract.check(SHARE_LINKS, signed(&alice, "DELETE", &format!("{SHARE_LINKS}?number=99"), Vec::new()), 404).await;

@@ -1,4 +1,4 @@
-//! A share link's secret and the values derived from it. `http/share_page/script.js` implements the same derivation in
+//! A share link's secret and the values derived from it. `http/share_page/link.js` implements the same derivation in
 //! the browser.
 
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Salt};

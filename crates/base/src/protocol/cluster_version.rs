@@ -33,6 +33,8 @@ impl ClusterVersion {
     pub const UNVERSIONED: ClusterVersion = ClusterVersion(7);
     /// The oldest version that this binary supports.
     pub const OLDEST: ClusterVersion = ClusterVersion(7);
+    /// The first version in which share links hold 1,000 images, and can lose images or change their expiry.
+    pub const EDITABLE_LINKS: ClusterVersion = ClusterVersion(9);
     /// The first version with blob storage.
     pub const BLOB_STORAGE: ClusterVersion = ClusterVersion(8);
     /// The newest version that this binary supports.

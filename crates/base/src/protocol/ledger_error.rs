@@ -150,6 +150,11 @@ pub enum LedgerError {
     /// The request ID is older than the view TTL.
     #[error("this view has expired; hint: open the image again (this uses another view)")]
     ViewOver,
+    /// The share link's image list is not the one that the edit is based on.
+    #[error("the share link was changed by another command; hint: run this command again")]
+    LinkChanged,
+    #[error("too many images for one share link (maximum {max}); hint: split them across several links")]
+    TooManyLinkImages { max: u64 },
 }
 
 impl LedgerError {
@@ -185,6 +190,8 @@ impl LedgerError {
             | LedgerError::NotReturnable
             | LedgerError::LetterAnswered { .. }
             | LedgerError::TooManyLetters
+            | LedgerError::LinkChanged
+            | LedgerError::TooManyLinkImages { .. }
             | LedgerError::ToOneself => ProblemCode::Conflict,
             LedgerError::TooMuchKept { .. } => ProblemCode::StorageFull,
         }

@@ -20,8 +20,10 @@ pub const TOKEN_PURPOSE: &str = "image-cloud link token v1";
 /// HKDF context for deriving the key of a link's image list.
 pub const LIST_PURPOSE: &str = "image-cloud link list v1";
 
-/// Maximum number of images per link.
+/// Maximum number of images per link for [`ShareLinkAction::Make`], and therefore before cluster version 9.
 pub const MAX_IMAGES_PER_LINK: usize = 100;
+/// Maximum number of images per link for [`ShareLinkAction::Put`].
+pub const MAX_IMAGES_PER_EDITABLE_LINK: usize = 1_000;
 /// Maximum number of open links per owner.
 pub const MAX_OPEN_LINKS: usize = 1_000;
 /// Maximum link lifetime, in milliseconds: one year.
@@ -82,13 +84,35 @@ pub enum ShareLinkAction {
     Close { number: u64 },
     /// A visitor views an image. The caller is the link itself.
     View { image: ImageId },
+    /// The owner creates or edits a link. Unlike [`Make`](Self::Make), it can also remove images, and change the expiry
+    /// and the views. Requires cluster version 9.
+    Put {
+        /// The link's new state. `pictures` lists only the images to add.
+        link: NewShareLink,
+        change: ShareLinkChange,
+        /// The per-user blob quota configured on the receiving node.
+        max_bytes: u64,
+    },
+}
+
+/// How an edit affects the images that a link already has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ShareLinkChange {
+    /// The hash of the image list that the edit is based on, or `null` for a new link. The edit is rejected if the link
+    /// has another list by now.
+    pub previous_list: Option<FileHash>,
+    /// The images to remove.
+    pub removed: Vec<ImageId>,
+    /// Whether `views` also replaces the remaining views of the images that stay.
+    pub resets_views: bool,
 }
 
 impl ShareLinkCommand {
     /// Estimates how many bytes the command may add to the ledger.
     pub fn size_bytes(&self) -> usize {
         match &self.action {
-            ShareLinkAction::Make { link, .. } => {
+            ShareLinkAction::Make { link, .. } | ShareLinkAction::Put { link, .. } => {
                 let terms = link.pictures.iter().map(|(_, _, terms)| 1_500 + 192 * terms.rights.len());
                 1_024 + link.note.len() + terms.sum::<usize>()
             }
@@ -112,6 +136,14 @@ pub struct CreateShareLinkRequest {
     pub views: u64,
     /// The owner's encrypted note, base64-encoded.
     pub note: String,
+}
+
+/// Request body of `PUT /api/v1/links`, signed by the owner of the images.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PutShareLinkRequest {
+    pub link: CreateShareLinkRequest,
+    pub change: ShareLinkChange,
 }
 
 /// An image in a [`CreateShareLinkRequest`].
@@ -140,6 +172,22 @@ pub struct CreateShareLinkResponse {
 /// Response body of the signed `GET /api/v1/links`: your open share links.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Links)]
+pub struct ShareLinkListResponse {
+    /// The base URL, as in [`CreateShareLinkResponse`].
+    pub address: String,
+    /// The links, oldest first.
+    pub links: Vec<ShareLinkSummary>,
+    /// The hash of each link's current image list, by link number.
+    #[serde(default)]
+    #[schema(value_type = BTreeMap<String, FileHash>)]
+    pub lists: BTreeMap<u64, FileHash>,
+    /// Whether the cluster version supports `PUT /api/v1/links`.
+    #[serde(default)]
+    pub is_editable: bool,
+}
+
+/// The part of a [`ShareLinkListResponse`] that nodes of all releases send.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ShareLinkList {
     /// The base URL, as in [`CreateShareLinkResponse`].
     pub address: String,
@@ -197,7 +245,8 @@ pub struct ShareLinkViewResponse {
 /// HTTP routes for share links, shared by the client and the server.
 pub mod route {
     /// `GET`: the caller's [`ShareLinkList`](super::ShareLinkList). `POST`: a
-    /// [`CreateShareLinkRequest`](super::CreateShareLinkRequest). `DELETE` with `number=`: revokes a link. All requests
-    /// are signed.
+    /// [`CreateShareLinkRequest`](super::CreateShareLinkRequest). `PUT`: a
+    /// [`PutShareLinkRequest`](super::PutShareLinkRequest). `DELETE` with `number=`: revokes a link. All requests are
+    /// signed.
     pub const SHARE_LINKS: &str = "/api/v1/links";
 }

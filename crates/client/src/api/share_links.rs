@@ -2,7 +2,9 @@
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::inbox::InboxResponse;
-use image_cloud_base::protocol::share_links::{CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkList, route};
+use image_cloud_base::protocol::share_links::{
+    CreateShareLinkRequest, CreateShareLinkResponse, PutShareLinkRequest, ShareLinkList, ShareLinkListResponse, route,
+};
 use reqwest::Method;
 
 use super::cluster_client::Cluster;
@@ -23,6 +25,24 @@ impl Cluster {
     /// Returns the signer's share links.
     pub async fn list_share_links(&self, signer: &UserRequestSigner) -> Result<ShareLinkList, ClientError> {
         self.send_signed(signer, new_request_id(), Method::GET, route::SHARE_LINKS, Vec::new()).await
+    }
+
+    /// Like [`list_share_links`](Self::list_share_links), with the details that an edit needs.
+    pub(crate) async fn describe_share_links(
+        &self,
+        signer: &UserRequestSigner,
+    ) -> Result<ShareLinkListResponse, ClientError> {
+        self.send_signed(signer, new_request_id(), Method::GET, route::SHARE_LINKS, Vec::new()).await
+    }
+
+    /// Creates or edits a share link. Requires [`ShareLinkListResponse::is_editable`].
+    pub(crate) async fn put_share_link(
+        &self,
+        signer: &UserRequestSigner,
+        request: &PutShareLinkRequest,
+    ) -> Result<CreateShareLinkResponse, ClientError> {
+        let body = serde_json::to_vec(request).expect("request should serialize to JSON");
+        self.send_signed(signer, new_request_id(), Method::PUT, route::SHARE_LINKS, body).await
     }
 
     /// Revokes a share link.

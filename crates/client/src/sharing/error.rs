@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::share_links::MAX_IMAGES_PER_LINK;
+use image_cloud_base::protocol::share_links::{MAX_IMAGES_PER_EDITABLE_LINK, MAX_IMAGES_PER_LINK};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::format_local;
 use image_cloud_base::units::format;
@@ -106,17 +106,29 @@ pub enum SharingError {
          limits.kept_user_mib"
     )]
     KeepsNone,
-    #[error(
-        "too many images for one share link: {have} (maximum {MAX_IMAGES_PER_LINK}); hint: split them across several \
-         links"
-    )]
+    #[error("too many images for one share link: {have} {}", format_link_limit(*.have))]
     LargeLink { have: usize },
+    #[error(
+        "cannot {change} until the cluster's upgrade is finished; hint: ask an administrator to run `client upgrade \
+         finish`, or create a new link"
+    )]
+    LinkNeedsUpgrade { change: &'static str },
     #[error("a share link cannot be valid for more than a year; hint: pass a shorter duration to --expires")]
     LongLink,
     #[error("cannot fetch or decrypt the image list of share link {number}; hint: try again, or create a new link")]
     NoList { number: u64 },
     #[error("the cluster's public key is invalid; hint: check that the address belongs to an Image Cloud cluster")]
     NoClusterKey,
+}
+
+fn format_link_limit(image_count: usize) -> String {
+    if image_count > MAX_IMAGES_PER_EDITABLE_LINK {
+        return format!("(maximum {MAX_IMAGES_PER_EDITABLE_LINK}); hint: split them across several links");
+    }
+    format!(
+        "(maximum {MAX_IMAGES_PER_LINK} until the cluster's upgrade is finished); hint: ask an administrator to run \
+         `client upgrade finish`, which allows {MAX_IMAGES_PER_EDITABLE_LINK}, or split them across several links"
+    )
 }
 
 fn format_cover_suffix(cover: &Result<Option<String>, OutputWriteError>) -> String {

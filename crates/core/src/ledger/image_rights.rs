@@ -359,17 +359,24 @@ impl ImageRightsState {
         if existing.is_none() && self.rights.len() >= MAX_RIGHTS {
             return Err(LedgerError::TooManyRights);
         }
-        let mut right = existing.unwrap_or_default();
-        let increase = left.saturating_sub(right.left);
-        if increase > MAX_VIEWS || right.granted + increase > MAX_VIEWS {
+        let previous = existing.unwrap_or_default();
+        let right = with_views_left(previous, left);
+        if right.granted > previous.granted.max(MAX_VIEWS) {
             return Err(LedgerError::TooManyViews);
         }
-        right.granted += increase;
-        right.revoked += right.left.saturating_sub(left);
-        right.left = left;
-        right.is_revoked = right.is_revoked && increase == 0;
         self.rights.insert(user, right);
         Ok(right)
+    }
+}
+
+fn with_views_left(right: ViewBalance, left: u64) -> ViewBalance {
+    let increase = left.saturating_sub(right.left);
+    ViewBalance {
+        granted: right.granted.saturating_add(increase),
+        revoked: right.revoked + right.left.saturating_sub(left),
+        left,
+        is_revoked: right.is_revoked && increase == 0,
+        ..right
     }
 }
 
@@ -439,6 +446,29 @@ impl ImageTable {
             record.append_to_audit(context, right);
         });
         Ok(AppliedCommandOutput { commit: context.commit, output, is_recorded: true })
+    }
+
+    /// Applies the owner's [`ImageRightsAction::SetQuota`] to an existing right, without the limit on the total of granted
+    /// views. A share link with unlimited views has reached that limit, so its quota could otherwise never rise again.
+    pub fn reset_quota(&mut self, context: &ImageCommandContext<'_>) -> Result<(), LedgerError> {
+        let ImageRightsCommand { image, action: ImageRightsAction::SetQuota { user, left }, .. } = *context.command
+        else {
+            return Err(LedgerError::NoRight);
+        };
+        let record = self.records.get(&image).filter(|record| record.terms.owner == context.caller);
+        let previous = *record.and_then(|record| record.state.rights.get(&user)).ok_or(LedgerError::NoRight)?;
+        if left == previous.left {
+            return Ok(());
+        }
+        if self.owner_bytes(context.caller) + AUDIT_ENTRY_BYTES > MAX_BYTES_PER_OWNER {
+            return Err(LedgerError::OwnerIsFull);
+        }
+        let right = with_views_left(previous, left);
+        self.update(image, context.caller, None, |record| {
+            record.state.rights.insert(user, right);
+            record.append_to_audit(context, Some(right));
+        });
+        Ok(())
     }
 
     /// Whether the command adds nothing to the ledger, because it is a duplicate or the owner's own view.

@@ -377,6 +377,10 @@ impl Ledger {
                 }
                 item_result(*number, InboxItemState::Withdrawn)
             }
+            ShareLinkAction::Put { link, change, max_bytes } => {
+                let context = share_links::PutLinkContext { commit, caller, id, node, signed, max_bytes: *max_bytes };
+                item_result(self.put_link(&context, link, change)?, InboxItemState::Open)
+            }
             ShareLinkAction::View { .. } => Err(LedgerError::NoSuchLink),
         }
     }

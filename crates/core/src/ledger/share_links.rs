@@ -3,6 +3,10 @@
 //! A link stops working when it expires, when its owner revokes it, or when the owner is expelled. The link is looked
 //! up before request deduplication, so from then on even a retry of an already spent view fails.
 
+mod put;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
@@ -12,6 +16,7 @@ use image_cloud_base::protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::put::PutLinkContext;
 use super::blobs::BlobRefCounts;
 use super::snapshot_serde;
 
@@ -70,7 +75,7 @@ pub struct ShareLinkRecord {
     pub pictures: BTreeMap<ImageId, BlobRef>,
     /// The link's secret and intended recipient, encrypted to the owner.
     pub note: Vec<u8>,
-    /// The request that created the link or last added images to it.
+    /// The request that created or last edited the link.
     pub made_by: RequestId,
 }
 

@@ -54,6 +54,7 @@ pub fn all() -> Vec<ApiRoute> {
         signed(endpoint::<inbox::__path_write, _, _>(inbox::write)),
         signed(endpoint::<share_links::__path_list, _, _>(share_links::list)),
         signed(endpoint::<share_links::__path_make, _, _>(share_links::make)),
+        signed(endpoint::<share_links::__path_put, _, _>(share_links::put)),
         signed(endpoint::<share_links::__path_close, _, _>(share_links::close)),
         signed(endpoint::<blobs::__path_put, _, _>(blobs::put)),
         signed(endpoint::<blobs::__path_get, _, _>(blobs::get)),

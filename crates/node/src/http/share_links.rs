@@ -3,7 +3,9 @@
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::inbox::InboxResponse;
-use image_cloud_base::protocol::share_links::{CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkList, route};
+use image_cloud_base::protocol::share_links::{
+    CreateShareLinkRequest, CreateShareLinkResponse, PutShareLinkRequest, ShareLinkListResponse, route,
+};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -19,11 +21,12 @@ use crate::services::Node;
 #[utoipa::path(get, path = route::SHARE_LINKS, operation_id = "links_list", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
     security(("signature" = [])),
-    responses((status = 200, description = "The share links, oldest first", body = ShareLinkList), SignedReadErrors))]
+    responses((status = 200, description = "The share links, oldest first", body = ShareLinkListResponse), SignedReadErrors))]
 pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
     let links = node.rights.links(signer).await?;
-    json(&ShareLinkList { address: node.link_place.address.clone(), links }, &request)
+    let (lists, is_editable) = (node.rights.link_lists(signer.user), node.rights.are_links_editable());
+    json(&ShareLinkListResponse { address: node.link_place.address.clone(), links, lists, is_editable }, &request)
 }
 
 /// Create a share link
@@ -43,6 +46,26 @@ pub async fn make(
         signature_auth::parse_signed_command::<CreateShareLinkRequest>(&node, &request, &body).await?;
     let created = node.rights.create_link(signer, link_request).await?;
     json(&node.link_place.to_create_response(created.number.unwrap_or_default()), &request)
+}
+
+/// Create or edit a share link
+///
+/// Adds and removes images, and sets the expiry and the views, in one atomic write. A link holds up to 1,000 images.
+/// Requires cluster version 9.
+#[utoipa::path(put, path = route::SHARE_LINKS, operation_id = "links_put", tag = "letters",
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
+    request_body = PutShareLinkRequest, security(("signature" = [])),
+    responses((status = 200, description = "Committed on a majority of the nodes", body = CreateShareLinkResponse), SignedWriteErrors))]
+pub async fn put(
+    node: web::Data<Node>,
+    request: HttpRequest,
+    body: body_limits::LargeRawBody,
+) -> Result<HttpResponse, ApiError> {
+    let claim = signature_auth::require_claim(&request)?;
+    signature_auth::check_body(&claim, &body.0)?;
+    let signer = signature_auth::authenticate(&node, &request, claim).await?;
+    let committed = node.rights.put_link(signer, signature_auth::parse_json(&body.0)?).await?;
+    json(&node.link_place.to_create_response(committed.number.unwrap_or_default()), &request)
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -60,6 +60,7 @@ fn describe_write(write: &LedgerWriteCommand) -> String {
         },
         LedgerRequest::Link(command) => match command.action {
             ShareLinkAction::Make { .. } => "request to create a share link",
+            ShareLinkAction::Put { .. } => "request to create or edit a share link",
             ShareLinkAction::Close { .. } => "request to revoke a share link",
             ShareLinkAction::View { .. } => "request to view an image via share link",
         },

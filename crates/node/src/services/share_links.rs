@@ -7,6 +7,7 @@ use std::fs::File;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use futures::{StreamExt, TryStreamExt, stream};
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -17,8 +18,9 @@ use image_cloud_base::protocol::ledger::{
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::share_links::{
-    CreateShareLinkRequest, MAX_IMAGES_PER_LINK, NewShareLink, ShareLinkAction, ShareLinkCommand, ShareLinkImage,
-    ShareLinkSummary, ShareLinkViewRequest, ShareLinkViewResponse, ShareLinkVisitorInfo,
+    CreateShareLinkRequest, MAX_IMAGES_PER_EDITABLE_LINK, MAX_IMAGES_PER_LINK, NewShareLink, PutShareLinkRequest,
+    ShareLinkAction, ShareLinkCommand, ShareLinkImage, ShareLinkSummary, ShareLinkViewRequest, ShareLinkViewResponse,
+    ShareLinkVisitorInfo,
 };
 use image_cloud_core::ledger::{Ledger, ShareLinkRecord};
 
@@ -29,28 +31,66 @@ use super::signature::AuthenticatedUser;
 /// Maximum size of a share link's note.
 const MAX_NOTE_BYTES: usize = 1024;
 
+const MAX_CONCURRENT_BLOB_CHECKS: usize = 8;
+
 /// Number of trailing audit entries searched for an image's most recent view.
 const AUDIT_SCAN_LIMIT: u64 = 64;
 
 impl RightsService {
-    /// Creates a share link.
+    /// Creates a share link, or adds images to one.
     ///
     /// # Errors
     /// Fails if the signer does not own the images, a blob is missing or the ledger rejects the command.
     pub async fn create_link(
         &self,
         signer: AuthenticatedUser,
-        link_request: CreateShareLinkRequest,
+        request: CreateShareLinkRequest,
     ) -> Result<InboxResponse, ProblemDetails> {
+        let link = self.validate_link(signer.user, request, MAX_IMAGES_PER_LINK).await?;
+        self.submit_link_action(signer, ShareLinkAction::Make { link, most_bytes: self.kept.most_user_bytes }).await
+    }
+
+    /// Creates or edits a share link. Fails like [`create_link`](Self::create_link), and before
+    /// [`ClusterVersion::EDITABLE_LINKS`].
+    pub(crate) async fn put_link(
+        &self,
+        signer: AuthenticatedUser,
+        PutShareLinkRequest { link, change }: PutShareLinkRequest,
+    ) -> Result<InboxResponse, ProblemDetails> {
+        if !self.are_links_editable() {
+            // The upgrade may have just finished.
+            self.read_barrier().await?;
+        }
+        if !self.are_links_editable() {
+            let detail = "cannot edit share links until the upgrade is finished; hint: run `client upgrade finish`";
+            return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
+        }
+        if change.removed.len() > MAX_IMAGES_PER_EDITABLE_LINK {
+            let detail = format!("cannot remove more than {MAX_IMAGES_PER_EDITABLE_LINK} images from a share link");
+            return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
+        }
+        let link = self.validate_link(signer.user, link, MAX_IMAGES_PER_EDITABLE_LINK).await?;
+        let action = ShareLinkAction::Put { link, change, max_bytes: self.kept.most_user_bytes };
+        self.submit_link_action(signer, action).await
+    }
+
+    pub(crate) fn are_links_editable(&self) -> bool {
+        self.ledger.raft.cluster_version() >= ClusterVersion::EDITABLE_LINKS
+    }
+
+    /// Checks what the ledger cannot: that the images belong to `owner`, and that their blobs exist.
+    async fn validate_link(
+        &self,
+        owner: UserId,
+        request: CreateShareLinkRequest,
+        max_images: usize,
+    ) -> Result<NewShareLink, ProblemDetails> {
         let bad_request = |detail: String| Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
-        let CreateShareLinkRequest { id, until, list, pictures: images, views, note } = link_request;
-        // For an existing link, a request without images only replaces the list and the note.
+        let CreateShareLinkRequest { id, until, list, pictures: images, views, note } = request;
+        // For an existing link, a request needs no new images.
         let is_empty = images.is_empty() && self.ledger_with_link(id).await?.active_link(id).is_none();
-        if is_empty || images.len() > MAX_IMAGES_PER_LINK {
-            return bad_request(format!(
-                "a share link must contain 1 to {MAX_IMAGES_PER_LINK} images, found {}",
-                images.len()
-            ));
+        if is_empty || images.len() > max_images {
+            return bad_request(format!("a share link must contain 1 to {max_images} images, found {}", images.len()));
         }
         if !(1..=MAX_VIEWS).contains(&views) {
             return bad_request(format!("views must be between 1 and {MAX_VIEWS}, found {views}"));
@@ -59,20 +99,17 @@ impl RightsService {
             return bad_request(format!("note must be base64 and at most {MAX_NOTE_BYTES} bytes"));
         };
         self.kept.check_exists(list).await?;
-        let mut validated = Vec::new();
-        for ShareLinkImage { file, header } in images {
+        let validate = |ShareLinkImage { file, header }: ShareLinkImage| async move {
             let DecryptedImageHeader { image, terms, .. } = self.open_base64_header(&header)?;
-            if terms.owner != signer.user {
-                return Err(ProblemDetails::new(
-                    ProblemCode::Denied,
-                    "only the owner of an image can create a share link for it",
-                ));
+            if terms.owner != owner {
+                let detail = "only the owner of an image can create a share link for it";
+                return Err(ProblemDetails::new(ProblemCode::Denied, detail));
             }
             self.kept.check_exists(file).await?;
-            validated.push((file, image, terms));
-        }
-        let link = NewShareLink { id, until, list, pictures: validated, views, note };
-        self.submit_link_action(signer, ShareLinkAction::Make { link, most_bytes: self.kept.most_user_bytes }).await
+            Ok((file, image, terms))
+        };
+        let validated = stream::iter(images).map(validate).buffered(MAX_CONCURRENT_BLOB_CHECKS).try_collect().await?;
+        Ok(NewShareLink { id, until, list, pictures: validated, views, note })
     }
 
     /// Revokes one of the signer's share links.
@@ -114,6 +151,19 @@ impl RightsService {
         Ok(ledger.links().owned_by(signer.user).map(|(id, link)| summarize_link(&ledger, id, link)).collect())
     }
 
+    /// Returns the hash of the image list of each of the owner's links, by link number.
+    pub(crate) fn link_lists(&self, owner: UserId) -> BTreeMap<u64, FileHash> {
+        let (_, ledger) = self.ledger.raft.ledger();
+        ledger.links().owned_by(owner).map(|(_, link)| (link.number, link.list.hash)).collect()
+    }
+
+    /// Returns the images of a link to which the owner has revoked access.
+    pub(crate) fn revoked_link_images(&self, id: UserId) -> Vec<ImageId> {
+        let (_, ledger) = self.ledger.raft.ledger();
+        let images = ledger.active_link(id).into_iter().flat_map(|link| link.pictures.keys().copied());
+        images.filter(|image| ledger.is_revoked(*image, id)).collect()
+    }
+
     /// Returns a ledger snapshot in which to look up link `id`. If the link is unknown locally, catches up first,
     /// because it may have just been created.
     async fn ledger_with_link(&self, id: UserId) -> Result<Ledger, ProblemDetails> {
@@ -139,14 +189,19 @@ impl RightsService {
     /// Opens one of a share link's blobs.
     ///
     /// # Errors
-    /// Fails if the link is invalid or does not reference the blob.
+    /// Fails if the link is invalid or does not reference the blob, or if access to the blob's image was revoked.
     pub async fn open_link_blob(
         &self,
         id: UserId,
         hash: FileHash,
     ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
         let ledger = self.ledger_with_link(id).await?;
-        let file = ledger.active_link(id).and_then(|link| link.file(hash)).ok_or_else(link_not_found)?;
+        let link = ledger.active_link(id).ok_or_else(link_not_found)?;
+        // The blob contains the image's thumbnails, which need no view.
+        if link.pictures.iter().any(|(image, blob)| blob.hash == hash && ledger.is_revoked(*image, id)) {
+            return Err(ProblemDetails::new(ProblemCode::Denied, LedgerError::RightRevoked.to_string()));
+        }
+        let file = link.file(hash).ok_or_else(link_not_found)?;
         self.kept.open_for_link(id, file).await
     }
 

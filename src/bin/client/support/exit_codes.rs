@@ -364,6 +364,7 @@ impl From<SharingError> for CommandError {
             | SharingError::NoKeyInAnswer
             | SharingError::KeepsNone
             | SharingError::LargeLink { .. }
+            | SharingError::LinkNeedsUpgrade { .. }
             | SharingError::LongLink
             | SharingError::NoList { .. }
             | SharingError::NoClusterKey => CliExitCode::Failure,

@@ -1,0 +1,124 @@
+//! The formats that a share link's page reads (`http/share_page/link.js`): the manifest, and the blob of each image.
+//!
+//! ```text
+//! blob = encrypt(blob key, header | encrypted image | padding | sharp thumbnail | padding | blurred thumbnail)
+//! ```
+//!
+//! Thumbnails are part of their image's blob, so they need no ledger state, are deleted with the image, and are ignored
+//! by the page of release 0.2.0. To load one, the page downloads only the end of the blob and removes the outer
+//! encryption with AES-CTR, which is why each thumbnail starts at a block boundary. Each thumbnail is encrypted and
+//! authenticated with a key of its own. The keys derive from a secret that only the owner can read, and the manifest
+//! discloses only those that the link's terms allow. Changing the terms therefore needs no new upload.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use image_cloud_base::id::ImageId;
+use image_cloud_base::identity::BlobKey;
+use image_cloud_base::protocol::blobs::FileHash;
+use image_cloud_image::PreviewKind;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+const AES_BLOCK_BYTES: usize = 16;
+
+/// The list of images that a share link's page loads. Release 0.2.0 neither writes nor preserves the optional fields.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ShareLinkManifest {
+    #[serde(rename = "from")]
+    pub sender: String,
+    #[serde(rename = "to")]
+    pub recipient: String,
+    #[serde(rename = "pictures")]
+    pub images: Vec<ManifestImageEntry>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub title: Option<String>,
+    /// The kind of thumbnail that images with limited views show.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preview: Option<PreviewKind>,
+    /// The [`ThumbnailSecret`], sealed to the owner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub thumbnail_secret: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ManifestImageEntry {
+    pub image: ImageId,
+    pub file: FileHash,
+    pub key: String,
+    pub name: String,
+    #[serde(rename = "type")]
+    pub media_type: String,
+    /// Whether views are limited.
+    #[serde(rename = "counts")]
+    pub is_counted: bool,
+    /// The size of the blob, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<u64>,
+    /// The width and height, in pixels.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dimensions: Option<(u32, u32)>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub thumbnails: Vec<ManifestThumbnail>,
+}
+
+/// The position of an encrypted thumbnail in its image's blob.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ManifestThumbnail {
+    kind: PreviewKind,
+    offset: usize,
+    size: usize,
+    /// The base64-encoded key, if the recipient may see this thumbnail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+}
+
+/// The secret from which the keys of a link's thumbnails derive.
+pub(super) struct ThumbnailSecret(pub Zeroizing<[u8; 32]>);
+
+impl ThumbnailSecret {
+    fn key(&self, image: ImageId, kind: PreviewKind) -> BlobKey {
+        let context = match kind {
+            PreviewKind::Blurred => "image-cloud 2026 blurred link thumbnail v1",
+            PreviewKind::Sharp => "image-cloud 2026 sharp link thumbnail v1",
+        };
+        BlobKey(*blake3::Hasher::new_derive_key(context).update(&self.0[..]).update(&image.0).finalize().as_bytes())
+    }
+
+    /// Encrypts a thumbnail and appends it to the contents of its image's blob.
+    pub fn append(&self, blob: &mut Vec<u8>, image: ImageId, kind: PreviewKind, jpeg: &[u8]) -> ManifestThumbnail {
+        let offset = blob.len().next_multiple_of(AES_BLOCK_BYTES);
+        blob.resize(offset, 0);
+        blob.extend(self.key(image, kind).seal_with_nonce(jpeg));
+        ManifestThumbnail { kind, offset, size: blob.len() - offset, key: None }
+    }
+}
+
+impl ShareLinkManifest {
+    /// Returns the images that the page shows.
+    pub fn listed_images(&self) -> impl Iterator<Item = &ManifestImageEntry> {
+        self.images.iter().filter(|entry| !entry.is_erased())
+    }
+
+    /// Discloses the key of the one thumbnail that each image may show, and withholds the other keys.
+    pub fn disclose_thumbnails(&mut self, secret: &ThumbnailSecret) {
+        for entry in &mut self.images {
+            let allowed = if entry.is_counted { self.preview } else { Some(PreviewKind::Sharp) };
+            for thumbnail in &mut entry.thumbnails {
+                let key = (allowed == Some(thumbnail.kind)).then(|| secret.key(entry.image, thumbnail.kind));
+                thumbnail.key = key.map(|key| BASE64_STANDARD.encode(key.0));
+            }
+        }
+    }
+}
+
+impl ManifestImageEntry {
+    /// Erases everything that describes or decrypts the image. Before cluster version 9, the entry must remain, because
+    /// the ledger still lists the image and clients expect the two to match.
+    pub fn erase(&mut self) {
+        (self.key, self.name, self.media_type, self.size, self.dimensions, self.thumbnails) = Default::default();
+    }
+
+    pub fn is_erased(&self) -> bool {
+        self.key.is_empty()
+    }
+}
