@@ -55,6 +55,7 @@ Version: $version
 Architecture: $architecture
 Maintainer: $maintainer
 Depends: libc6 (>= $libc)
+Recommends: libheif-examples, libheif-plugin-libde265
 Section: net
 Priority: optional
 Description: fault-tolerant cluster for sharing encrypted images

@@ -67,7 +67,7 @@ pub(crate) fn estimate_memory(probe: &ImageInfo, file_bytes: usize) -> u64 {
     buffer_bytes + decoder_bytes + (1 << 20)
 }
 
-/// Decodes a probed image.
+/// Decodes a probed image and applies its EXIF orientation.
 ///
 /// # Errors
 /// Returns [`ImageError::Damaged`] for corrupt input. This includes decoder panics, which malicious files have
@@ -78,6 +78,17 @@ pub(crate) fn decode(
     limits: &ImageSizeLimits,
     scratch: &mut BufferPool,
 ) -> Result<DecodedImage, ImageError> {
+    let (decoded, orientation) = decode_unoriented(file, probe, limits, scratch)?;
+    Ok(apply_orientation(decoded, orientation))
+}
+
+/// Like [`decode`], but returns the orientation instead of applying it.
+pub(crate) fn decode_unoriented(
+    file: &[u8],
+    probe: &ImageInfo,
+    limits: &ImageSizeLimits,
+    scratch: &mut BufferPool,
+) -> Result<(DecodedImage, Orientation), ImageError> {
     // `AssertUnwindSafe` is sound here: the only effect of a panic is that the pool loses a buffer.
     let decoded = catch_unwind(AssertUnwindSafe(|| match probe.format {
         ImageFileFormat::Png => decode_png(file, probe, scratch),
@@ -102,7 +113,11 @@ pub(crate) fn png_decoder(file: &[u8]) -> png::Decoder<Cursor<&[u8]>> {
     decoder
 }
 
-fn decode_png(file: &[u8], probe: &ImageInfo, scratch: &mut BufferPool) -> Result<DecodedImage, ImageError> {
+fn decode_png(
+    file: &[u8],
+    probe: &ImageInfo,
+    scratch: &mut BufferPool,
+) -> Result<(DecodedImage, Orientation), ImageError> {
     let to_error = |error: png::DecodingError| corruption_error(ImageFileFormat::Png, &error);
     let mut reader = png_decoder(file).read_info().map_err(to_error)?;
     let (color_type, bit_depth) = reader.output_color_type();
@@ -123,7 +138,7 @@ fn decode_png(file: &[u8], probe: &ImageInfo, scratch: &mut BufferPool) -> Resul
     reader.next_frame(&mut samples).map_err(to_error)?;
     let exif = PngChunkIter::new(file).find(|chunk| chunk.kind == *b"eXIf" && chunk.has_valid_crc());
     let orientation = exif.map_or(Orientation::NoTransforms, |chunk| parse_orientation(chunk.data));
-    Ok(apply_orientation(DecodedImage { info, samples, is_reoriented: false }, orientation))
+    Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))
 }
 
 fn decode_jpeg(
@@ -131,7 +146,7 @@ fn decode_jpeg(
     probe: &ImageInfo,
     limits: &ImageSizeLimits,
     scratch: &mut BufferPool,
-) -> Result<DecodedImage, ImageError> {
+) -> Result<(DecodedImage, Orientation), ImageError> {
     let to_error = |error: DecodeErrors| {
         let reason = error.to_string().replace("[strict-mode]: ", "");
         corruption_error(ImageFileFormat::Jpeg, &reason.trim_matches('"'))
@@ -154,7 +169,7 @@ fn decode_jpeg(
     let orientation = decoder.exif().map_or(Orientation::NoTransforms, |exif| parse_orientation(exif));
     let mut samples = scratch.take(expected_len);
     decoder.decode_into(&mut samples).map_err(to_error)?;
-    Ok(apply_orientation(DecodedImage { info, samples, is_reoriented: false }, orientation))
+    Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))
 }
 
 fn decode_webp(
@@ -162,7 +177,7 @@ fn decode_webp(
     probe: &ImageInfo,
     limits: &ImageSizeLimits,
     scratch: &mut BufferPool,
-) -> Result<DecodedImage, ImageError> {
+) -> Result<(DecodedImage, Orientation), ImageError> {
     let to_error = |error: image::ImageError| corruption_error(ImageFileFormat::WebP, &error);
     let mut decoder = WebPDecoder::new(Cursor::new(file)).map_err(to_error)?;
     let mut decoder_limits = image::Limits::no_limits();
@@ -182,7 +197,7 @@ fn decode_webp(
     let mut info = Info::with_size(probe.width, probe.height);
     info.color_type = color_type;
     info.icc_profile = compatible_profile(profile.map(Cow::Owned), color_type);
-    Ok(apply_orientation(DecodedImage { info, samples, is_reoriented: false }, orientation))
+    Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))
 }
 
 /// Keeps an ICC profile only if its color space matches the samples. For example, a CMYK profile is dropped for RGB
@@ -194,7 +209,7 @@ fn compatible_profile(profile: Option<Cow<'_, [u8]>>, color_type: ColorType) -> 
 
 /// Parses the orientation from EXIF data. The `Exif\0\0` prefix belongs only in JPEG files, but some programs also
 /// write it in other formats.
-fn parse_orientation(exif: &[u8]) -> Orientation {
+pub(crate) fn parse_orientation(exif: &[u8]) -> Orientation {
     let exif = exif.strip_prefix(b"Exif\0\0").unwrap_or(exif);
     Orientation::from_exif_chunk(exif).unwrap_or(Orientation::NoTransforms)
 }

@@ -22,6 +22,9 @@
 //! | too small | rejected, with the required and available bytes |
 //! | over the limits | rejected based on the header, before any allocation |
 //!
+//! Share links and previews use [`resize`], which makes a screen-sized JPEG, and [`strip_metadata`] for files that keep
+//! their format.
+//!
 //! # The sealed image
 //!
 //! A sealed image is a PNG that shows the cover: a banner above a data area sized to fit the payload. Each sample of
@@ -66,12 +69,15 @@ pub mod encrypt;
 pub mod error;
 pub mod file_format;
 pub mod file_name;
+mod heif;
 mod job_kind;
 pub mod limits;
 pub mod lsb;
 pub mod lsb_label;
+mod metadata;
 mod png;
 pub mod probe_header;
+mod raster;
 pub mod resize;
 pub mod seal;
 pub mod seal_header;
@@ -85,11 +91,13 @@ pub use encrypt::{decrypt_image, encrypt_image};
 pub use error::ImageError;
 pub use file_format::ImageFileFormat;
 pub use file_name::safe_file_name;
+pub use heif::HeifFile;
 pub use job_kind::ImageTask;
 pub use limits::ImageSizeLimits;
 pub use lsb_label::{LabelCapacity, capacity, estimate_label_memory, label, read_label};
+pub use metadata::strip_metadata;
 pub use probe_header::{ImageInfo, detect_corruption, probe};
-pub use resize::{PreviewKind, downscale, preview};
+pub use resize::{DownscaledImage, EncodedPhoto, PreviewKind, downscale, preview};
 pub use seal::{SealKeys, SealOptions, estimate_seal_memory, seal, seal_with_header};
 pub use seal_header::{DataKey, ImageAccessTerms, ImageKeyWrap, PublicSealHeader, SealedImageHeader};
 pub use unseal::{

@@ -46,6 +46,18 @@ impl ImageSizeLimits {
         }
     }
 
+    /// Raises the limits to cover any phone photo, for making a downscaled copy on the user's own machine. The largest
+    /// "200 MP" sensors write 16,384 x 12,288 pixels, and 65,500 pixels is the longest side that JPEG libraries accept.
+    #[must_use]
+    pub fn for_photos(&self) -> ImageSizeLimits {
+        ImageSizeLimits {
+            original_bytes: self.original_bytes.max(256 << 20),
+            pixels: self.pixels.max(202_000_000),
+            side: self.side.max(65_500),
+            ..self.clone()
+        }
+    }
+
     /// Returns the maximum size of any input or output file. A labeled photo can be nearly as large as its raw samples,
     /// of which there are up to four per pixel.
     pub fn max_file_bytes(&self) -> u64 {
@@ -65,7 +77,8 @@ impl ImageSizeLimits {
         check_size("labeled image", bytes, self.max_file_bytes())
     }
 
-    pub(crate) fn check_pixels(&self, width: u32, height: u32) -> Result<(), ImageError> {
+    /// Rejects dimensions that exceed the limits.
+    pub fn check_pixels(&self, width: u32, height: u32) -> Result<(), ImageError> {
         let is_side_too_long = width > self.side || height > self.side;
         if is_side_too_long || u64::from(width) * u64::from(height) > self.pixels {
             return Err(ImageError::TooManyPixels { width, height, pixels: self.pixels, side: self.side });

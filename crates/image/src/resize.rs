@@ -2,22 +2,39 @@
 //! including the GPS location.
 
 use image::codecs::jpeg::JpegEncoder;
-use image::imageops::FilterType;
-use image::{DynamicImage, GrayImage, ImageEncoder, RgbImage, RgbaImage};
+use image::{ExtendedColorType, ImageEncoder};
 use serde::{Deserialize, Serialize};
 
 use crate::buffer_pool::BufferPool;
-use crate::decode::{DecodedImage, corruption_error, decode};
+use crate::decode::decode_unoriented;
 use crate::error::ImageError;
+use crate::file_format::ImageFileFormat;
 use crate::limits::ImageSizeLimits;
-use crate::probe_header::probe;
+use crate::metadata::jpeg::JpegStream;
+use crate::probe_header::{ImageInfo, probe};
+use crate::raster::Raster;
 
-/// Maximum width or height of a downscaled copy, in pixels. Larger than most screens.
+/// Maximum width or height of a downscaled copy, in pixels. Larger than most screens. Images more elongated than 16:9,
+/// such as panoramas and long screenshots, may exceed it.
 pub const MAX_SIDE: u32 = 2560;
+
+/// An elongated image keeps this short side, so that it stays readable, as far as the next two limits allow.
+const MIN_SHORT_SIDE: f64 = 1440.0;
+/// Limits of what phone browsers display reliably.
+const MAX_PIXELS: f64 = 16_000_000.0;
+const MAX_LONG_SIDE: f64 = 32_000.0;
 
 /// JPEG quality of a downscaled copy, out of 100.
 const JPEG_QUALITY: u8 = 85;
 const PREVIEW_QUALITY: u8 = 70;
+
+/// The short side and JPEG quality of a grid thumbnail. The first step that fits [`MAX_THUMBNAIL_BYTES`] is used.
+const THUMBNAIL_STEPS: [(f64, u8); 5] = [(400.0, 72), (400.0, 55), (400.0, 40), (320.0, 40), (220.0, 40)];
+const MAX_THUMBNAIL_BYTES: usize = 30 << 10;
+
+/// Previews omit larger color profiles. A phone's Display P3 profile is about 600 bytes.
+const MAX_PREVIEW_PROFILE_BYTES: usize = 2 << 10;
+const MAX_PROFILE_BYTES: usize = 1 << 20;
 
 /// The level of detail in a preview.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,22 +46,12 @@ pub enum PreviewKind {
     Sharp,
 }
 
-impl PreviewKind {
-    /// Returns the maximum width or height, in pixels.
-    const fn max_side(self) -> u32 {
-        match self {
-            PreviewKind::Blurred => 16,
-            PreviewKind::Sharp => 480,
-        }
-    }
-}
-
 /// Creates a downscaled JPEG copy. Returns `None` for animations and for formats that cannot be decoded, such as HEIC.
 ///
 /// # Errors
 /// Fails if the image is corrupt or exceeds the limits.
 pub fn downscale(file: &[u8], limits: &ImageSizeLimits) -> Result<Option<Vec<u8>>, ImageError> {
-    resize_to_jpeg(file, MAX_SIDE, JPEG_QUALITY, limits)
+    Ok(decode_still(file, limits)?.map(|image| image.to_jpeg()))
 }
 
 /// Creates a JPEG preview. Returns `None` in the same cases as [`downscale`].
@@ -52,59 +59,150 @@ pub fn downscale(file: &[u8], limits: &ImageSizeLimits) -> Result<Option<Vec<u8>
 /// # Errors
 /// Fails if the image is corrupt or exceeds the limits.
 pub fn preview(file: &[u8], kind: PreviewKind, limits: &ImageSizeLimits) -> Result<Option<Vec<u8>>, ImageError> {
-    resize_to_jpeg(file, kind.max_side(), PREVIEW_QUALITY, limits)
+    Ok(decode_still(file, limits)?.map(|image| image.preview(kind)))
 }
 
-fn resize_to_jpeg(
-    file: &[u8],
-    max_side: u32,
-    quality: u8,
-    limits: &ImageSizeLimits,
-) -> Result<Option<Vec<u8>>, ImageError> {
-    let image_info = match probe(file, limits) {
-        Err(ImageError::NotDecoded { .. }) => return Ok(None),
-        image_info => image_info?,
-    };
-    if image_info.animated {
-        return Ok(None);
+fn decode_still(file: &[u8], limits: &ImageSizeLimits) -> Result<Option<DownscaledImage>, ImageError> {
+    match EncodedPhoto::parse(file, limits) {
+        Ok(photo) if !photo.info.animated => photo.decode().map(Some),
+        Ok(_) | Err(ImageError::NotDecoded { .. }) => Ok(None),
+        Err(error) => Err(error),
     }
-    let DecodedImage { info, samples, .. } = match decode(file, &image_info, limits, &mut BufferPool::new(0)) {
-        Err(ImageError::NotDecoded { .. }) => return Ok(None),
-        decoded => decoded?.into_8_bit(),
-    };
-    let (width, height) = (info.width, info.height);
-    let pixels = match info.color_type.samples() {
-        1 => GrayImage::from_raw(width, height, samples).map(DynamicImage::ImageLuma8),
-        2 => image::GrayAlphaImage::from_raw(width, height, samples).map(DynamicImage::ImageLumaA8),
-        3 => RgbImage::from_raw(width, height, samples).map(DynamicImage::ImageRgb8),
-        _ => RgbaImage::from_raw(width, height, samples).map(DynamicImage::ImageRgba8),
-    };
-    let pixels = pixels
-        .ok_or_else(|| corruption_error(image_info.format, &"pixel data is smaller than the header specifies"))?;
-    let pixels =
-        if width.max(height) > max_side { pixels.resize(max_side, max_side, FilterType::Triangle) } else { pixels };
-    let pixels = if pixels.color().has_alpha() { flatten_on_white(&pixels.to_rgba8()) } else { pixels };
-    let mut output = Vec::new();
-    let mut encoder = JpegEncoder::new_with_quality(&mut output, quality);
-    if let Some(profile) = info.icc_profile.filter(|_| max_side == MAX_SIDE) {
-        // Omitting the profile only reduces color accuracy, so previews do without it.
-        let _ = encoder.set_icc_profile(profile.into_owned());
-    }
-    pixels.write_with_encoder(encoder).map_err(|error| corruption_error(image_info.format, &error))?;
-    Ok(Some(output))
 }
 
-/// Composites the image onto a white background, because JPEG has no transparency.
-fn flatten_on_white(pixels: &RgbaImage) -> DynamicImage {
-    let blend = |sample: u8, alpha: u8| {
-        let (sample, alpha) = (u16::from(sample), u16::from(alpha));
-        ((sample * alpha + 255 * (255 - alpha)) / 255) as u8
-    };
-    let opaque = RgbImage::from_fn(pixels.width(), pixels.height(), |x, y| {
-        let [red, green, blue, alpha] = pixels.get_pixel(x, y).0;
-        image::Rgb([red, green, blue].map(|sample| blend(sample, alpha)))
-    });
-    DynamicImage::ImageRgb8(opaque)
+/// A PNG, JPEG or WebP file whose header is within the limits. Like a browser, and unlike [`probe`], it tolerates stray
+/// bytes and a missing end marker in a JPEG.
+#[derive(Debug)]
+pub struct EncodedPhoto<'a> {
+    file: &'a [u8],
+    jpeg: Option<JpegStream>,
+    limits: &'a ImageSizeLimits,
+    info: ImageInfo,
+}
+
+impl<'a> EncodedPhoto<'a> {
+    /// Parses the header without decoding any pixels.
+    ///
+    /// # Errors
+    /// See [`probe`].
+    pub fn parse(file: &'a [u8], limits: &'a ImageSizeLimits) -> Result<EncodedPhoto<'a>, ImageError> {
+        let is_jpeg = ImageFileFormat::detect(file) == Some(ImageFileFormat::Jpeg);
+        let jpeg = is_jpeg.then(|| JpegStream::extract(file)).flatten();
+        let info = probe(jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes), limits)?;
+        Ok(EncodedPhoto { file, jpeg, limits, info })
+    }
+
+    /// The properties in the header.
+    pub fn info(&self) -> &ImageInfo {
+        &self.info
+    }
+
+    /// Decodes the image, or the first frame of an animation, and scales it down to screen size.
+    ///
+    /// # Errors
+    /// Fails if the image is corrupt or truncated.
+    pub fn decode(self) -> Result<DownscaledImage, ImageError> {
+        let EncodedPhoto { file, jpeg, limits, info } = self;
+        let file = jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
+        let (decoded, orientation) = match decode_unoriented(file, &info, limits, &mut BufferPool::new(0)) {
+            Err(_) if jpeg.as_ref().is_some_and(|jpeg| !jpeg.had_end_marker) => {
+                return Err(ImageError::Truncated { format: info.format });
+            }
+            result => result?,
+        };
+        let mut decoded = decoded.into_8_bit();
+        let icc_profile = decoded.info.icc_profile.take().map(|profile| profile.into_owned());
+        let full = Raster::flatten(info.width as usize, info.height as usize, decoded.channels(), decoded.samples);
+        let size = screen_size(full.size());
+        let raster = if size == full.size() { full } else { full.crop_and_shrink(full.size(), size) };
+        let is_transposed = orientation.to_exif() >= 5;
+        Ok(DownscaledImage {
+            raster: raster.orient(orientation),
+            icc_profile,
+            original_dimensions: if is_transposed { (info.height, info.width) } else { (info.width, info.height) },
+        })
+    }
+}
+
+/// An upright image of at most screen size, from which the JPEG copy and all previews are encoded.
+#[derive(Debug)]
+pub struct DownscaledImage {
+    raster: Raster,
+    icc_profile: Option<Vec<u8>>,
+    original_dimensions: (u32, u32),
+}
+
+impl DownscaledImage {
+    /// The width and height of [`to_jpeg`](Self::to_jpeg).
+    pub fn dimensions(&self) -> (u32, u32) {
+        (self.raster.width as u32, self.raster.height as u32)
+    }
+
+    /// The displayed width and height of the decoded file.
+    pub fn original_dimensions(&self) -> (u32, u32) {
+        self.original_dimensions
+    }
+
+    /// Encodes the screen-sized copy.
+    pub fn to_jpeg(&self) -> Vec<u8> {
+        self.encode(&self.raster, JPEG_QUALITY, MAX_PROFILE_BYTES)
+    }
+
+    /// Encodes a JPEG preview of the whole image.
+    pub fn preview(&self, kind: PreviewKind) -> Vec<u8> {
+        let (max_side, max_profile_bytes) = match kind {
+            PreviewKind::Blurred => (16.0, 0),
+            PreviewKind::Sharp => (480.0, MAX_PREVIEW_PROFILE_BYTES),
+        };
+        let (width, height) = self.raster.size();
+        let size = shrink((width, height), max_side / width.max(height) as f64);
+        self.encode(&self.raster.crop_and_shrink((width, height), size), PREVIEW_QUALITY, max_profile_bytes)
+    }
+
+    /// Encodes a sharp JPEG thumbnail for a square grid cell, cropped to at most 3:2 around the center.
+    pub fn grid_thumbnail(&self) -> Vec<u8> {
+        let (width, height) = self.raster.size();
+        let short_side = width.min(height);
+        let crop = (width.min(short_side * 3 / 2), height.min(short_side * 3 / 2));
+        let largest = self.raster.crop_and_shrink(crop, shrink(crop, THUMBNAIL_STEPS[0].0 / short_side as f64));
+        let mut jpeg = Vec::new();
+        for (side, quality) in THUMBNAIL_STEPS {
+            let raster = largest.crop_and_shrink(largest.size(), shrink(crop, side / short_side as f64));
+            jpeg = self.encode(&raster, quality, MAX_PREVIEW_PROFILE_BYTES);
+            if jpeg.len() <= MAX_THUMBNAIL_BYTES {
+                break;
+            }
+        }
+        jpeg
+    }
+
+    fn encode(&self, raster: &Raster, quality: u8, max_profile_bytes: usize) -> Vec<u8> {
+        let mut jpeg = Vec::new();
+        let mut encoder = JpegEncoder::new_with_quality(&mut jpeg, quality);
+        if let Some(profile) = self.icc_profile.as_ref().filter(|profile| profile.len() <= max_profile_bytes) {
+            // Omitting the profile only reduces color accuracy.
+            let _ = encoder.set_icc_profile(profile.clone());
+        }
+        let color_type = if raster.channels == 1 { ExtendedColorType::L8 } else { ExtendedColorType::Rgb8 };
+        encoder
+            .write_image(&raster.samples, raster.width as u32, raster.height as u32, color_type)
+            .expect("a screen-sized image should fit in a JPEG");
+        jpeg
+    }
+}
+
+/// Returns the size of the downscaled copy of an image.
+fn screen_size((width, height): (usize, usize)) -> (usize, usize) {
+    let (short_side, long_side) = (width.min(height) as f64, width.max(height) as f64);
+    let preferred = (f64::from(MAX_SIDE) / long_side).max(MIN_SHORT_SIDE / short_side);
+    let allowed = (MAX_PIXELS / (short_side * long_side)).sqrt().min(MAX_LONG_SIDE / long_side);
+    shrink((width, height), preferred.min(allowed))
+}
+
+/// Multiplies a size by `factor`, but never enlarges it.
+fn shrink((width, height): (usize, usize), factor: f64) -> (usize, usize) {
+    let scale = |side: usize| ((side as f64 * factor).round() as usize).clamp(1, side);
+    (scale(width), scale(height))
 }
 
 #[cfg(test)]
@@ -112,14 +210,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn downscaled_copy_has_no_exif() {
-        let mut jpeg = Vec::new();
-        JpegEncoder::new(&mut jpeg).encode_image(&RgbImage::new(3000, 10)).unwrap();
-        let exif = b"\xff\xe1\0\x1eExif\0\0MM\0*\0\0\0\x08\0\0\0\0\0\0location";
-        let original = [&jpeg[..2], exif, &jpeg[2..]].concat();
-        let downscaled = downscale(&original, &ImageSizeLimits::default()).unwrap().unwrap();
-        assert_eq!(probe(&downscaled, &ImageSizeLimits::default()).unwrap().width, MAX_SIDE);
-        let text = String::from_utf8_lossy(&downscaled);
-        assert!(!text.contains("Exif") && !text.contains("location"));
+    fn elongated_images_keep_a_readable_short_side() {
+        for (original, expected) in [
+            ((640, 480), (640, 480)),
+            ((4032, 3024), (2560, 1920)),
+            ((16_320, 12_240), (2560, 1920)),
+            ((1080, 12_000), (1080, 12_000)),
+            ((1080, 30_000), (759, 21_082)),
+            ((24_000, 3600), (9600, 1440)),
+            ((64_000, 1), (32_000, 1)),
+        ] {
+            assert_eq!(screen_size(original), expected, "{original:?}");
+        }
     }
 }

@@ -1,12 +1,17 @@
-//! Prepares an image for a share link.
+//! Prepares an image for a share link: a screen-sized JPEG where possible, and otherwise the file without its metadata.
+//! A location remains only if the sender asked for the original, or gets a warning.
 
 use std::fmt;
 use std::path::Path;
 
 use bytes::Bytes;
 use image_cloud_image::seal::sanitize_name;
-use image_cloud_image::{ImageError, ImageFileFormat, ImageSizeLimits, PreviewKind, downscale, preview, probe};
+use image_cloud_image::{
+    DownscaledImage, ImageError, ImageFileFormat, ImageSizeLimits, PreviewKind, detect_corruption, strip_metadata,
+};
 
+use super::heif_converter::{self, ConversionError};
+use super::photo_decoder::{DecodedPhoto, HeifConverter, decode_photo};
 use crate::keystore::OriginalImageHash;
 
 /// The version of an image that a share link serves.
@@ -15,7 +20,8 @@ pub struct ShareLinkImageCopy {
     pub(super) name: String,
     pub(super) bytes: Bytes,
     pub(super) original: OriginalImageHash,
-    /// Whether the image was downscaled and stripped of location metadata.
+    /// Whether the image was converted to a screen-sized JPEG without metadata. If not, it has a location only if the
+    /// original was requested or [`warnings`](Self::warnings) says so.
     pub is_smaller: bool,
     dimensions: Option<(u32, u32)>,
     sharp_thumbnail: Option<Bytes>,
@@ -24,36 +30,82 @@ pub struct ShareLinkImageCopy {
 }
 
 impl ShareLinkImageCopy {
-    /// Creates a downscaled rendition. The original is used unchanged if `keep_original` is set or the format cannot
-    /// be decoded, e.g. HEIC.
+    /// Prepares the file and the thumbnails that a share link serves. With `keep_original`, the file is unchanged.
+    /// Otherwise, show the [`warnings`](Self::warnings) to the sender.
+    ///
+    /// Blocks while decoding, and runs an installed converter for HEIC and AVIF files.
     ///
     /// # Errors
-    /// Fails if the image is corrupt or exceeds the limits.
+    /// Fails if the file is not an image, is corrupt, or exceeds [`ImageSizeLimits::for_photos`], or if the result
+    /// exceeds the size limit for originals.
     pub fn from_original(
         name: &str,
         original: Bytes,
         keep_original: bool,
         limits: &ImageSizeLimits,
     ) -> Result<ShareLinkImageCopy, ImageError> {
-        let (hash, name) = (OriginalImageHash::from_bytes(&original), sanitize_name(name));
-        let resized = if keep_original { None } else { downscale(&original, limits)? };
-        let is_smaller = resized.is_some();
-        let warnings = Vec::from_iter((!keep_original && !is_smaller).then(|| LinkImageWarning { name: name.clone() }));
-        let (name, bytes) = match resized {
-            Some(jpeg) => (format!("{}.jpg", Path::new(&name).file_stem().unwrap_or_default().display()), jpeg.into()),
-            None => (name, original),
+        Self::prepare(name, original, keep_original, limits, heif_converter::convert)
+    }
+
+    fn prepare(
+        name: &str,
+        original: Bytes,
+        keep_original: bool,
+        limits: &ImageSizeLimits,
+        convert: HeifConverter,
+    ) -> Result<ShareLinkImageCopy, ImageError> {
+        let format = ImageFileFormat::detect(&original).ok_or_else(|| ImageError::unrecognized_format(&original))?;
+        let decoded = match decode_photo(&original, limits, convert) {
+            Err(_) if keep_original => DecodedPhoto::Unsupported,
+            decoded => decoded?,
         };
-        let thumbnail = |kind| preview(&bytes, kind, limits).ok().flatten().map(Bytes::from);
-        Ok(ShareLinkImageCopy {
-            name,
-            original: hash,
-            is_smaller,
-            dimensions: probe(&bytes, limits).ok().map(|info| (info.width, info.height)),
-            sharp_thumbnail: thumbnail(PreviewKind::Sharp),
-            blurred_thumbnail: thumbnail(PreviewKind::Blurred),
-            warnings,
-            bytes,
-        })
+        let mut copy = ShareLinkImageCopy {
+            name: sanitize_name(name),
+            original: OriginalImageHash::from_bytes(&original),
+            bytes: original,
+            is_smaller: false,
+            dimensions: decoded.image().map(DownscaledImage::original_dimensions),
+            sharp_thumbnail: decoded.image().map(|image| image.grid_thumbnail().into()),
+            blurred_thumbnail: decoded.image().map(|image| image.preview(PreviewKind::Blurred).into()),
+            warnings: Vec::new(),
+        };
+        match decoded {
+            _ if keep_original => {}
+            DecodedPhoto::Still(image) => {
+                copy.name = format!("{}.jpg", Path::new(&copy.name).file_stem().unwrap_or_default().display());
+                (copy.bytes, copy.dimensions) = (image.to_jpeg().into(), Some(image.dimensions()));
+                copy.is_smaller = true;
+            }
+            decoded => copy.remove_location(format, decoded)?,
+        }
+        limits.check_original(copy.size())?;
+        Ok(copy)
+    }
+
+    /// Strips the metadata of a file that keeps its format, and records what the sender needs to know.
+    fn remove_location(&mut self, format: ImageFileFormat, decoded: DecodedPhoto) -> Result<(), ImageError> {
+        // Some raw formats differ from TIFF only in their extension and in the metadata, which holds the sensor data.
+        let is_raw = format == ImageFileFormat::Tiff && !format.extension(&self.name).starts_with("tif");
+        let stripped = if is_raw { None } else { strip_metadata(&self.bytes) };
+        if stripped.is_none()
+            && let Some(corruption) = detect_corruption(&self.bytes)
+        {
+            return Err(corruption);
+        }
+        let location_warning = stripped.is_none().then_some(WarningKind::LocationRetained);
+        let format_warning = match (format, decoded) {
+            (ImageFileFormat::Heic, DecodedPhoto::Unconverted(error)) => Some(WarningKind::Unconverted(error)),
+            (ImageFileFormat::Heic | ImageFileFormat::Tiff | ImageFileFormat::Jpeg, _) if stripped.is_some() => {
+                Some(WarningKind::MayNotDisplay)
+            }
+            _ => None,
+        };
+        let kinds = location_warning.into_iter().chain(format_warning);
+        self.warnings = kinds.map(|kind| LinkImageWarning { name: self.name.clone(), kind }).collect();
+        if let Some(stripped) = stripped {
+            self.bytes = stripped.into();
+        }
+        Ok(())
     }
 
     /// The size in bytes.
@@ -99,10 +151,43 @@ impl ShareLinkImageCopy {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkImageWarning {
     name: String,
+    kind: WarningKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum WarningKind {
+    LocationRetained,
+    Unconverted(ConversionError),
+    MayNotDisplay,
 }
 
 impl fmt::Display for LinkImageWarning {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} will be shared unmodified, including any location data", self.name)
+        const EXPORT: &str = "export it as a standard JPEG and share that instead";
+        let name = &self.name;
+        match &self.kind {
+            WarningKind::LocationRetained => write!(
+                formatter,
+                "{name} is shared unmodified, including any location data, and browsers may not display it; hint: \
+                 {EXPORT}"
+            ),
+            WarningKind::Unconverted(error) => {
+                let hint = match error {
+                    ConversionError::NotInstalled => {
+                        "install libheif-examples (Debian, Ubuntu) or libheif-tools (Fedora), then share it again"
+                    }
+                    ConversionError::Failed(_) => {
+                        "install libheif's HEVC decoder (libheif-plugin-libde265), or export the photo as a JPEG"
+                    }
+                };
+                write!(formatter, "{name} is shared as HEIC, which only Safari displays ({error}); hint: {hint}")
+            }
+            WarningKind::MayNotDisplay => {
+                write!(formatter, "{name} is shared in a format that browsers may not display; hint: {EXPORT}")
+            }
+        }
     }
 }
+
+#[cfg(test)]
+mod tests;

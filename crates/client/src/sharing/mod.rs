@@ -44,6 +44,7 @@
 pub mod albums;
 pub mod audit;
 mod error;
+mod heif_converter;
 mod inbox;
 mod lease;
 mod link_editor;
@@ -51,6 +52,7 @@ mod link_image;
 mod link_manifest;
 pub mod output_file;
 mod owned_images;
+mod photo_decoder;
 mod preview;
 mod registration;
 mod seal;

@@ -13,11 +13,12 @@ use image_cloud_base::id::ImageId;
 use image_cloud_base::identity::BlobKey;
 use image_cloud_base::protocol::blobs::{FileHash, OfferBlob};
 use image_cloud_image::seal::sanitize_name;
-use image_cloud_image::{ImageSizeLimits, PreviewKind, preview, probe};
+use image_cloud_image::{ImageSizeLimits, PreviewKind, probe};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::{MAX_NAME_CHARS, SharingError, UserSession};
+use super::photo_decoder::{DecodedPhoto, decode_photo};
+use super::{MAX_NAME_CHARS, SharingError, UserSession, heif_converter};
 use crate::keystore::UserIdentity;
 
 /// Subdirectories of the user's key directory that cache preview metadata.
@@ -47,10 +48,13 @@ pub struct PreviewMetadata {
 }
 
 impl PreviewMetadata {
-    /// Adds a thumbnail of `original`. Corrupt images and unsupported formats get none.
+    /// Adds a thumbnail of `original`, without its metadata. Corrupt images and unsupported formats get none.
+    ///
+    /// Blocks while decoding, and runs an installed converter for HEIC and AVIF files.
     #[must_use]
     pub fn with_preview(self, original: &[u8], kind: PreviewKind, limits: &ImageSizeLimits) -> PreviewMetadata {
-        self.with_thumbnail(preview(original, kind, limits).ok().flatten())
+        let decoded = decode_photo(original, limits, heif_converter::convert).ok();
+        self.with_thumbnail(decoded.as_ref().and_then(DecodedPhoto::image).map(|image| image.preview(kind)))
     }
 
     /// Adds an existing JPEG thumbnail.

@@ -51,7 +51,7 @@ impl<'a> Iterator for PngChunkIter<'a> {
     }
 }
 
-fn compute_crc(kind: &[u8; 4], data: &[u8]) -> [u8; 4] {
+pub(crate) fn compute_crc(kind: &[u8; 4], data: &[u8]) -> [u8; 4] {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(kind);
     hasher.update(data);

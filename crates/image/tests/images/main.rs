@@ -12,6 +12,8 @@ use proptest::prelude::*;
 
 mod bad_input;
 mod lsb_labels;
+mod metadata;
+mod photos;
 mod seals;
 
 const FORMS: [SealedImageEncoding; 2] = [SealedImageEncoding::Compact, SealedImageEncoding::Stored];

@@ -1,0 +1,158 @@
+//! Converts HEIC and AVIF files with an installed program, so that the build needs no video codec.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+use std::{env, thread};
+
+use data_encoding::HEXLOWER;
+use image_cloud_base::config::secrets::random_bytes;
+use image_cloud_base::time::now;
+use image_cloud_image::HeifFile;
+use thiserror::Error;
+
+/// A 200-megapixel photo takes about 20 s.
+const CONVERSION_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+const MAX_OUTPUT_BYTES: u64 = 1 << 30;
+const MAX_LOG_BYTES: u64 = 4 << 10;
+const MAX_REASON_CHARS: usize = 160;
+
+/// The reason a file was not converted.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub(super) enum ConversionError {
+    #[error("no converter is installed")]
+    NotInstalled,
+    #[error("conversion failed: {0}")]
+    Failed(String),
+}
+
+impl From<io::Error> for ConversionError {
+    fn from(error: io::Error) -> Self {
+        ConversionError::Failed(error.to_string())
+    }
+}
+
+/// Converts the primary image to a JPEG, or to a PNG if it has transparency. The result may still have metadata.
+pub(super) fn convert(heif: &HeifFile<'_>) -> Result<Vec<u8>, ConversionError> {
+    let (format, output) = if heif.has_alpha() { ("png", "output.png") } else { ("jpeg", "output.jpg") };
+    if cfg!(target_os = "macos") {
+        let arguments = ["-s", "format", format, "input.heic", "--out", output];
+        return run(&["sips"], &arguments, heif.bytes(), output, CONVERSION_TIMEOUT);
+    }
+    // libheif 1.18 renamed `heif-convert` to `heif-dec`.
+    let arguments = ["-q", "95", "input.heic", output];
+    run(&["heif-dec", "heif-convert"], &arguments, &heif.isolate_primary_image(), output, CONVERSION_TIMEOUT)
+}
+
+/// Runs the first installed program in a private directory that contains `input.heic`. Returns the file `output`.
+fn run(
+    programs: &[&str],
+    arguments: &[&str],
+    input: &[u8],
+    output: &str,
+    timeout: Duration,
+) -> Result<Vec<u8>, ConversionError> {
+    let directory = TemporaryDirectory::create()?;
+    fs::write(directory.0.join("input.heic"), input)?;
+    let log = directory.0.join("stderr");
+    for program in programs {
+        let mut command = Command::new(program);
+        command.args(arguments).current_dir(&directory.0);
+        let child = match command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?).spawn() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            child => child?,
+        };
+        let Some(status) = wait_or_kill(child, timeout)? else {
+            return Err(ConversionError::Failed(format!("{program} timed out after {} s", timeout.as_secs())));
+        };
+        return match read_prefix(&directory.0.join(output), MAX_OUTPUT_BYTES) {
+            Ok(converted) if status.success() => Ok(converted),
+            _ => {
+                let reason = last_line(&read_prefix(&log, MAX_LOG_BYTES)?).unwrap_or_else(|| status.to_string());
+                Err(ConversionError::Failed(format!("{program} reported \"{reason}\"")))
+            }
+        };
+    }
+    Err(ConversionError::NotInstalled)
+}
+
+/// Returns `None` if the process was killed because it did not exit within `timeout`.
+fn wait_or_kill(mut child: Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
+    let start = now();
+    while now().since(start) < timeout {
+        if let Some(status) = child.try_wait()? {
+            return Ok(Some(status));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    child.kill()?;
+    child.wait()?;
+    Ok(None)
+}
+
+fn read_prefix(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut contents = Vec::new();
+    File::open(path)?.take(max_bytes).read_to_end(&mut contents)?;
+    Ok(contents)
+}
+
+/// Returns the last line of a log, made safe for a terminal.
+fn last_line(log: &[u8]) -> Option<String> {
+    let log = String::from_utf8_lossy(log);
+    let line = log.lines().map(str::trim).rfind(|line| !line.is_empty())?;
+    Some(line.chars().filter(|character| matches!(character, ' '..='~')).take(MAX_REASON_CHARS).collect())
+}
+
+/// A directory that only this user can access. Deleted on drop.
+struct TemporaryDirectory(PathBuf);
+
+impl TemporaryDirectory {
+    fn create() -> io::Result<TemporaryDirectory> {
+        let suffix = HEXLOWER.encode(&random_bytes::<12>().map_err(io::Error::other)?);
+        let path = env::temp_dir().join(format!("image-cloud-{suffix}"));
+        let describe = |error: io::Error| io::Error::other(format!("cannot create {}: {error}", path.display()));
+        DirBuilder::new().mode(0o700).create(&path).map_err(describe)?;
+        Ok(TemporaryDirectory(path))
+    }
+}
+
+impl Drop for TemporaryDirectory {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run_script(script: &str, timeout: Duration) -> Result<String, ConversionError> {
+        let output = run(&["image-cloud-missing-converter", "sh"], &["-c", script], b"photo\n", "out", timeout)?;
+        Ok(String::from_utf8(output).unwrap())
+    }
+
+    #[test]
+    fn converter_runs_in_a_private_directory_that_is_deleted() {
+        let output = run_script("{ cat input.heic; pwd; ls -ld .; } >out", CONVERSION_TIMEOUT).unwrap();
+        let [input, directory, listing] = output.lines().collect::<Vec<_>>()[..] else { panic!("{output}") };
+        assert_eq!(input, "photo");
+        assert!(listing.starts_with("drwx------"), "{listing}");
+        assert!(!Path::new(directory).exists());
+    }
+
+    #[test]
+    fn converter_failures_are_reported() {
+        let failure = |reason: &str| Err(ConversionError::Failed(reason.to_owned()));
+        let script = r"echo partial >out; printf 'first\nno \033codec\n' >&2; exit 1";
+        assert_eq!(run_script(script, CONVERSION_TIMEOUT), failure("sh reported \"no codec\""));
+        assert_eq!(run_script("true", CONVERSION_TIMEOUT), failure("sh reported \"exit status: 0\""));
+        assert_eq!(run_script("exec sleep 600", Duration::from_millis(20)), failure("sh timed out after 0 s"));
+        let missing = run(&["image-cloud-missing-converter"], &[], b"", "out", CONVERSION_TIMEOUT);
+        assert_eq!(missing, Err(ConversionError::NotInstalled));
+    }
+}

@@ -1,0 +1,100 @@
+//! Decodes photos on this machine for share links and previews, with a process-wide bound on memory.
+
+use image_cloud_image::{DownscaledImage, EncodedPhoto, HeifFile, ImageError, ImageFileFormat, ImageSizeLimits};
+use parking_lot::{Condvar, Mutex};
+
+use super::heif_converter::ConversionError;
+
+/// The number of pixels that all threads together may decode at a time. A larger image is decoded alone.
+const MAX_CONCURRENT_PIXELS: u64 = 100_000_000;
+
+/// A function like [`convert`](super::heif_converter::convert).
+pub(super) type HeifConverter = fn(&HeifFile<'_>) -> Result<Vec<u8>, ConversionError>;
+
+/// The outcome of decoding a valid image.
+pub(super) enum DecodedPhoto {
+    /// The whole image.
+    Still(DownscaledImage),
+    /// One frame of an animation.
+    Frame(DownscaledImage),
+    /// A HEIC or AVIF file that could not be converted.
+    Unconverted(ConversionError),
+    /// A format or variant that has no decoder.
+    Unsupported,
+}
+
+impl DecodedPhoto {
+    pub fn image(&self) -> Option<&DownscaledImage> {
+        match self {
+            DecodedPhoto::Still(image) | DecodedPhoto::Frame(image) => Some(image),
+            DecodedPhoto::Unconverted(_) | DecodedPhoto::Unsupported => None,
+        }
+    }
+}
+
+/// Decodes a photo. Blocks, possibly for seconds.
+///
+/// # Errors
+/// Fails if the file is not an image, is corrupt, or exceeds [`ImageSizeLimits::for_photos`].
+pub(super) fn decode_photo(
+    file: &[u8],
+    limits: &ImageSizeLimits,
+    convert: HeifConverter,
+) -> Result<DecodedPhoto, ImageError> {
+    let limits = limits.for_photos();
+    let photo = match EncodedPhoto::parse(file, &limits) {
+        Err(ImageError::NotDecoded { format: format @ (ImageFileFormat::Heic | ImageFileFormat::Avif) }) => {
+            return decode_heif(file, format, &limits, convert);
+        }
+        Err(ImageError::NotDecoded { .. } | ImageError::UnusualJpeg) => return Ok(DecodedPhoto::Unsupported),
+        photo => photo?,
+    };
+    let info = *photo.info();
+    let _reservation = PixelReservation::acquire(info.width, info.height);
+    photo.decode().map(if info.animated { DecodedPhoto::Frame } else { DecodedPhoto::Still })
+}
+
+fn decode_heif(
+    file: &[u8],
+    format: ImageFileFormat,
+    limits: &ImageSizeLimits,
+    convert: HeifConverter,
+) -> Result<DecodedPhoto, ImageError> {
+    let Some(heif) = HeifFile::parse(file) else { return Ok(DecodedPhoto::Unsupported) };
+    let (width, height) = heif.max_dimensions();
+    limits.check_pixels(width, height)?;
+    let _reservation = PixelReservation::acquire(width, height);
+    let image = convert(&heif).and_then(|converted| {
+        let image = EncodedPhoto::parse(&converted, limits).and_then(EncodedPhoto::decode);
+        image.map_err(|_| ConversionError::Failed("the converter's output is not a valid image".to_owned()))
+    });
+    Ok(match image {
+        // Browsers play AVIF sequences. A HEIC sequence is usually a burst, which its primary image represents.
+        Ok(image) if format == ImageFileFormat::Avif && heif.has_sequence() => DecodedPhoto::Frame(image),
+        Ok(image) => DecodedPhoto::Still(image),
+        Err(error) => DecodedPhoto::Unconverted(error),
+    })
+}
+
+static RESERVED_PIXELS: Mutex<u64> = Mutex::new(0);
+static PIXELS_RELEASED: Condvar = Condvar::new();
+
+/// A share of [`MAX_CONCURRENT_PIXELS`], released on drop.
+struct PixelReservation(u64);
+
+impl PixelReservation {
+    fn acquire(width: u32, height: u32) -> PixelReservation {
+        let pixels = (u64::from(width) * u64::from(height)).min(MAX_CONCURRENT_PIXELS);
+        let mut reserved = RESERVED_PIXELS.lock();
+        PIXELS_RELEASED.wait_while(&mut reserved, |reserved| *reserved + pixels > MAX_CONCURRENT_PIXELS);
+        *reserved += pixels;
+        PixelReservation(pixels)
+    }
+}
+
+impl Drop for PixelReservation {
+    fn drop(&mut self) {
+        *RESERVED_PIXELS.lock() -= self.0;
+        PIXELS_RELEASED.notify_all();
+    }
+}

@@ -1,0 +1,28 @@
+//! Removes metadata from a PNG or an animated PNG.
+
+use super::orientation_only;
+use crate::png::{PngChunkIter, SIGNATURE, compute_crc};
+
+/// The chunks for pixels, animation and color.
+const RETAINED_CHUNKS: [&[u8; 4]; 17] = [
+    b"IHDR", b"PLTE", b"IDAT", b"IEND", b"tRNS", b"acTL", b"fcTL", b"fdAT", b"gAMA", b"cHRM", b"sRGB", b"iCCP",
+    b"cICP", b"mDCV", b"cLLI", b"sBIT", b"pHYs",
+];
+
+pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
+    let mut output = SIGNATURE.to_vec();
+    for chunk in PngChunkIter::new(file) {
+        if RETAINED_CHUNKS.contains(&&chunk.kind) {
+            output.extend_from_slice(&file[chunk.start - 8..chunk.start + chunk.data.len() + 4]);
+        } else if chunk.kind == *b"eXIf"
+            && let Some(exif) = orientation_only(chunk.data)
+        {
+            let length = (exif.len() as u32).to_be_bytes();
+            output.extend([&length[..], &chunk.kind, &exif, &compute_crc(&chunk.kind, &exif)].concat());
+        }
+        if chunk.kind == *b"IEND" {
+            return Some(output);
+        }
+    }
+    None
+}
