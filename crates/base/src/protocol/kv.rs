@@ -321,6 +321,8 @@ pub mod route {
     /// `GET`: a stream of [`KvWatchEvent`](super::KvWatchEvent) values as server-sent events. Query: `prefix=`,
     /// `after=REVISION`.
     pub const WATCH: &str = "/api/v1/watch";
+    /// The comment with which a node ends a watch stream if it may be missing changes.
+    pub const WATCH_WITHOUT_QUORUM: &str = "no quorum: this node may be missing changes; hint: resume on another node";
     /// Returns the URL path for a key. Returns `None` for `.` and `..`, which URL parsers treat as dot segments even
     /// when percent-encoded.
     pub fn key_to_path(key: &str) -> Option<String> {

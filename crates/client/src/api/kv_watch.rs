@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use image_cloud_base::protocol::kv::{KvWatchEvent, route};
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::time::{MonotonicTime, now};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, Response};
@@ -69,8 +70,8 @@ impl KvWatchStream {
     /// Waits indefinitely for the next change.
     ///
     /// # Errors
-    /// Fails if no node responds to the initial request, if the requested revision has been compacted
-    /// ([`Forgotten`](image_cloud_base::protocol::problem_details::ProblemCode::Forgotten)), or if a change is invalid
+    /// Fails if no node can serve the initial request, if the requested revision has been compacted
+    /// ([`Forgotten`](ProblemCode::Forgotten)), or if a change is invalid
     /// or too large, which failing over would not fix.
     pub async fn next(&mut self) -> Result<KvWatchEvent, ClientError> {
         loop {
@@ -81,15 +82,12 @@ impl KvWatchStream {
                 match self.connect().await {
                     // All nodes may be restarting. Resume from the last revision once one is back.
                     Err(error @ ClientError::NobodyAnswers { .. }) if self.connected_at.is_some() => {
-                        if !std::mem::replace(&mut self.has_reported_outage, true) {
-                            (self.cluster.shared.settings.on_wait)(&error.to_string());
-                        }
+                        self.report_outage(&error.to_string());
                         tokio::time::sleep(MIN_RECONNECT_INTERVAL).await;
                         continue;
                     }
                     result => result?,
                 }
-                self.has_reported_outage = false;
             }
             let url = self.address();
             let Some(response) = &mut self.response else { continue };
@@ -112,6 +110,12 @@ impl KvWatchStream {
         }
     }
 
+    fn report_outage(&mut self, reason: &str) {
+        if !std::mem::replace(&mut self.has_reported_outage, true) {
+            (self.cluster.shared.settings.on_wait)(reason);
+        }
+    }
+
     fn fail_over(&mut self) {
         self.response = None;
         self.buffer.clear();
@@ -129,8 +133,11 @@ impl KvWatchStream {
         let after = self.last_revision.map_or(String::new(), |revision| format!("&after={revision}"));
         let path = format!("{}?prefix={}{after}", route::WATCH, utf8_percent_encode(&self.prefix, NON_ALPHANUMERIC));
         let (cluster, shared) = (&self.cluster, &self.cluster.shared);
-        let recovery =
-            |error: &NodeRequestError| if error.is_retryable() { Recovery::NextNode } else { Recovery::Fail };
+        let recovery = |error: &NodeRequestError| match error.problem_code() {
+            Some(ProblemCode::NoLeader) => Recovery::Backoff,
+            _ if error.is_retryable() => Recovery::NextNode,
+            _ => Recovery::Fail,
+        };
         let send = |url: NodeUrl| http::send(cluster.unsigned_request(Method::GET, &format!("{url}{path}")));
         let (rules, first) = (RetryRules::new(&shared.settings, recovery), Some(self.address().into()));
         match shared.retry.run(rules, &shared.urls, first, select_first, send).await {
@@ -138,6 +145,9 @@ impl KvWatchStream {
                 self.node_index = shared.index_of(&url).unwrap_or_default();
                 (self.response, self.connected_at) = (Some(response), Some(now()));
                 Ok(())
+            }
+            Err(failure) if failure.error.problem_code() == Some(ProblemCode::NoQuorum) => {
+                Err(cluster.call_error(failure))
             }
             Err(failure) if failure.error.is_retryable() => Err(cluster.unreachable_error(Some(&failure.error))),
             Err(failure) => Err(cluster.call_error(failure)),
@@ -162,6 +172,14 @@ impl KvWatchStream {
                 self.pending.push(
                     change.map_err(|error| NodeRequestError::BadAnswer(format!("invalid change event: {error}")))?,
                 );
+            }
+            match field(": ") {
+                Some(route::WATCH_WITHOUT_QUORUM) => {
+                    self.report_outage(&format!("{} has no quorum; trying the other nodes", self.address()));
+                }
+                // Every stream starts with this comment, even on a node without a quorum.
+                Some("watching") => {}
+                _ => self.has_reported_outage = false,
             }
             // Everything up to this revision has been received.
             if let Some(revision) = field("id: ").and_then(|id| id.parse().ok()) {

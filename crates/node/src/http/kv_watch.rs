@@ -10,6 +10,7 @@ use futures::{Stream, stream};
 use image_cloud_base::protocol::kv::{KvItem, KvWatchEvent, route};
 use image_cloud_base::protocol::ledger::KvChange;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::time::now;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use utoipa::IntoParams;
@@ -31,6 +32,12 @@ const TARGET_CHUNK_BYTES: usize = 256 << 10;
 
 /// Idle time after which a keep-alive comment is sent, so that both sides detect dead connections.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Idle time after which the node checks that it is still up to date. Otherwise, a partition looks like an idle store.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The stream ends after this many consecutive failed checks, which outlast an election.
+const MAX_FAILED_QUORUM_CHECKS: u32 = 2;
 
 /// `Retry-After` value when the watcher limit is reached, in milliseconds.
 const RETRY_AFTER_MS: u64 = 1000;
@@ -65,6 +72,8 @@ struct KvWatcher {
     /// The node's failure count when the stream started. A new failure ends the stream, because changes are lost while
     /// the node is Failed and the client must resubscribe.
     failures: u64,
+    /// Whether the last chunk has been sent.
+    has_ended: bool,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -72,10 +81,12 @@ struct KvWatcher {
 ///
 /// Streams server-sent events. `data` is a `WatchEvent` object in JSON. `id` is the revision up to which all changes
 /// have been delivered; it is sent at the start, with the last change of each revision, and periodically. When idle,
-/// the server sends keep-alive comment lines, which start with a colon.
+/// the server sends keep-alive comment lines, which start with a colon. A node that cannot reach a quorum ends the
+/// stream with a comment; resume it on another node.
 #[utoipa::path(get, path = route::WATCH, operation_id = "kv_watch", tag = "kv",
     params(
         ("last-event-id" = Option<u64>, Header, description = "The last `id` received on an interrupted stream. The stream resumes after this ID. Overrides `after`"),
+        KvWatchUrlQuery,
     ),
     responses((status = 200, description = "An unbounded event stream", body = String, content_type = "text/event-stream"), WatchErrors))]
 pub async fn watch(
@@ -85,7 +96,11 @@ pub async fn watch(
     query: web::Query<KvWatchUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let KvWatchUrlQuery { prefix, after } = query.into_inner();
-    let cursor = last_event_id(&request)?.or(after).unwrap_or_else(|| node.ledger.revision());
+    let cursor = match last_event_id(&request)?.or(after) {
+        // Resuming needs no quorum, because a browser's `EventSource` never reconnects after an error response.
+        Some(revision) => revision,
+        None => node.ledger.read_barrier().await.map(|()| node.ledger.revision())?,
+    };
     node.ledger.changes_after(cursor, prefix.as_bytes(), 1)?;
     let Ok(permit) = slots.0.clone().try_acquire_owned() else {
         let detail = format!(
@@ -94,7 +109,14 @@ pub async fn watch(
         return Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
     let failures = node.shared.failures();
-    let watcher = KvWatcher { node: node.into_inner(), prefix: prefix.into(), cursor, failures, _permit: permit };
+    let watcher = KvWatcher {
+        node: node.into_inner(),
+        prefix: prefix.into(),
+        cursor,
+        failures,
+        has_ended: false,
+        _permit: permit,
+    };
     Ok(chunked_body::stream("text/event-stream", event_stream(watcher), &request))
 }
 
@@ -121,7 +143,7 @@ impl KvWatcher {
     /// Returns the next chunk of changes or a keep-alive, or `None` at the end of the stream.
     async fn next_chunk(&mut self) -> Option<Bytes> {
         loop {
-            if self.node.shared.failures() != self.failures {
+            if self.has_ended || self.node.shared.failures() != self.failures {
                 return None;
             }
             // Fails if the watcher lags so far that its revision was compacted. The stream then ends, and the client
@@ -134,16 +156,33 @@ impl KvWatcher {
                 return Some(Bytes::from(chunk));
             }
             self.cursor = cursor;
-            let wait = tokio::time::timeout(KEEP_ALIVE_INTERVAL, self.node.ledger.wait_for_revision_after(cursor));
-            let result = tokio::select! {
-                result = wait => result,
+            tokio::select! {
+                () = self.node.ledger.wait_for_revision_after(cursor) => {}
                 () = self.node.shared.until_stopping() => return None,
-            };
-            if result.is_err() {
-                return Some(Bytes::from(format!("id: {cursor}\n: still here\n\n")));
+                result = idle(&self.node) => {
+                    self.has_ended = result.is_err();
+                    return Some(Bytes::from(match result {
+                        Ok(()) => format!("id: {cursor}\n: still here\n\n"),
+                        Err(_) => format!("id: {cursor}\n: {}\n\n", route::WATCH_WITHOUT_QUORUM),
+                    }));
+                }
             }
         }
     }
+}
+
+/// Waits until a keep-alive is due, and fails if a quorum does not confirm that the node is up to date.
+async fn idle(node: &Node) -> Result<(), ProblemDetails> {
+    let (start, mut failed_checks) = (now(), 0);
+    while failed_checks > 0 || now().since(start) < KEEP_ALIVE_INTERVAL {
+        tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
+        match node.ledger.read_barrier().await {
+            Ok(()) => failed_checks = 0,
+            Err(problem) if failed_checks + 1 == MAX_FAILED_QUORUM_CHECKS => return Err(problem),
+            Err(_) => failed_checks += 1,
+        }
+    }
+    Ok(())
 }
 
 /// Encodes as many complete revisions as fit in a chunk, but at least one. If changes remain, also returns the last

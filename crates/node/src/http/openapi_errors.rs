@@ -48,7 +48,7 @@ error_responses! {
     MembershipErrors [BadRequest, NotLeader, NotFound, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
     UpgradeErrors [NotLeader, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
     BackupErrors [NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
-    WatchErrors [BadRequest, Forgotten, Overloaded];
+    WatchErrors [BadRequest, Forgotten, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
     /// Image jobs.
     JobErrors [SignatureRefused, NotFound, BadRequest, TooLarge, TooSlow, BadImage, CarrierTooSmall, Busy, NotActive, NoClusterId];
     /// State hash requests.

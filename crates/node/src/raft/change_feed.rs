@@ -11,12 +11,16 @@ use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::watch;
 
-/// Maximum number of retained changes. An entry's changes are added before old ones are evicted, so the buffer briefly
-/// exceeds this. For a typical entry, it still fits in a capacity of 8,192.
-const MAX_CHANGES: usize = 7_000;
+/// Number of changes after which older log entries are evicted. With typical entries, the buffer still fits in a
+/// capacity of 8,192.
+const RETAINED_CHANGES: usize = 7_000;
 
-/// Maximum total size of the retained keys and values: 16 MiB.
-const MAX_BYTES: usize = 16 << 20;
+/// Total size of the keys and values after which older log entries are evicted: 16 MiB.
+const RETAINED_BYTES: usize = 16 << 20;
+
+/// Minimum number of retained log entries. One entry can exceed both limits, and must evict neither itself nor the
+/// entries just before it, which an up-to-date watcher may not have read yet.
+const MIN_RETAINED_ENTRIES: usize = 4;
 
 /// Some of the requested changes have been evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -36,9 +40,56 @@ pub(crate) struct ChangeFeed {
 #[derive(Default)]
 struct RecentChanges {
     changes: VecDeque<KvChange>,
-    bytes: usize,
+    /// The log entries that `changes` came from, oldest first.
+    entries: VecDeque<RetainedEntry>,
+    /// The sum of the entries' weights.
+    weight: Weight,
     /// The buffer holds all changes after this revision.
     complete_after: u64,
+}
+
+struct RetainedEntry {
+    revision: u64,
+    change_count: usize,
+    weight: Weight,
+}
+
+/// How much entries count toward the limits.
+#[derive(Clone, Copy, Default)]
+struct Weight {
+    changes: usize,
+    bytes: usize,
+}
+
+impl RecentChanges {
+    fn push(&mut self, revision: u64, changes: Vec<KvChange>) {
+        let bytes: usize = changes.iter().map(KvChange::size_bytes).sum();
+        let weight = Weight {
+            changes: changes.len().min(RETAINED_CHANGES / MIN_RETAINED_ENTRIES),
+            bytes: bytes.min(RETAINED_BYTES / MIN_RETAINED_ENTRIES),
+        };
+        self.weight = Weight { changes: self.weight.changes + weight.changes, bytes: self.weight.bytes + weight.bytes };
+        self.entries.push_back(RetainedEntry { revision, change_count: changes.len(), weight });
+        self.changes.extend(changes);
+    }
+
+    /// Evicts whole entries, so that a watcher never mistakes a partial revision for a complete one.
+    fn evict(&mut self) {
+        while let Some(&RetainedEntry { revision, change_count, weight }) = self.entries.front() {
+            let rest =
+                Weight { changes: self.weight.changes - weight.changes, bytes: self.weight.bytes - weight.bytes };
+            if rest.changes < RETAINED_CHANGES && rest.bytes < RETAINED_BYTES {
+                break;
+            }
+            self.entries.pop_front();
+            self.changes.drain(..change_count);
+            (self.weight, self.complete_after) = (rest, revision);
+        }
+        // Release the memory of a large entry.
+        if self.changes.capacity() > 4 * self.changes.len().max(RETAINED_CHANGES) {
+            self.changes.shrink_to_fit();
+        }
+    }
 }
 
 impl ChangeFeed {
@@ -56,19 +107,8 @@ impl ChangeFeed {
     pub fn push(&self, changes: Vec<KvChange>) {
         let Some(revision) = changes.last().map(|change| change.revision()) else { return };
         let mut recent = self.recent();
-        for change in changes {
-            recent.bytes += change.size_bytes();
-            recent.changes.push_back(change);
-        }
-        // Evict whole revisions, so that a watcher never mistakes a partial batch for a complete one.
-        while recent.changes.len() > MAX_CHANGES || recent.bytes > MAX_BYTES {
-            let Some(oldest) = recent.changes.front().map(|change| change.revision()) else { break };
-            while recent.changes.front().is_some_and(|change| change.revision() == oldest) {
-                let evicted_bytes = recent.changes.pop_front().map_or(0, |change| change.size_bytes());
-                recent.bytes -= evicted_bytes;
-            }
-            recent.complete_after = oldest;
-        }
+        recent.push(revision, changes);
+        recent.evict();
         drop(recent);
         self.revision.send_replace(revision);
     }
@@ -135,12 +175,25 @@ mod tests {
         let (matches, last_revision) = feed.changes_after(10, b"", 1).unwrap();
         assert_eq!((matches.len(), last_revision), (2, 11), "a revision must not be split");
 
-        for revision in 13..13 + MAX_CHANGES as u64 {
+        for revision in 13..13 + RETAINED_CHANGES as u64 {
             feed.push(vec![change(revision, "k")]);
         }
         assert_eq!(feed.changes_after(11, b"", 1), Err(RevisionCompacted { after: 12 }));
-        assert_eq!(feed.changes_after(12, b"", MAX_CHANGES + 1).unwrap().0.len(), MAX_CHANGES);
+        assert_eq!(feed.changes_after(12, b"", RETAINED_CHANGES + 1).unwrap().0.len(), RETAINED_CHANGES);
         feed.reset(50_000);
         assert_eq!(feed.changes_after(20_000, b"", 1), Err(RevisionCompacted { after: 50_000 }));
+    }
+
+    #[test]
+    fn large_entry_is_retained_with_its_neighbors() {
+        let feed = ChangeFeed::new(0);
+        let large = |revision| vec![change(revision, &"k".repeat(1024)); 5 * RETAINED_CHANGES];
+        feed.push(vec![change(1, "a")]);
+        feed.push(large(2));
+        feed.push(vec![change(3, "a")]);
+        assert_eq!(feed.changes_after(0, b"", usize::MAX).unwrap().0.len(), 5 * RETAINED_CHANGES + 2);
+
+        (4..=20).for_each(|revision| feed.push(large(revision)));
+        assert_eq!(feed.changes_after(0, b"", 1), Err(RevisionCompacted { after: 20 - MIN_RETAINED_ENTRIES as u64 }));
     }
 }
