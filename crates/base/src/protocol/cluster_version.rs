@@ -41,6 +41,8 @@ impl ClusterVersion {
     pub const NEWEST: ClusterVersion = ClusterVersion(9);
     /// The first version in which all nodes accept invitations bound to a user name.
     pub const NAMED_INVITATIONS: ClusterVersion = ClusterVersion(8);
+    /// The first version that stores an invitation and its receipt atomically.
+    pub const INVITATION_RECEIPTS: ClusterVersion = ClusterVersion(9);
     /// The first version whose snapshots record which blobs were withdrawn.
     pub const WITHDRAWALS: ClusterVersion = ClusterVersion(9);
     /// The first version in which all nodes look up blobs in a per-cluster subdirectory.

@@ -121,6 +121,17 @@ pub enum UserAccountCommand {
         /// Deadline for re-registering.
         until: UnixMillis,
     },
+    /// Creates a single-use invitation and its receipt, unless the receipt exists. Administrators only. Requires
+    /// cluster version 9.
+    InviteOnce {
+        /// The hash of the secret.
+        invitation: InvitationId,
+        /// The hash of the request ID. It is stored like an invitation, but no secret can use it, so it remains until
+        /// it expires.
+        receipt: InvitationId,
+        /// Expiry time of both.
+        until: UnixMillis,
+    },
 }
 
 /// A user's public record.

@@ -115,7 +115,7 @@ impl Cluster {
             let request = self.unsigned_request(Method::POST, &format!("{base}{}", route::INVITATIONS));
             request.header(REQUEST_ID, id.to_string()).header("content-type", "application/json").body(body.clone())
         };
-        // The request ID does not deduplicate invitations, so each attempt that arrives creates another one.
+        // Nodes before 0.3.0 do not deduplicate invitations, so each attempt that arrives creates another one.
         self.call_leader_with(Hedging::OnSilence, build, http::read_json).await.map_err(|failure| failure.error)
     }
 

@@ -469,6 +469,11 @@ impl Ledger {
         self.users.is_invited(invitation, self.entry_timestamp)
     }
 
+    /// Returns the expiry time of an unused invitation or of a receipt, unless it has passed.
+    pub fn invitation_expiry(&self, invitation: InvitationId) -> Option<UnixMillis> {
+        self.users.invitation_expiry(invitation, self.entry_timestamp)
+    }
+
     /// Looks up a user by name.
     pub fn user_named(&self, name: &str) -> Option<User> {
         self.users.find_by_name(name)

@@ -528,6 +528,21 @@ fn full_ledger_allows_revocation_but_no_new_records() {
 }
 
 #[test]
+fn repeated_invitation_request_neither_adds_nor_revives_an_invitation() {
+    let mut harness = RightsTestHarness::new(None);
+    let [first, second, receipt] = [5, 6, 7].map(|byte| InvitationId([byte; 32]));
+    let invite = |invitation| UserAccountCommand::InviteOnce { invitation, receipt, until: UnixMillis(NOW + 10) };
+    assert!(harness.user_command(CommandCaller::Anyone, None, invite(first)).is_err());
+    assert_eq!(harness.user_command(CommandCaller::Administrator, None, invite(first)), Ok(()));
+    assert_eq!(harness.register(10, "dave", RegistrationAuthorization::Invited(first)), Ok(()));
+    for invitation in [first, second] {
+        assert_eq!(harness.user_command(CommandCaller::Administrator, None, invite(invitation)), Ok(()));
+        let invited = RegistrationAuthorization::Invited(invitation);
+        assert_eq!(harness.register(11, "erin", invited), Err(LedgerError::NotInvited));
+    }
+}
+
+#[test]
 fn names_are_unique_and_invitations_are_single_use() {
     let mut harness = RightsTestHarness::new(None);
     assert_eq!(harness.register(10, "Alice", RegistrationAuthorization::Open), Err(LedgerError::NameTaken));

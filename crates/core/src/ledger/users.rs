@@ -25,7 +25,7 @@ const MAX_INVITATIONS: usize = 10_000;
 #[serde(from = "UserTableSnapshot")]
 pub(super) struct UserTable {
     users: OrdMap<UserId, UserRecord>,
-    /// Outstanding invitations and their expiry times.
+    /// Outstanding invitations and receipts, and their expiry times.
     invitations: OrdMap<InvitationId, UnixMillis>,
     /// Index of users by lowercase name.
     #[serde(skip_serializing)]
@@ -144,18 +144,10 @@ impl UserTable {
             // The remaining commands require an administrator. The node that received the request has checked the admin
             // token.
             _ if caller != CommandCaller::Administrator => Err(LedgerError::NotAnAdministrator),
-            UserAccountCommand::Invite { invitation, until } => {
-                self.invitations = self
-                    .invitations
-                    .iter()
-                    .filter(|(_, until)| **until > entry_timestamp)
-                    .map(|(id, until)| (*id, *until))
-                    .collect();
-                if self.invitations.len() >= MAX_INVITATIONS {
-                    return Err(LedgerError::TooManyInvitations);
-                }
-                self.invitations.insert(*invitation, *until);
-                Ok(())
+            UserAccountCommand::Invite { invitation, until } => self.invite(&[*invitation], *until, entry_timestamp),
+            UserAccountCommand::InviteOnce { receipt, .. } if self.is_invited(*receipt, entry_timestamp) => Ok(()),
+            UserAccountCommand::InviteOnce { invitation, receipt, until } => {
+                self.invite(&[*invitation, *receipt], *until, entry_timestamp)
             }
             UserAccountCommand::Expel { user } => {
                 self.users.get_mut(user).ok_or(LedgerError::NoSuchUser)?.is_expelled = true;
@@ -225,9 +217,30 @@ impl UserTable {
         self.resets.0.get(&user).is_some_and(|reset| reset.until > entry_timestamp)
     }
 
+    /// Removes expired invitations and stores `ids`: an invitation, optionally followed by its receipt.
+    fn invite(
+        &mut self,
+        ids: &[InvitationId],
+        until: UnixMillis,
+        entry_timestamp: UnixMillis,
+    ) -> Result<(), LedgerError> {
+        let unexpired = self.invitations.iter().filter(|(_, until)| **until > entry_timestamp);
+        self.invitations = unexpired.map(|(id, until)| (*id, *until)).collect();
+        if self.invitations.len() >= MAX_INVITATIONS * ids.len() {
+            return Err(LedgerError::TooManyInvitations);
+        }
+        self.invitations.extend(ids.iter().map(|id| (*id, until)));
+        Ok(())
+    }
+
+    /// Returns the expiry time of an unused invitation or of a receipt, unless it has passed.
+    pub fn invitation_expiry(&self, invitation: InvitationId, entry_timestamp: UnixMillis) -> Option<UnixMillis> {
+        self.invitations.get(&invitation).copied().filter(|until| *until > entry_timestamp)
+    }
+
     /// Whether the invitation is unused and has not expired.
     pub fn is_invited(&self, invitation: InvitationId, entry_timestamp: UnixMillis) -> bool {
-        self.invitations.get(&invitation).is_some_and(|until| *until > entry_timestamp)
+        self.invitation_expiry(invitation, entry_timestamp).is_some()
     }
 
     /// Whether this user can be granted rights to images.

@@ -48,7 +48,9 @@ fn describe_write(write: &LedgerWriteCommand) -> String {
         LedgerRequest::User { command, .. } => match command {
             UserAccountCommand::Register { .. } => "request to register a user",
             UserAccountCommand::Rotate { .. } => "request to rotate a user's keys",
-            UserAccountCommand::Invite { .. } => "request to create an invitation",
+            UserAccountCommand::Invite { .. } | UserAccountCommand::InviteOnce { .. } => {
+                "request to create an invitation"
+            }
             UserAccountCommand::Expel { .. } => "request to remove a user",
             UserAccountCommand::Reset { .. } => "request to reset a user's keys",
         },

@@ -19,7 +19,6 @@ use image_cloud_core::ledger::Ledger;
 
 use super::rights::RightsService;
 use super::signature::{AuthenticatedUser, UnverifiedSignature};
-use crate::jobs::random_bytes;
 
 const MAX_USERS_PER_PAGE: usize = 1000;
 
@@ -142,10 +141,10 @@ impl RightsService {
     }
 
     /// Creates an invitation that is valid for `for_ms` milliseconds, optionally restricted to `name`. Returns its
-    /// secret and expiry time.
+    /// secret and expiry time. Until the invitation expires, every node returns the same one for the same `id`.
     ///
     /// # Errors
-    /// Fails if the name is taken or too many invitations are pending.
+    /// Fails if the name is taken, too many invitations are pending, or the invitation for `id` was already used.
     pub async fn invite(
         &self,
         id: RequestId,
@@ -165,11 +164,51 @@ impl RightsService {
                 return Err(LedgerError::NameTaken.problem(id));
             }
         }
-        let secret = random_bytes()?;
-        let until = UnixMillis(self.date().0.saturating_add(for_ms));
-        let command = UserAccountCommand::Invite { invitation: invitation_id(&encode_secret(&secret), name), until };
-        self.submit_user_command(CommandCaller::Administrator, id, None, command).await?;
-        Ok((secret, until))
+        let receipt = InvitationId(blake3::derive_key("image-cloud 2026 invitation receipt v1", &id.0));
+        let expiry = |invitation| self.ledger.raft.read(|ledger| ledger.invitation_expiry(invitation)).1;
+        let cluster_key = self.tools.keys.current();
+        let derive = |until| {
+            let secret = invitation_secret(cluster_key.secret_bytes(), id, until, for_ms, name);
+            (secret, invitation_id(&encode_secret(&secret), name))
+        };
+        self.read_barrier().await?;
+        let mut until = UnixMillis(self.date().0.saturating_add(for_ms));
+        if expiry(receipt).is_none() {
+            self.store_invitation(id, derive(until).1, receipt, until).await?;
+            self.read_barrier().await?;
+        }
+        // The receipt may be that of an earlier or concurrent request. A very short invitation may have expired.
+        if let Some(recorded) = expiry(receipt) {
+            until = recorded;
+            if expiry(derive(until).1).is_none() && expiry(receipt).is_some() {
+                let detail = format!(
+                    "request ID {id} already created an invitation, which was used or had a different name or \
+                     lifetime; hint: retry with a new request ID"
+                );
+                return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
+            }
+        }
+        Ok((derive(until).0, until))
+    }
+
+    /// Stores an invitation and its receipt. Before cluster version 9, that takes two log entries, so concurrent
+    /// requests with the same ID can both succeed.
+    async fn store_invitation(
+        &self,
+        id: RequestId,
+        invitation: InvitationId,
+        receipt: InvitationId,
+        until: UnixMillis,
+    ) -> Result<(), ProblemDetails> {
+        let commands = if self.ledger.raft.cluster_version() >= ClusterVersion::INVITATION_RECEIPTS {
+            vec![UserAccountCommand::InviteOnce { invitation, receipt, until }]
+        } else {
+            [invitation, receipt].map(|invitation| UserAccountCommand::Invite { invitation, until }).into()
+        };
+        for command in commands {
+            self.submit_user_command(CommandCaller::Administrator, id, None, command).await?;
+        }
+        Ok(())
     }
 
     /// Removes a user from the cluster.
@@ -286,6 +325,22 @@ impl RightsService {
         }
         Ok(AuthenticatedUser { user, signed: SignatureKeyAndTime { key: key_id, at: signed_at }, id: *id })
     }
+}
+
+/// Derives an invitation's secret from the cluster key, so that any node can repeat a response although the ledger does
+/// not store the secret.
+fn invitation_secret(
+    cluster_key: &[u8; 32],
+    id: RequestId,
+    until: UnixMillis,
+    for_ms: u64,
+    name: Option<&str>,
+) -> [u8; SECRET_BYTES] {
+    let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 invitation secret v1");
+    hasher.update(cluster_key).update(&id.0).update(&until.0.to_be_bytes()).update(&for_ms.to_be_bytes());
+    let mut secret = [0; SECRET_BYTES];
+    hasher.update(name.unwrap_or_default().as_bytes()).finalize_xof().fill(&mut secret);
+    secret
 }
 
 /// Derives the hash under which the ledger stores an invitation; the secret itself is never stored. A named invitation
