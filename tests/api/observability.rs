@@ -26,6 +26,8 @@ async fn read_only_token_is_limited_to_monitoring() {
     let read_only_token = cluster.run_client("invite --read-only").await.1;
     assert_eq!(get_status(&cluster, "/metrics", read_only_token.trim()).await, 200);
     assert_eq!(get_status(&cluster, "/api/v1/events", read_only_token.trim()).await, 200);
+    assert_eq!(get_status(&cluster, "/api/v1/cluster/members", read_only_token.trim()).await, 200);
+    assert_eq!(cluster.run_client("invite --read-only --for 1h").await.0, 2, "the token cannot expire");
     assert_eq!(get_status(&cluster, "/api/v1/kv/a", read_only_token.trim()).await, 403);
     assert_eq!(get_status(&cluster, "/api/v1/cluster/backup", read_only_token.trim()).await, 403);
     let events = cluster.run_client("events -o json").await.1;

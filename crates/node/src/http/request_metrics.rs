@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use actix_web::dev::ServiceRequest;
-use actix_web::http::{Method, StatusCode};
+use actix_web::http::StatusCode;
 use image_cloud_base::protocol::{job, kv, sharing_api};
 use prometheus::core::Collector;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts};
@@ -36,11 +36,7 @@ impl RequestMetricLabel {
     pub fn classify(request: &ServiceRequest) -> Option<RequestMetricLabel> {
         let path = request.match_info().as_str();
         if path.starts_with(kv::route::KV) {
-            return Some(if request.method() == Method::GET {
-                RequestMetricLabel::Read
-            } else {
-                RequestMetricLabel::Write
-            });
+            return Some(if request.method().is_safe() { RequestMetricLabel::Read } else { RequestMetricLabel::Write });
         }
         match path {
             sharing_api::route::RIGHTS => Some(RequestMetricLabel::Rights),
@@ -83,5 +79,23 @@ impl RequestMetrics {
 
     pub fn collectors(&self) -> [Box<dyn Collector>; 2] {
         [Box::new(self.latency.clone()), Box::new(self.results.clone())]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actix_web::http::Method;
+    use actix_web::test::TestRequest;
+
+    use super::*;
+
+    #[test]
+    fn head_is_a_read() {
+        let classify = |method| {
+            let request = TestRequest::with_uri("/api/v1/kv/color").method(method).to_srv_request();
+            RequestMetricLabel::classify(&request)
+        };
+        assert_eq!(classify(Method::HEAD), Some(RequestMetricLabel::Read));
+        assert_eq!(classify(Method::PUT), Some(RequestMetricLabel::Write));
     }
 }

@@ -50,7 +50,7 @@ pub struct InviteArguments {
     #[arg(value_name = "NAME", value_parser = parse_name)]
     pub name: Option<String>,
     /// Print a read-only token, e.g. for Prometheus, instead of an invitation
-    #[arg(long, alias = "metrics", conflicts_with = "name")]
+    #[arg(long, alias = "metrics", conflicts_with_all = ["name", "time"])]
     pub read_only: bool,
     /// How long the invitation is valid
     #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = parse_duration)]
@@ -151,8 +151,8 @@ fn print_read_only_token(arguments: &InviteArguments, target: &ClusterConnection
     }
     print_line(token.secret())?;
     eprintln!(
-        "This token grants read-only access to /metrics, status and events. It is valid until the admin token is \
-         replaced."
+        "This token grants read-only access to /metrics, status, members and events. It is valid until the admin \
+         token is replaced."
     );
     Ok(())
 }
