@@ -1,6 +1,8 @@
 //! Contract tests: for every documented operation, responses from running nodes match the OpenAPI document.
 
 use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use image_cloud_base::identity::UserPrivateKeys;
@@ -61,6 +63,11 @@ impl OpenApiContractChecker {
         let request = request.build().unwrap();
         let method = request.method().as_str().to_lowercase();
         let context = format!("{method} {} as {path}, {status}", request.url());
+        let parameters = self.document["paths"][path][&method]["parameters"].as_array();
+        for (name, _) in request.url().query_pairs().filter(|_| status < 300) {
+            let is_documented = parameters.into_iter().flatten().any(|parameter| parameter["name"] == *name);
+            assert!(is_documented, "{context}: parameter {name} is not documented");
+        }
         self.covered.insert((path.to_owned(), method.clone()));
         // On a loaded machine, writes and membership changes (which need every voter) can fail transiently, so retry on
         // 409 and 503.
@@ -186,6 +193,8 @@ async fn responses_match_openapi_document() {
     contract.check(job::ANNOUNCEMENTS, post(job::ANNOUNCEMENTS, announcement(300)), 413).await;
     contract.check(job::ANNOUNCEMENTS, post(job::ANNOUNCEMENTS, b"[]".to_vec()), 400).await;
     contract.check(job::SEAL, post(job::SEAL, test_png(1)), 200).await;
+    let as_bytes = post(job::SEAL, test_png(1)).header("accept", "application/octet-stream");
+    assert_eq!(contract.check(job::SEAL, as_bytes, 200).await.headers[CONTENT_TYPE], "application/octet-stream");
     contract.check(job::SEAL, post(job::SEAL, b"not an image".to_vec()), 422).await;
     contract.check(job::SEAL, post(job::SEAL, vec![0; (1 << 20) + 1]), 413).await;
     let label = format!("{}?to=alice,bob&quota=5", job::LABEL);
@@ -400,6 +409,29 @@ async fn unroutable_requests_return_problem_details() {
         assert_eq!(contract.find_violation(&problem_schema, &body), None, "{context}: {body}");
         assert_eq!(body["code"], code, "{context}: {body}");
     }
+}
+
+/// utoipa silently omits a handler's query parameters unless `params(...)` names their type.
+#[test]
+fn query_parameters_of_every_handler_are_documented() {
+    let mut checked = 0;
+    let mut paths = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/node/src/http")];
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+            continue;
+        }
+        let source = String::from_utf8_lossy(&fs::read(&path).unwrap()).into_owned();
+        for handler in source.split("#[utoipa::path(").skip(1) {
+            let (attribute, function) = handler.split_once("async fn ").unwrap();
+            let signature = function.split_once('{').unwrap().0;
+            let Some((_, query)) = signature.split_once("Query<") else { continue };
+            let query = query.split_once('>').unwrap().0;
+            assert!(attribute.contains(query), "{}: add {query} to params(...) of {signature}", path.display());
+            checked += 1;
+        }
+    }
+    assert!(checked >= 16, "found only {checked} handlers with query parameters");
 }
 
 /// `cloud-node openapi` prints the document that a node serves, and does not need a running node.

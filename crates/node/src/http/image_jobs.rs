@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use actix_web::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
+use actix_web::http::header::{ACCEPT, CONTENT_LENGTH, TRANSFER_ENCODING};
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
@@ -78,9 +78,10 @@ pub struct EmbedLabelUrlQuery {
     params(
         ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries so that the job runs only once"),
         ("x-cancel-on-close" = Option<bool>, Header, description = "`true` cancels the job if the connection is closed or half-closed while the job is queued"),
+        SealImageUrlQuery,
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
-    responses((status = 200, description = "The encrypted PNG", body = [u8], content_type = "image/png", headers(
+    responses((status = 200, description = "The encrypted PNG", content(([u8] = "image/png"), ([u8] = "application/octet-stream")), headers(
         ("x-node" = NodeId, description = "The node that ran the job"),
         ("x-job-micros" = u64, description = "Time from admission to completion, in microseconds"),
         ("x-repeated" = Option<bool>, description = "`true` if this is the cached response to an earlier request with the same ID"),
@@ -136,9 +137,10 @@ async fn resolve_rights(
     params(
         ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries so that the job runs only once"),
         ("x-cancel-on-close" = Option<bool>, Header, description = "`true` cancels the job if the connection is closed or half-closed while the job is queued"),
+        EmbedLabelUrlQuery,
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
-    responses((status = 200, description = "The labeled PNG", body = [u8], content_type = "image/png", headers(
+    responses((status = 200, description = "The labeled PNG", content(([u8] = "image/png"), ([u8] = "application/octet-stream")), headers(
         ("x-node" = NodeId, description = "The node that ran the job"),
         ("x-job-micros" = u64, description = "Time from admission to completion, in microseconds"),
         ("x-repeated" = Option<bool>, description = "`true` if this is the cached response to an earlier request with the same ID"),
@@ -215,13 +217,15 @@ async fn admit_and_run(
             (submit(image).await?, false)
         }
     };
-    Ok(job_response(node, output, repeated))
+    Ok(job_response(node, request, output, repeated))
 }
 
-fn job_response(node: &web::Data<Node>, output: CompletedJob, repeated: bool) -> HttpResponse {
+fn job_response(node: &web::Data<Node>, request: &HttpRequest, output: CompletedJob, repeated: bool) -> HttpResponse {
+    // Some client generators support no other binary media type.
+    let accepts_only_bytes = request.headers().get(ACCEPT).is_some_and(|accept| accept == "application/octet-stream");
     let mut response = HttpResponse::Ok();
     response
-        .content_type("image/png")
+        .content_type(if accepts_only_bytes { "application/octet-stream" } else { "image/png" })
         .insert_header((route::NODE, node.shared.node().to_string()))
         .insert_header((route::JOB_MICROS, output.took.as_micros().to_string()));
     if repeated {

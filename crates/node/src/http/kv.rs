@@ -83,7 +83,7 @@ pub struct KvIncrementUrlQuery {
 /// The read is linearizable unless `stale` is set. Keys may contain slashes. Other characters that are not valid in a
 /// path must be percent-encoded.
 #[utoipa::path(get, path = route::KEY, operation_id = "kv_get", tag = "kv",
-    params(("key" = String, Path, description = "The key, UTF-8")),
+    params(("key" = String, Path, description = "The key, UTF-8"), KvReadUrlQuery),
     responses(
         (status = 200, description = "The raw value", body = [u8], content_type = "application/octet-stream", headers(
             ("x-commit" = u64, description = "Number of log entries applied at the time of the read"),
@@ -126,7 +126,7 @@ pub async fn get(
 /// List keys and values in key order
 ///
 /// A page holds at most 1 MiB of keys and values, regardless of `limit`.
-#[utoipa::path(get, path = route::KV, operation_id = "kv_list", tag = "kv",
+#[utoipa::path(get, path = route::KV, operation_id = "kv_list", tag = "kv", params(KvListUrlQuery),
     responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = KvListResponse), ReadErrors))]
 pub async fn list(
     node: web::Data<Node>,
@@ -166,6 +166,7 @@ fn page_length(items: &[VersionedKeyValue]) -> usize {
     params(
         ("key" = String, Path, description = "The key, UTF-8"),
         ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries"),
+        KvPutUrlQuery,
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
     responses(
@@ -220,6 +221,7 @@ pub async fn delete(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
     params(
         ("key" = String, Path, description = "The key, UTF-8"),
         ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries"),
+        KvIncrementUrlQuery,
     ),
     responses(
         (status = 200, description = "The new value", body = KvWriteResponse),

@@ -30,7 +30,7 @@ pub struct RaftLogTailUrlQuery {
 ///
 /// Some entries may be uncommitted: `commit` is the number of committed entries. The users and images that an entry
 /// refers to are not shown.
-#[utoipa::path(get, path = route::LOG, operation_id = "cluster_log", tag = "cluster",
+#[utoipa::path(get, path = route::LOG, operation_id = "cluster_log", tag = "cluster", params(RaftLogTailUrlQuery),
     responses((status = 200, description = "The most recent entries, oldest first", body = LogTail), QueryErrors))]
 pub async fn log(node: web::Data<Node>, query: web::Query<RaftLogTailUrlQuery>) -> Result<HttpResponse, ApiError> {
     let last = query.last.unwrap_or(DEFAULT_ENTRY_COUNT);

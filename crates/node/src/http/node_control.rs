@@ -74,7 +74,7 @@ pub struct NodeEventsUrlQuery {
 }
 
 /// List the node's recent events
-#[utoipa::path(get, path = route::EVENTS, operation_id = "events", tag = "node",
+#[utoipa::path(get, path = route::EVENTS, operation_id = "events", tag = "node", params(NodeEventsUrlQuery),
     responses((status = 200, description = "Up to 1,024 recent events, oldest first", body = [NodeEvent]), QueryErrors))]
 pub async fn events(
     node: web::Data<Node>,

@@ -13,8 +13,8 @@ use utoipa::{Modify, OpenApi};
 
 use super::openapi_errors::CommonErrors;
 use super::{
-    backup, blobs, image_jobs, inbox, kv, kv_bulk, kv_watch, log_tail, members, metrics, node_control, relay, rights,
-    share_links, upgrade, users,
+    backup, blobs, image_jobs, inbox, kv, kv_bulk, kv_watch, log_tail, members, metrics, node_control, openapi_schemas,
+    relay, rights, share_links, upgrade, users,
 };
 
 #[derive(OpenApi)]
@@ -73,7 +73,9 @@ impl Modify for SecuritySchemes {
 
 /// Returns the OpenAPI document as pretty-printed JSON.
 pub fn openapi_json() -> String {
-    ApiDoc::openapi().to_pretty_json().expect("the OpenAPI document is serializable")
+    let mut document = serde_json::to_value(ApiDoc::openapi()).expect("the OpenAPI document is serializable");
+    openapi_schemas::adapt_for_generators(&mut document);
+    format!("{document:#}")
 }
 
 struct RenderedOpenApiSpec {
@@ -176,6 +178,33 @@ mod tests {
             for (status, response) in operation["responses"].as_object().unwrap() {
                 assert_ne!(response["description"], "", "{method} {path} {status}");
             }
+        }
+    }
+
+    #[test]
+    fn raw_bodies_are_binary_strings() {
+        let document = document();
+        let seal = &document["paths"][route::SEAL]["post"];
+        for content in [&seal["requestBody"]["content"], &seal["responses"]["200"]["content"]] {
+            assert_eq!(content["application/octet-stream"]["schema"]["format"], "binary", "{content}");
+        }
+    }
+
+    /// Client generators cannot name an inline variant, or extend a union.
+    #[test]
+    fn object_variants_are_named_and_unions_are_not_extended() {
+        let document = document();
+        let schemas = document["components"]["schemas"].as_object().unwrap();
+        for (name, schema) in schemas {
+            for variant in schema["oneOf"].as_array().into_iter().flatten() {
+                assert!(variant["type"] != "object" && variant["allOf"].is_null(), "{name}: {variant}");
+            }
+            for part in schema["allOf"].as_array().into_iter().flatten().filter_map(|part| part["$ref"].as_str()) {
+                assert!(document.pointer(&part[1..]).unwrap()["oneOf"].is_null(), "{name} extends {part}");
+            }
+        }
+        for name in ["BatchOperationPut", "BulkRequestRead", "EventKindElected", "EventElected"] {
+            assert!(schemas.contains_key(name), "{name}");
         }
     }
 

@@ -63,7 +63,7 @@ pub async fn look(
 ///
 /// Includes only images that the cluster has a record of. The record is created by the first view or grant.
 #[utoipa::path(get, path = route::IMAGES, operation_id = "images_list", tag = "images",
-    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request"), ListImagesUrlQuery),
     security(("signature" = [])),
     responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = OwnedImageList), SignedReadErrors))]
 pub async fn images(

@@ -53,7 +53,7 @@ pub async fn identity(
 }
 
 /// List users in ID order
-#[utoipa::path(get, path = route::USERS, operation_id = "users_list", tag = "users",
+#[utoipa::path(get, path = route::USERS, operation_id = "users_list", tag = "users", params(ListUsersUrlQuery),
     responses((status = 200, description = "One page; `more` indicates whether further pages exist", body = UserList), ReadErrors))]
 pub async fn list(
     node: web::Data<Node>,
@@ -110,7 +110,7 @@ pub async fn rotate(
 /// Create a single-use invitation
 ///
 /// If a name is given, the invitation is valid only for that name, and the response includes the invitation code for
-/// `client join`.
+/// `client join`. A retry with the same `idempotency-key` returns the same invitation, or `conflict` once it is used.
 #[utoipa::path(post, path = route::INVITATIONS, operation_id = "users_invite", tag = "users",
     params(("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries")),
     request_body = InvitationRequest, security(("admin_token" = [])),
