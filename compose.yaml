@@ -11,7 +11,9 @@ x-node: &node
     start_period: 60s
   depends_on:
     secrets: {condition: service_completed_successfully}
-  ports: ["127.0.0.1::8001"] # a free host port, so that several clusters can run; see `docker compose port`
+  ports: # free host ports by default, so that several clusters can run; see `docker compose port`
+    - "127.0.0.1::8001"
+    - "127.0.0.1:${LINK_PORTS:-}:10001" # share links
   restart: unless-stopped
   stop_grace_period: 15s # must exceed jobs.finish_s
   logging: {driver: local} # rotates logs

@@ -1,8 +1,8 @@
 //! Slow tests: browsers, network namespaces and long fault scenarios. Run with `cargo test --test stress`; plain
 //! `cargo test` skips this suite.
 //!
-//! Requires Chromium, chromedriver, iproute2, util-linux, and either root or user namespaces. Tests fail if a tool is
-//! missing. Each test must hold the [`testkit::HOST_LOCK`] lock.
+//! Requires Chromium, chromedriver, Caddy, iproute2, util-linux, and either root or user namespaces. Tests fail if a
+//! tool is missing. Each test must hold the [`testkit::HOST_LOCK`] lock.
 
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
@@ -15,10 +15,12 @@ mod demo_experiments;
 mod demo_report;
 mod disk_faults;
 mod disk_use;
+mod invitations;
 mod lan;
 mod leadership;
 mod ledger;
 mod lessons;
+mod link_proxy;
 mod membership;
 mod namespaces;
 mod node_runner;
@@ -27,3 +29,4 @@ mod random_kills;
 mod shell;
 mod standby;
 mod upgrades;
+mod watch;

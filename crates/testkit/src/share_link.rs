@@ -30,6 +30,12 @@ impl ShareLinkClient {
         ShareLinkClient { http: reqwest::Client::builder().timeout(WAIT_TIMEOUT).build().unwrap(), secret, node_urls }
     }
 
+    /// Opens `url` at its own address, such as that of a proxy.
+    pub fn with_client(http: reqwest::Client, url: &str) -> ShareLinkClient {
+        let (base_url, secret) = url.trim().split_once("/#").unwrap();
+        ShareLinkClient { http, secret: ShareLinkSecret::parse(secret).unwrap(), node_urls: vec![base_url.to_owned()] }
+    }
+
     async fn send<T: DeserializeOwned>(&self, request: reqwest::RequestBuilder) -> Option<Result<T, ProblemDetails>> {
         let token = BASE64_STANDARD.encode(self.secret.token());
         let response = request.header("authorization", format!("Image-Cloud-Link {token}")).send().await.ok()?;

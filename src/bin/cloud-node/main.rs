@@ -2,6 +2,7 @@
 
 mod env_args;
 mod lan;
+mod link_address;
 mod log_dump;
 mod node_args;
 mod restore;

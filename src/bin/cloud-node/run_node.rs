@@ -6,6 +6,7 @@ use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpT
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_client::node_runner::LinkAddress;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::{NodeOptions, init_logging};
@@ -53,6 +54,7 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
         );
     }
     apply_arguments(&mut config, args);
+    LinkAddress::apply_saved(&mut config)?;
     let secrets_from = Some(default_secrets).filter(|_| arguments.join && config.secrets.is_none());
     // A node added at runtime may be missing from the configuration file. It discovers its peers from its log.
     let was_added = arguments.join || config.node_directory(id).exists();
@@ -89,6 +91,7 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
 pub fn cluster_config(args: &ArgsWithEnv) -> Result<ClusterConfig, ConfigError> {
     let mut config = load_config(&args.arguments)?;
     apply_arguments(&mut config, args);
+    LinkAddress::apply_saved(&mut config)?;
     config.validate()?;
     Ok(config)
 }

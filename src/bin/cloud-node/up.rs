@@ -33,6 +33,7 @@ use tokio::sync::mpsc::channel;
 use tokio::time::timeout;
 
 use crate::lan::{self, ServeLanArgument, format_addresses};
+use crate::link_address::{self, LinkAddressArgument};
 
 /// Exit code when the request fails, fully or in part.
 const EXIT_FAILED: u8 = 1;
@@ -62,6 +63,8 @@ Examples:
   cloud-node up -n 5                start a new five-node cluster
   cloud-node up --detach            run in the background until cloud-node down
   cloud-node up --home              also serve the home network
+  cloud-node up --home --link-address https://photos.example.org
+                                    also set up public share links
   cloud-node up --nodes 2,3         start only nodes 2 and 3
   cloud-node up --failures          let the nodes fail and recover at random
 
@@ -88,6 +91,8 @@ pub struct StartNodesArguments {
     in_background: bool,
     #[command(flatten)]
     home: ServeLanArgument,
+    #[command(flatten)]
+    links: LinkAddressArgument,
     #[command(flatten)]
     paths: ClusterPathArguments,
 }
@@ -208,6 +213,13 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         if arguments.in_background {
             return run_in_background(arguments, selected).await;
         }
+        // Running nodes read a new link address only when they start.
+        if arguments.links.apply(&selected.config)?
+            && send_to_runner(&selected.directory(), &RunnerControlRequest::Restart(None)).await? == Some(false)
+        {
+            print_error("not all nodes use the new link address yet; hint: run `cloud-node restart all`");
+            return Ok(EXIT_NOT_READY);
+        }
         // If a runner already exists, delegate to it.
         if let Some(succeeded) =
             send_to_runner(&selected.directory(), &RunnerControlRequest::Start(nodes.clone())).await?
@@ -228,7 +240,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
                                running; hint: stop them with `cloud-node down`, then start them with --failures";
                 eprintln!("{}", format_warning(warning));
             }
-            print_next_commands();
+            print_next_commands(&selected);
             return Ok(if succeeded { 0 } else { EXIT_NOT_READY });
         }
         let home = home.as_deref();
@@ -309,6 +321,7 @@ async fn run_in_foreground(
         let (is_success, ()) = tokio::join!(start_nodes, print_progress);
         if is_success {
             lan::startup_notice(&selected, home).iter().for_each(|notice| log.write_runner_line(notice));
+            link_address::startup_notice(&selected.config).iter().for_each(|notice| log.write_runner_line(notice));
             log.write_runner_line("run `client status` to see the cluster; press Ctrl-C to stop the nodes");
         }
         std::future::pending().await
@@ -411,7 +424,7 @@ async fn detach(
     print_address_changes(selected, &nodes).await?;
     eprintln!("log: {}", log_path(selected).display());
     lan::startup_notice(selected, home).iter().for_each(|notice| eprintln!("{notice}"));
-    print_next_commands();
+    print_next_commands(selected);
     Ok(if succeeded { 0 } else { EXIT_NOT_READY })
 }
 
@@ -449,7 +462,8 @@ async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -
 }
 
 /// Prints the follow-up commands for nodes running in the background.
-fn print_next_commands() {
+fn print_next_commands(selected: &SelectedCluster) {
+    link_address::startup_notice(&selected.config).iter().for_each(|notice| eprintln!("{notice}"));
     eprintln!("next: client status      stop: cloud-node down");
 }
 

@@ -27,8 +27,9 @@ impl ClusterConfig {
     /// Fails if a path is not valid UTF-8.
     pub fn settings(&self) -> Result<SettingsByKey, ConfigError> {
         let table = Table::try_from(self).map_err(|error| ConfigError::Contradiction(error.to_string()))?;
-        let mut values =
-            BTreeMap::from(["secrets", "kept", "jobs.cover", "links.address"].map(|key| (key.to_owned(), None)));
+        let mut values = BTreeMap::from(
+            ["secrets", "kept", "jobs.cover", "links.address", "links.listen"].map(|key| (key.to_owned(), None)),
+        );
         for (name, value) in table {
             match value {
                 Value::Table(section) => {

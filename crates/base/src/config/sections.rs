@@ -1,5 +1,6 @@
 //! Configuration sections and their defaults. `config/cluster.toml` lists the same defaults.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -188,6 +189,15 @@ impl Default for RecoveryConfig {
 pub struct ShareLinkConfig {
     /// Public base URL of the nodes' share link port, e.g. `https://photos.example.org`.
     pub address: Option<String>,
+    /// IP address of the share link port, for a proxy in another container or on another machine. Defaults to loopback.
+    pub listen: Option<IpAddr>,
+}
+
+impl ShareLinkConfig {
+    /// Returns the IP address at which programs on a node's machine reach its share link port.
+    pub fn local_ip(&self) -> IpAddr {
+        self.listen.filter(|address| !address.is_unspecified()).unwrap_or(Ipv4Addr::LOCALHOST.into())
+    }
 }
 
 /// The `[limits]` section: size and resource limits.

@@ -6,14 +6,17 @@
 //! | `restart_policy` | Pure restart policy |
 //! | [`SelectedCluster`] | Selects the cluster for a command |
 //! | [`NodeRunner`] | Supervises the nodes of `cloud-node up` |
+//! | [`LinkAddress`], [`update_caddyfile`] | The public address of share links, and the proxy configuration for it |
 //! | [`control_socket`] | The control socket used by `cloud-node down` and other commands |
 //!
 //! Each node's stdin is a pipe from the runner. If the runner is killed, the pipe closes and the nodes shut down
 //! cleanly.
 
+mod caddyfile;
 mod combined_log;
 pub mod control_socket;
 mod free_ports;
+mod link_address;
 mod processes;
 mod restart_policy;
 mod select_cluster;
@@ -24,7 +27,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 pub use self::combined_log::{CombinedNodeLog, RotatingLogFile};
+pub use caddyfile::{CaddyfileUpdate, caddyfile_path, update_caddyfile};
 pub use free_ports::{find_free_addresses, find_free_addresses_with_offset};
+pub use link_address::LinkAddress;
 pub use processes::{NodeProcesses, StdinHandles};
 pub use select_cluster::SelectedCluster;
 pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender, is_listening};

@@ -1,6 +1,6 @@
 //! The dedicated listener for share links.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use image_cloud_base::config::ClusterConfig;
@@ -15,9 +15,9 @@ fn share_link_port(http_port: u16) -> Option<u16> {
 }
 
 /// Starts the share link server. If the port is in use, the node runs without it.
-pub fn serve(node: &Arc<Node>) -> Result<Option<http::RunningHttpServer>, NodeError> {
+pub fn serve(node: &Arc<Node>, config: &ClusterConfig) -> Result<Option<http::RunningHttpServer>, NodeError> {
     let Some(port) = share_link_port(node.shared.address.port()) else { return Ok(None) };
-    match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
+    match TcpListener::bind((config.links.listen.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)) {
         Ok(listener) => http::serve_share_links(listener, node.clone()).map(Some).map_err(NodeError::system),
         Err(error) => {
             log::warn!(
@@ -34,8 +34,8 @@ pub fn base_url(config: &ClusterConfig, http_port: u16) -> ShareLinkBaseUrl {
     match &config.links.address {
         Some(address) => ShareLinkBaseUrl { address: format!("{}/", address.trim_end_matches('/')), is_public: true },
         None => {
-            let port = share_link_port(http_port).unwrap_or_default();
-            ShareLinkBaseUrl { address: format!("http://127.0.0.1:{port}/"), is_public: false }
+            let local = SocketAddr::new(config.links.local_ip(), share_link_port(http_port).unwrap_or_default());
+            ShareLinkBaseUrl { address: format!("http://{local}/"), is_public: false }
         }
     }
 }

@@ -113,7 +113,7 @@ pub async fn run_member(
     )));
     let listeners = iter::once(HttpListener { listener: http_socket, settings: http }).chain(lan).collect();
     let mut servers = http::serve(listeners, node.clone(), http_threads()).map_err(NodeError::system)?;
-    servers.extend(share_link_listener::serve(&node)?);
+    servers.extend(share_link_listener::serve(&node, &process.options.config)?);
 
     let outcome = tokio::select! {
         outcome = run_until_stopped(&process, &node, &mut signals, standby_socket) => outcome,

@@ -53,6 +53,7 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
             .wrap(headers)
             .route("/look", web::get().to(get_status))
             .route("/kept/{hash}", web::get().to(get_blob))
+            .route("/readyz", web::get().to(super::share_link_health::readyz))
             .route("/view", web::post().to(record_view))
             .route("/style.css", web::get().to(async || static_response("text/css; charset=utf-8", STYLE)))
             .route("/script.js", web::get().to(async || static_response("text/javascript; charset=utf-8", SCRIPT)))

@@ -1,0 +1,121 @@
+//! Writes the configuration of a Caddy reverse proxy for share links.
+//!
+//! The first line holds a hash of the rest of the file. If they do not match, the user has edited the file, and it is
+//! never overwritten.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+use image_cloud_base::protocol::membership::SHARE_LINK_PORT_OFFSET;
+
+use super::NodeRunnerError;
+use super::link_address::{LinkAddress, replace_file};
+
+const TEMPLATE: &str = include_str!("Caddyfile.template");
+
+/// The result of [`update_caddyfile`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CaddyfileUpdate {
+    Unchanged,
+    Written,
+    /// The file was edited and is outdated, so the new configuration was written to this path instead.
+    WrittenBeside(PathBuf),
+}
+
+pub fn caddyfile_path(config: &ClusterConfig) -> PathBuf {
+    config.data.join("Caddyfile")
+}
+
+/// Writes the Caddyfile for `address` and the configured nodes, unless the user has edited it.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn update_caddyfile(config: &ClusterConfig, address: &LinkAddress) -> Result<CaddyfileUpdate, NodeRunnerError> {
+    let path = caddyfile_path(config);
+    let body = render(config, address);
+    let header = header(&body);
+    let text = format!("{header}\n{body}");
+    let existing = match fs::read(&path) {
+        Ok(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        Err(source) => return Err(NodeRunnerError::File { path, source }),
+    };
+    // An edited file that still has this header was generated from the same settings.
+    if existing.as_ref().is_some_and(|existing| existing.contains(&header)) {
+        return Ok(CaddyfileUpdate::Unchanged);
+    }
+    if !path.is_symlink() && existing.as_deref().is_none_or(is_unedited) {
+        return replace_file(&path, &text).map(|()| CaddyfileUpdate::Written);
+    }
+    let beside = path.with_extension("new");
+    if fs::read_to_string(&beside).is_ok_and(|existing| existing.contains(&header)) {
+        return Ok(CaddyfileUpdate::Unchanged);
+    }
+    replace_file(&beside, &text).map(|()| CaddyfileUpdate::WrittenBeside(beside))
+}
+
+fn header(body: &str) -> String {
+    let hash = blake3::hash(body.as_bytes()).to_hex();
+    format!("# Written by `cloud-node up`, which updates this file until you edit it. Checksum: {}", &hash[..16])
+}
+
+fn is_unedited(text: &str) -> bool {
+    text.split_once('\n').is_some_and(|(first_line, body)| first_line == header(body))
+}
+
+fn render(config: &ClusterConfig, address: &LinkAddress) -> String {
+    let upstream = |node: &ConfiguredNode| {
+        let port = node.http.port().checked_add(SHARE_LINK_PORT_OFFSET)?;
+        Some(match node.http.is_loopback() || config.links.listen.is_none() {
+            true => SocketAddr::new(config.links.local_ip(), port).to_string(),
+            false => node.http.with_port(port).to_string(),
+        })
+    };
+    let upstreams: Vec<String> = config.nodes.iter().filter_map(upstream).collect();
+    // The page uses relative URLs, so its own URL must end with a slash.
+    let handle = match address.path() {
+        "" => "handle".to_owned(),
+        path => format!("redir {path} {path}/ 308\n\thandle {{\n\t\trespond 404\n\t}}\n\thandle_path {path}/*"),
+    };
+    TEMPLATE
+        .replace("@ADDRESS@", &address.to_string())
+        .replace("@ORIGIN@", &address.origin())
+        .replace("@HANDLE@", &handle)
+        .replace("@UPSTREAMS@", &upstreams.join(" "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_follows_the_address_and_nodes_until_it_is_edited() {
+        let root = tempfile::tempdir().unwrap();
+        let mut config = ClusterConfig { data: root.path().join("data"), ..ClusterConfig::default() };
+        let path = caddyfile_path(&config);
+        let update = |config: &ClusterConfig, url: &str| update_caddyfile(config, &url.parse().unwrap()).unwrap();
+        let read = || fs::read_to_string(&path).unwrap();
+        assert_eq!(update(&config, "https://a.org"), CaddyfileUpdate::Written);
+        assert!(read().contains("reverse_proxy 127.0.0.1:10001 127.0.0.1:10002 127.0.0.1:10003 {"), "{}", read());
+        assert!(!read().contains(":800") && !read().contains('@'), "{}", read());
+        assert_eq!(update(&config, "https://a.org"), CaddyfileUpdate::Unchanged);
+        assert_eq!(update(&config, "https://b.org:8443/photos"), CaddyfileUpdate::Written);
+        assert!(read().contains("\nhttps://b.org:8443 {") && read().contains("handle_path /photos/* {"), "{}", read());
+        config.nodes.push(ConfiguredNode::localhost(4));
+        assert_eq!(update(&config, "https://b.org:8443/photos"), CaddyfileUpdate::Written);
+        assert!(read().contains(":10004"), "{}", read());
+
+        let edited = read() + "# mine\n";
+        fs::write(&path, &edited).unwrap();
+        assert_eq!(update(&config, "https://b.org:8443/photos"), CaddyfileUpdate::Unchanged);
+        let beside = config.data.join("Caddyfile.new");
+        assert_eq!(update(&config, "https://c.org"), CaddyfileUpdate::WrittenBeside(beside.clone()));
+        assert_eq!(update(&config, "https://c.org"), CaddyfileUpdate::Unchanged, "the warning is not repeated");
+        assert!(fs::read_to_string(beside).unwrap().contains("https://c.org {"));
+        assert_eq!(read(), edited);
+    }
+}

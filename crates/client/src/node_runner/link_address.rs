@@ -1,0 +1,194 @@
+//! The public address of share links, which `cloud-node up --link-address` saves in the data directory.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::{fmt, fs};
+
+use image_cloud_base::config::{ClusterConfig, ConfigError};
+use image_cloud_base::fs::{create_directory, sync_parent_directory};
+
+use super::NodeRunnerError;
+
+const ADDRESS_FILE: &str = "link-address";
+
+/// An HTTPS URL that contains only characters that are safe in a proxy's configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkAddress {
+    /// A lowercase DNS name or an IPv4 address.
+    host: String,
+    port: u16,
+    /// Empty, or starts with a slash. Never ends with one.
+    path: String,
+}
+
+impl FromStr for LinkAddress {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let invalid = |reason: &str| format!("{reason}; hint: use a URL such as https://photos.example.org");
+        let rest = text.strip_prefix("https://");
+        let rest =
+            rest.ok_or_else(|| invalid("the address must start with https://, which browsers need to decrypt"))?;
+        let rest = rest.trim_end_matches('/');
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let (host, port) = authority.split_once(':').unwrap_or((authority, "443"));
+        let consists_of = |text: &str, punctuation: &str| {
+            !text.is_empty()
+                && text.chars().all(|letter| letter.is_ascii_alphanumeric() || punctuation.contains(letter))
+        };
+        let is_label = |label: &str| consists_of(label, "-") && label.len() <= 63 && label.trim_matches('-') == label;
+        if host.len() > 253 || !host.split('.').all(is_label) {
+            return Err(invalid("the host is not a DNS name of ASCII letters, digits and hyphens"));
+        }
+        // Caddy reserves port 80 for plain HTTP.
+        let port = port.parse().ok().filter(|port| ![0, 80].contains(port));
+        let port = port.ok_or_else(|| invalid("the port must be a number from 1 to 65535 other than 80"))?;
+        if !path.split('/').skip(1).all(|segment| consists_of(segment, "-._~") && !matches!(segment, "." | "..")) {
+            return Err(invalid("each part of the path must be a name of ASCII letters, digits and -._~"));
+        }
+        Ok(LinkAddress { host: host.to_ascii_lowercase(), port, path: path.to_owned() })
+    }
+}
+
+impl fmt::Display for LinkAddress {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}{}", self.origin(), self.path)
+    }
+}
+
+impl LinkAddress {
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    pub(super) fn path(&self) -> &str {
+        &self.path
+    }
+
+    /// Returns the URL without its path.
+    pub(super) fn origin(&self) -> String {
+        match self.port {
+            443 => format!("https://{}", self.host),
+            port => format!("https://{}:{port}", self.host),
+        }
+    }
+
+    /// Saves the address, and returns whether that changes the address that the nodes use.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the configuration sets a different address.
+    pub fn save(&self, config: &ClusterConfig) -> Result<bool, NodeRunnerError> {
+        if let Some(configured) = &config.links.address
+            && configured.parse::<LinkAddress>().as_ref() != Ok(self)
+        {
+            let origin = config.origins.get("links.address");
+            return Err(NodeRunnerError::Config(ConfigError::Contradiction(format!(
+                "--link-address differs from links.address ({configured}) in {origin}; hint: remove that setting"
+            ))));
+        }
+        if Self::saved(config).is_ok_and(|saved| saved.as_ref() == Some(self)) {
+            return Ok(false);
+        }
+        replace_file(&address_path(config), &format!("{self}\n"))?;
+        Ok(config.links.address.is_none())
+    }
+
+    /// Returns the address to run a proxy for, or `None` if none was saved. `links.address` takes precedence.
+    ///
+    /// # Errors
+    /// Fails if the saved address is unreadable or invalid.
+    pub fn for_proxy(config: &ClusterConfig) -> Result<Option<LinkAddress>, ConfigError> {
+        let configured = config.links.address.as_deref();
+        Ok(Self::saved(config)?.and_then(|saved| configured.map_or(Some(saved), |address| address.parse().ok())))
+    }
+
+    /// Uses the saved address as `links.address`, unless that is set.
+    ///
+    /// # Errors
+    /// Fails if the saved address is unreadable or invalid.
+    pub fn apply_saved(config: &mut ClusterConfig) -> Result<(), ConfigError> {
+        if config.links.address.is_none()
+            && let Some(saved) = Self::saved(config)?
+        {
+            let path = address_path(config);
+            config.links.address = Some(saved.to_string());
+            config.origins.record("links.address", path.display());
+        }
+        Ok(())
+    }
+
+    fn saved(config: &ClusterConfig) -> Result<Option<LinkAddress>, ConfigError> {
+        let path = address_path(config);
+        // An inaccessible data directory gets a better error when the node opens it.
+        if !path.exists() {
+            return Ok(None);
+        }
+        let text = fs::read_to_string(&path).map_err(|error| format!("{error}; hint: fix or delete the file"));
+        text.and_then(|text| text.trim().parse()).map(Some).map_err(|reason| ConfigError::Invalid { path, reason })
+    }
+}
+
+fn address_path(config: &ClusterConfig) -> PathBuf {
+    config.data.join(ADDRESS_FILE)
+}
+
+/// Creates or replaces a file atomically and durably.
+pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), NodeRunnerError> {
+    let write = || -> io::Result<()> {
+        path.parent().map_or(Ok(()), create_directory)?;
+        let temporary = path.with_extension("tmp");
+        let mut file = fs::File::create(&temporary)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(temporary, path)?;
+        sync_parent_directory(path)
+    };
+    write().map_err(|source| NodeRunnerError::File { path: path.to_owned(), source })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_normalized_or_rejected() {
+        let parse = |text: &str| text.parse::<LinkAddress>().map(|address| address.to_string());
+        assert_eq!(parse("https://Photos.Example.org:443/").unwrap(), "https://photos.example.org");
+        assert_eq!(parse("https://203.0.113.9:8443/my/Photos/").unwrap(), "https://203.0.113.9:8443/my/Photos");
+        for text in ["", "a.org", "http://a.org"] {
+            assert!(parse(text).unwrap_err().contains("start with https://"), "{text}");
+        }
+        let hosts = ["", "/p", "a..org", "-a.org", "*.a.org", "me@a.org", "a.org {", "ä.org", "a.org?x", "a.org#x"];
+        let ports = ["a.org:", "a.org:0", "a.org:80", "a.org:65536"];
+        let paths = ["a.org//p", "a.org/..", "a.org/a b", "a.org/p\n}", "a.org/{$HOME}", "a.org/*", "a.org/%2f"];
+        for rest in hosts.into_iter().chain(ports).chain(paths) {
+            assert!(parse(&format!("https://{rest}")).unwrap_err().contains("; hint: "), "{rest}");
+        }
+    }
+
+    #[test]
+    fn saved_address_applies_unless_the_configuration_sets_one() {
+        let root = tempfile::tempdir().unwrap();
+        let config = ClusterConfig { data: root.path().join("data"), ..ClusterConfig::default() };
+        let effective = |mut config| LinkAddress::apply_saved(&mut config).map(|()| config.links.address);
+        assert_eq!(effective(config.clone()).unwrap(), None);
+        let address: LinkAddress = "https://a.org/photos".parse().unwrap();
+        assert_eq!([address.save(&config).unwrap(), address.save(&config).unwrap()], [true, false]);
+        assert_eq!(effective(config.clone()).unwrap().unwrap(), "https://a.org/photos");
+
+        let mut configured = config.clone();
+        configured.links.address = Some("https://b.org".to_owned());
+        assert!(address.save(&configured).unwrap_err().is_usage_error());
+        assert_eq!(LinkAddress::for_proxy(&configured).unwrap().unwrap().host(), "b.org");
+        assert_eq!(effective(configured).unwrap().unwrap(), "https://b.org");
+
+        fs::write(address_path(&config), "nonsense").unwrap();
+        assert!(effective(config.clone()).unwrap_err().to_string().contains(ADDRESS_FILE));
+        assert!(address.save(&config).unwrap(), "the flag repairs the file");
+    }
+}

@@ -1,0 +1,22 @@
+//! The health check of the share link port, with which a reverse proxy chooses a node.
+
+use actix_web::web;
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::status::NodeState;
+
+use super::error::ApiError;
+use crate::services::Node;
+use crate::state::quorum::time_without_quorum;
+
+/// Succeeds if the node can serve share links. Like those requests, it waits during a simulated failure.
+///
+/// This port is public, so the response has no details and, unlike the API's probe, does not delay a shutdown.
+pub(super) async fn readyz(node: web::Data<Node>) -> Result<&'static str, ApiError> {
+    if let Some(recovery) = node.shared.until_failure_ends() {
+        recovery.await;
+    }
+    if node.shared.view().state == NodeState::Active && time_without_quorum(&node.shared).is_none() {
+        return Ok("ready\n");
+    }
+    Err(ApiError::new(ProblemCode::NotActive, "this node cannot serve share links; hint: try another node"))
+}

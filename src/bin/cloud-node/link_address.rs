@@ -1,0 +1,59 @@
+//! The `--link-address` flag of `cloud-node up`, which sets up public share links.
+
+use std::fs;
+
+use image_cloud_base::cli::format_warning;
+use image_cloud_base::config::ClusterConfig;
+use image_cloud_client::node_runner::{
+    CaddyfileUpdate, LinkAddress, NodeRunnerError, caddyfile_path, update_caddyfile,
+};
+
+/// The configuration of the Caddy service that Linux packages install.
+const SERVICE_CADDYFILE: &str = "/etc/caddy/Caddyfile";
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct LinkAddressArgument {
+    /// Public HTTPS address of share links; remembers it and writes a Caddyfile for the reverse proxy
+    #[arg(long, value_name = "URL")]
+    link_address: Option<LinkAddress>,
+}
+
+impl LinkAddressArgument {
+    /// Saves the address and updates the Caddyfile. Returns whether the address has changed.
+    pub fn apply(&self, config: &ClusterConfig) -> Result<bool, NodeRunnerError> {
+        let has_changed = self.link_address.as_ref().map_or(Ok(false), |address| address.save(config))?;
+        let Some(address) = LinkAddress::for_proxy(config)? else { return Ok(false) };
+        let path = caddyfile_path(config);
+        match update_caddyfile(config, &address)? {
+            CaddyfileUpdate::Written => eprintln!("wrote {}", path.display()),
+            CaddyfileUpdate::WrittenBeside(new) => {
+                let (path, new) = (path.display(), new.display());
+                let warning = format!("{path} was edited, so it was not updated; hint: merge {new} into it");
+                eprintln!("{}", format_warning(warning));
+            }
+            _ => {}
+        }
+        Ok(has_changed)
+    }
+}
+
+/// Returns the address of share links, and the next steps unless the Caddy service has the current configuration.
+pub fn startup_notice(config: &ClusterConfig) -> Option<String> {
+    let address = LinkAddress::for_proxy(config).ok()??;
+    let path = caddyfile_path(config);
+    let name = path.to_string_lossy();
+    let file = shlex::try_quote(&name).ok()?;
+    let command = match fs::read(SERVICE_CADDYFILE) {
+        Ok(installed) if fs::read(&path).is_ok_and(|current| current == installed) => {
+            return Some(format!("share links: {address}/"));
+        }
+        Ok(_) => format!("sudo cp -b {file} {SERVICE_CADDYFILE} && sudo systemctl reload caddy"),
+        Err(_) => format!("sudo caddy run --config {file}"),
+    };
+    Some(format!(
+        "share links: {address}/\nto publish them (see docs/links.md):\n  1. point {} to your router's public IP \
+         address\n  2. forward TCP ports 80 and {} to this machine\n  3. run Caddy: {command}",
+        address.host(),
+        address.port()
+    ))
+}
