@@ -190,6 +190,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn parameters_are_not_nullable() {
+        let document = document();
+        for (path, method, _) in operations(&document) {
+            let parameters = document["paths"][&path][&method]["parameters"].to_string();
+            assert!(!parameters.contains("\"null\""), "{method} {path}: {parameters}");
+        }
+    }
+
     /// Client generators cannot name an inline variant, or extend a union.
     #[test]
     fn object_variants_are_named_and_unions_are_not_extended() {

@@ -7,7 +7,7 @@ const SCHEMA_PREFIX: &str = "#/components/schemas/";
 type Schemas = Map<String, Value>;
 
 pub(super) fn adapt_for_generators(document: &mut Value) {
-    mark_binary_bodies(&mut document["paths"]);
+    adapt_operations(&mut document["paths"]);
     if let Some(schemas) = document["components"]["schemas"].as_object_mut() {
         let names: Vec<String> = schemas.keys().cloned().collect();
         names.iter().for_each(|name| name_variants(schemas, name));
@@ -15,14 +15,31 @@ pub(super) fn adapt_for_generators(document: &mut Value) {
     }
 }
 
-/// utoipa describes a `[u8]` body as an array of integers.
-fn mark_binary_bodies(value: &mut Value) {
+fn adapt_operations(value: &mut Value) {
     for (key, child) in value.as_object_mut().into_iter().flatten() {
-        if key == "application/octet-stream" || key.starts_with("image/") {
-            child["schema"] = json!({ "type": "string", "format": "binary" });
-        } else {
-            mark_binary_bodies(child);
+        match key.as_str() {
+            // utoipa describes a `[u8]` body as an array of integers.
+            "application/octet-stream" | "image/png" => {
+                child["schema"] = json!({ "type": "string", "format": "binary" })
+            }
+            "parameters" => {
+                child.as_array_mut().into_iter().flatten().for_each(|parameter| remove_null(&mut parameter["schema"]));
+            }
+            _ => adapt_operations(child),
         }
+    }
+}
+
+/// An optional parameter can be absent, but not null. Generated clients fail to convert a nullable header to text.
+fn remove_null(schema: &mut Value) {
+    let other_than_null = |choices: &Value| match choices.as_array()?.as_slice() {
+        [null, other] | [other, null] if null == "null" || null["type"] == "null" => Some(other.clone()),
+        _ => None,
+    };
+    if let Some(only_type) = other_than_null(&schema["type"]) {
+        schema["type"] = only_type;
+    } else if let Some(only_schema) = other_than_null(&schema["oneOf"]) {
+        *schema = only_schema;
     }
 }
 
