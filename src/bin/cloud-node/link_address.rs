@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use image_cloud_base::cli::format_warning;
+use image_cloud_base::cli::{format_warning, split_hints};
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_client::node_runner::{
     CaddyfileUpdate, LinkAddress, NodeRunnerError, caddyfile_path, update_caddyfile,
@@ -14,7 +14,7 @@ const SERVICE_CADDYFILE: &str = "/etc/caddy/Caddyfile";
 #[derive(Clone, Debug, clap::Args)]
 pub struct LinkAddressArgument {
     /// Public HTTPS address of share links; remembers it and writes a Caddyfile for the reverse proxy
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = |text: &str| text.parse::<LinkAddress>().map_err(split_hints))]
     link_address: Option<LinkAddress>,
 }
 
