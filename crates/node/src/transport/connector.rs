@@ -10,6 +10,7 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::HandshakeNodeStatus;
 use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerTrafficClass, VersionMismatchError};
 use image_cloud_base::time::{self, MonotonicTime};
+use parking_lot::Mutex;
 
 use crate::transport::dial::{DialError, DialTarget, OutboundPeerConnection, dial};
 use crate::transport::faults::{FaultInjector, NetworkFaults};
@@ -31,6 +32,7 @@ pub(crate) struct PeerConnector {
     addresses: Arc<PeerAddresses>,
     /// The peer's incarnation, set once it appears in a membership.
     incarnation: Arc<OnceLock<Incarnation>>,
+    dial_error: Arc<Mutex<Option<String>>>,
     failures: u32,
     next_attempt: MonotonicTime,
     /// The last logged error, used to suppress repeats.
@@ -100,6 +102,9 @@ pub(crate) struct PeerEndpoint {
     pub node: NodeId,
     pub addresses: Arc<PeerAddresses>,
     pub incarnation: Arc<OnceLock<Incarnation>>,
+    /// The error of the last attempt to open the heartbeat connection. It is not stored by node ID, because a replaced
+    /// incarnation's error says nothing about its successor.
+    pub dial_error: Arc<Mutex<Option<String>>>,
 }
 
 /// The candidate addresses of a peer. Its identity is verified by certificate and incarnation, not by address.
@@ -144,7 +149,7 @@ impl PeerConnector {
         purpose: PeerTrafficClass,
         faults: NetworkFaults,
     ) -> Self {
-        let PeerEndpoint { node, addresses, incarnation } = peer.clone();
+        let PeerEndpoint { node, addresses, incarnation, dial_error } = peer.clone();
         PeerConnector {
             peer_id: node,
             purpose,
@@ -152,6 +157,7 @@ impl PeerConnector {
             dialer: dialer.clone(),
             addresses,
             incarnation,
+            dial_error,
             failures: 0,
             next_attempt: MonotonicTime(0),
             last_logged_error: None,
@@ -202,7 +208,7 @@ impl PeerConnector {
             registry.record_handshake(self.peer_id, &result);
         }
         if is_conclusive && self.purpose == PeerTrafficClass::Heartbeat {
-            registry.record_dial_result(self.peer_id, &result);
+            *self.dial_error.lock() = result.as_ref().err().map(ToString::to_string);
         }
         match &result {
             Ok(connection) => {

@@ -39,8 +39,6 @@ impl OwnMembershipStatus {
 pub(crate) struct PeerRegistry {
     local_id: MemberId,
     identities: Arc<Mutex<BTreeMap<NodeId, (MemberId, MemberAddresses)>>>,
-    /// The error from the last failed connection attempt to each node.
-    dial_errors: Arc<Mutex<BTreeMap<NodeId, String>>>,
     lost_members: watch::Sender<BTreeSet<MemberId>>,
     membership_status: watch::Sender<OwnMembershipStatus>,
 }
@@ -50,7 +48,6 @@ impl PeerRegistry {
         PeerRegistry {
             local_id,
             identities: Arc::default(),
-            dial_errors: Arc::default(),
             lost_members: watch::Sender::default(),
             membership_status: watch::Sender::default(),
         }
@@ -92,20 +89,6 @@ impl PeerRegistry {
     /// Returns the incarnation and addresses from the last successful handshake with `node`.
     pub fn identity(&self, node: NodeId) -> Option<(MemberId, MemberAddresses)> {
         self.identities.lock().get(&node).cloned()
-    }
-
-    /// Records the result of opening the heartbeat connection to `node`.
-    pub fn record_dial_result(&self, node: NodeId, result: &Result<OutboundPeerConnection, DialError>) {
-        let mut dial_errors = self.dial_errors.lock();
-        match result {
-            Ok(_) => dial_errors.remove(&node),
-            Err(error) => dial_errors.insert(node, error.to_string()),
-        };
-    }
-
-    /// Returns the error from the last connection attempt to `node`, or `None` if it succeeded.
-    pub fn last_dial_error(&self, node: NodeId) -> Option<String> {
-        self.dial_errors.lock().get(&node).cloned()
     }
 
     /// Subscribes to the set of members that have lost their data: they were replaced by another incarnation or are

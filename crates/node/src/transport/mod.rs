@@ -135,6 +135,7 @@ impl PeerPoolState {
             node,
             addresses: Arc::new(PeerAddresses::new(address.clone(), self.configured_addresses.get(&node))),
             incarnation: Arc::new(incarnation.map_or_else(OnceLock::new, OnceLock::from)),
+            dial_error: Arc::default(),
         };
         let connector = |purpose| PeerConnector::new(&self.dialer, &peer, purpose, self.faults.clone());
         let heartbeat_task =
@@ -234,9 +235,11 @@ impl PeerPool {
         self.shared.dialer.registry.identity(node)
     }
 
-    /// Returns the error from the last connection attempt to `node`, or `None` if it succeeded.
+    /// Returns the error from the last connection attempt to the current incarnation of `node`, or `None` if it
+    /// succeeded.
     pub fn last_dial_error(&self, node: NodeId) -> Option<String> {
-        self.shared.dialer.registry.last_dial_error(node)
+        let peers = self.shared.peers();
+        peers.connections.get(&peers.key(MessageDestination::Node(node)))?.peer.dial_error.lock().clone()
     }
 
     /// Subscribes to the set of members that have lost their data: they were replaced by another incarnation or are
