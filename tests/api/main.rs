@@ -5,6 +5,7 @@
 
 mod albums;
 mod authentication;
+mod backup;
 mod client;
 mod cluster_key_rotation;
 mod completions;

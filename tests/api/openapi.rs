@@ -7,6 +7,7 @@ use std::process::Command;
 
 use image_cloud_base::identity::UserPrivateKeys;
 use image_cloud_base::protocol::backup::route::BACKUP;
+use image_cloud_base::protocol::backup_archive::route::BLOB as BACKUP_BLOB;
 use image_cloud_base::protocol::blobs::route::BLOBS;
 use image_cloud_base::protocol::inbox::route::{INBOX, RELAY};
 use image_cloud_base::protocol::job::route as job;
@@ -346,6 +347,11 @@ async fn check_sharing_routes(cluster: &TestCluster, base_url: &str, contract: &
     let get_blob = |number: u64| signed(&bob, "GET", &format!("{BLOBS}?letter={number}"), Vec::new());
     assert_eq!(contract.check(BLOBS, get_blob(2), 200).await.body, vec![7; 100]);
     contract.check(BLOBS, get_blob(99), 404).await;
+    let backup_blob = |hash: &str| unsigned("GET", &format!("{BACKUP_BLOB}?hash={hash}&bytes=100&from=40"));
+    let (hash, admin) = (blob["hash"].as_str().unwrap(), token.secret());
+    assert_eq!(contract.check(BACKUP_BLOB, backup_blob(hash).bearer_auth(admin), 200).await.body, vec![7; 60]);
+    contract.check(BACKUP_BLOB, backup_blob(hash), 401).await;
+    contract.check(BACKUP_BLOB, backup_blob(&"0".repeat(64)).bearer_auth(admin), 404).await;
     let link = json!({"id": "1".repeat(64), "until": 1, "list": blob, "pictures": [], "views": 1, "note": ""});
     let edit = json!({"link": link, "change": {"previous_list": null, "removed": [], "resets_views": false}});
     contract.check(SHARE_LINKS, signed(&alice, "PUT", SHARE_LINKS, json(edit)), 400).await;

@@ -70,11 +70,11 @@ async fn cluster_is_restored_from_backup() {
     let mut corrupted = intact.clone();
     corrupted[intact.len() / 2] ^= 1;
     let mut newer_format = intact.clone();
-    newer_format[7] += 1;
+    newer_format[7] = 9;
     for (bytes, code, expected) in [
         (&corrupted[..], 6, "corrupt"),
         (&intact[..intact.len() - 1], 6, "truncated"),
-        (&newer_format, 2, "format version 2"),
+        (&newer_format, 2, "format version 9"),
         (b"", 2, "not a backup"),
     ] {
         fs::write(root.join("wrong.icb"), bytes).unwrap();

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use image_cloud_base::cli::format_warning;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, is_bundle};
 use image_cloud_base::id::NodeId;
@@ -13,8 +14,10 @@ use image_cloud_client::api::RunningNode;
 use image_cloud_client::node_runner::SelectedCluster;
 use image_cloud_client::{ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
 use image_cloud_node::admin::NodeError;
-use image_cloud_node::admin::restore::{DisasterRecoveryPlan, verify_backup};
+use image_cloud_node::admin::restore::{DisasterRecoveryPlan, check_backup, restore_images_only};
 use image_cloud_node::admin::restore_error::DisasterRecoveryError;
+use image_cloud_node::admin::restore_images::{BackupImageReport, ImageRestoreOptions};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use crate::up::ClusterPathArguments;
 
@@ -27,6 +30,7 @@ Examples:
   cloud-node restore cluster.icb 1                  use secrets in data/cluster
   cloud-node restore cluster.icb 1 --secrets kept   use a copy of the secrets
   cloud-node restore cluster.icb --check            only inspect the backup
+  cloud-node restore cluster.icb --images-only      recover lost images
 
 Restores everything saved by `client backup` to the given node, which becomes the only member, and prints the \
 commands to add the others. The cluster keeps its ID, users and keys. All changes since the backup are rolled back, \
@@ -35,11 +39,17 @@ pub struct RestoreBackupArguments {
     /// Backup file, or `-` for stdin
     file: PathBuf,
     /// Target node (must have no existing data)
-    #[arg(required_unless_present = "check")]
+    #[arg(required_unless_present_any = ["check", "images_only"])]
     node: Option<NodeId>,
-    /// Validate the backup without restoring it; safe while the cluster is running
+    /// Verify the backup and count missing images without restoring it; safe while the cluster is running
     #[arg(long, visible_alias = "dry-run")]
     check: bool,
+    /// Restore only the images of a backup created with --with-images; safe while the cluster is running
+    #[arg(long, conflicts_with = "node")]
+    images_only: bool,
+    /// Continue with the intact images if the backup is truncated or has corrupt images
+    #[arg(long)]
+    skip_damaged: bool,
     /// Cluster secrets: a backup of data/cluster (restored to that location), or the node's bundle from
     /// `cloud-node init` [default: data/cluster]
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
@@ -94,14 +104,16 @@ impl<'a> ClusterRecoveryContext<'a> {
         Ok(ClusterRecoveryContext { config, file, data, bundle })
     }
 
-    /// Returns each node's configured addresses, falling back to its former ones.
-    fn member_addresses(&self, member: &DisasterRecoveryPlan) -> BTreeMap<NodeId, MemberAddresses> {
-        let mut addresses: BTreeMap<_, _> =
-            member.former_members().iter().map(|(former, address)| (former.node, address.clone())).collect();
-        if self.config.has_explicit_nodes() {
-            addresses.extend(self.config.nodes.iter().map(|node| (node.id, node.addresses())));
-        }
-        addresses
+    /// Returns each node's configured addresses, falling back to its former ones. The recovered `node` comes first if
+    /// two nodes have the same address.
+    fn member_addresses(&self, member: &DisasterRecoveryPlan, node: NodeId) -> BTreeMap<NodeId, MemberAddresses> {
+        let configured = || self.config.nodes.iter().map(|node| (node.id, node.addresses()));
+        let former = member.former_members().iter().map(|(former, addresses)| (former.node, addresses.clone()));
+        let explicit = configured().filter(|_| self.config.has_explicit_nodes());
+        let default = configured().filter(|(id, _)| *id == node);
+        let mut candidates: Vec<_> = explicit.chain(former).chain(default).collect();
+        candidates.sort_by_key(|(id, _)| *id != node);
+        assign_addresses(candidates)
     }
 
     /// Returns the follow-up commands: start this node, then add the others.
@@ -142,7 +154,16 @@ impl<'a> ClusterRecoveryContext<'a> {
             let _ = writeln!(text, "  cloud-node reset {id} --yes{location_flags}");
         }
         text += &if is_started_by_up(node) {
-            format!("  cloud-node up --detach{location_flags}\n")
+            let configured = || self.config.nodes.iter().map(|configured| configured.id);
+            let is_included = |id: &NodeId| addresses.contains_key(id) && is_started_by_up(*id);
+            let included: Vec<String> = configured().filter(is_included).map(|id| id.to_string()).collect();
+            // Any other configured node could occupy the address of a member.
+            let nodes_flag = if included.len() == configured().count() {
+                String::new()
+            } else {
+                format!(" --nodes {}", included.join(","))
+            };
+            format!("  cloud-node up --detach{nodes_flag}{location_flags}\n")
         } else {
             start_command(node, "")
         };
@@ -162,21 +183,59 @@ impl<'a> ClusterRecoveryContext<'a> {
     }
 }
 
+/// Gives each node the first of its candidate addresses that no earlier node has. A node without one is left out: its
+/// machine has been taken over by another node.
+fn assign_addresses(candidates: Vec<(NodeId, MemberAddresses)>) -> BTreeMap<NodeId, MemberAddresses> {
+    let mut assigned: BTreeMap<NodeId, MemberAddresses> = BTreeMap::new();
+    for (node, addresses) in candidates {
+        if !assigned.values().any(|taken| taken.overlaps(&addresses)) {
+            assigned.entry(node).or_insert(addresses);
+        }
+    }
+    assigned
+}
+
+/// Prints the report's warnings, and returns its line for stdout.
+fn report_images(images: &BackupImageReport) -> String {
+    images.warnings().into_iter().for_each(|warning| eprintln!("{}", format_warning(warning)));
+    format!("{images}.\n")
+}
+
 /// Restores a backup with `node` as the only member. Returns the text to print.
 pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> {
     let RestoreBackupArguments { file, node, secrets, paths: place, .. } = arguments;
     let recovery = ClusterRecoveryContext::new(place, secrets.as_deref().filter(|secrets| is_bundle(secrets)))?;
     let secrets = secrets.clone().unwrap_or_else(|| recovery.config.secrets_directory());
-    let Some(node) = node.filter(|_| !arguments.check) else { return verify_backup(file, &secrets) };
+    // `indicatif` hides the bar if stderr is not a terminal.
+    let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
+    let progress = ProgressBar::no_length().with_style(style.unwrap_or(ProgressStyle::default_bar()));
+    let progress = progress.with_finish(ProgressFinish::AndClear);
+    let show_progress = |done, total| {
+        progress.set_length(total);
+        progress.set_position(done);
+    };
+    let mut options = ImageRestoreOptions::default();
+    options.skip_damaged = arguments.skip_damaged;
+    options.on_progress = &show_progress;
+    let finish = |images: BackupImageReport| {
+        progress.finish_and_clear();
+        report_images(&images)
+    };
+    if arguments.check {
+        let (summary, images) = check_backup(file, &recovery.config, &secrets, &options)?;
+        return Ok(summary + &finish(images));
+    }
+    let Some(node) = *node else { return restore_images_only(file, &recovery.config, &options).map(finish) };
     block_on_runtime(async {
-        let member = DisasterRecoveryPlan::from_backup(file, node, &recovery.config, &secrets)?;
-        let addresses = recovery.member_addresses(&member);
+        let mut member = DisasterRecoveryPlan::from_backup(file, node, &recovery.config, &secrets)?;
+        let addresses = recovery.member_addresses(&member, node);
         ensure_no_member_is_running(&member, &recovery.config, &secrets).await?;
         member.check_local_peers(&recovery.config).await?;
         let summary = member.describe()?;
+        let images = member.restore_images(&options)?.map(finish).unwrap_or_default();
         member.execute().await?;
         Ok(format!(
-            "{summary}.\nAll changes since the backup are rolled back: spent views and revoked permissions are \
+            "{summary}.\n{images}All changes since the backup are rolled back: spent views and revoked permissions are \
              restored. Users who registered after the backup must register again with the same name.\n{}",
             recovery.next_commands(node, &addresses)
         ))
@@ -189,7 +248,7 @@ pub fn rescue(arguments: &RescueClusterArguments) -> Result<String, NodeError> {
     let recovery = ClusterRecoveryContext::new(place, secrets.as_deref())?;
     block_on_runtime(async {
         let member = DisasterRecoveryPlan::from_disk(*node, &recovery.config).await?;
-        let addresses = recovery.member_addresses(&member);
+        let addresses = recovery.member_addresses(&member, *node);
         ensure_no_member_is_running(&member, &recovery.config, &recovery.config.secrets_directory()).await?;
         member.check_local_peers(&recovery.config).await?;
         let summary = member.describe()?;
@@ -236,4 +295,21 @@ async fn ensure_no_member_is_running(
     };
     let nodes = running.into_iter().map(describe).collect::<Vec<_>>().join(", ");
     Err(DisasterRecoveryError::Lives { nodes }.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_two_nodes_get_the_same_address() {
+        let at = |port: u16| MemberAddresses::from_http(&format!("127.0.0.1:{port}").parse().unwrap()).unwrap();
+        // Node 3 is still configured, but node 4 has taken over its address. Node 2 has moved.
+        let configured = [(1, 8001), (2, 8012), (3, 8003)];
+        let former = [(1, 8001), (2, 8002), (4, 8003), (5, 8005)];
+        let candidates = configured.into_iter().chain(former).map(|(node, port)| (NodeId(node), at(port))).collect();
+        let assigned: Vec<_> =
+            assign_addresses(candidates).into_iter().map(|(node, addresses)| (node.0, addresses.http.port())).collect();
+        assert_eq!(assigned, [(1, 8001), (2, 8012), (3, 8003), (5, 8005)]);
+    }
 }

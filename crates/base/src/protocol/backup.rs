@@ -1,5 +1,5 @@
 //! The backup format for the replicated state. A backup file is byte-identical to the HTTP response it was downloaded
-//! from.
+//! from. [`backup_archive`](super::backup_archive) wraps it in a backup with images.
 //!
 //! ```text
 //! magic     8 bytes; the last one is the format version
@@ -96,10 +96,7 @@ impl RecordCounts {
 pub enum BackupError {
     #[error("not a backup file; hint: create one with `client backup`")]
     Foreign,
-    #[error(
-        "unsupported backup format version {0} (this binary supports up to {FORMAT_VERSION}); hint: use the release \
-         that created the backup, or a newer one"
-    )]
+    #[error("unsupported backup format version {0}; hint: use the release that created the backup, or a newer one")]
     Version(u8),
     #[error("backup is corrupt or truncated; hint: use another copy")]
     Damaged,

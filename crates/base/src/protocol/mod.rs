@@ -2,6 +2,7 @@
 
 pub mod address;
 pub mod backup;
+pub mod backup_archive;
 pub mod blobs;
 pub mod cluster_version;
 pub mod codec;

@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes, BytesMut};
 use image_cloud_base::protocol::backup::{BackupMetadata, BackupVerifier, route};
+use image_cloud_base::protocol::backup_archive::route::BLOB_COUNT;
+use image_cloud_base::protocol::backup_archive::{BLOB_REF_BYTES, read_blob_ref};
+use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use reqwest::{Method, Response};
 use tokio::time::timeout;
 
@@ -18,27 +22,74 @@ const READ_TIMEOUT: Duration = Duration::from_secs(25);
 pub struct BackupDownload {
     response: Response,
     verifier: BackupVerifier,
+    /// The start of the backup, if it arrived in the same chunk as the end of the blob list.
+    buffered: Option<Bytes>,
 }
 
 impl Cluster {
     /// Starts downloading a backup that includes everything committed so far.
     pub async fn backup(&self) -> Result<BackupDownload, ClientError> {
-        let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{}", route::BACKUP));
+        self.request_backup("").await
+    }
+
+    /// Like [`backup`](Self::backup), but also returns the blobs that the backup references.
+    pub(super) async fn backup_with_blob_list(&self) -> Result<(Vec<BlobRef>, BackupDownload), ClientError> {
+        let mut download = self.request_backup("?blobs=true").await?;
+        let blobs = download.read_blob_list().await?;
+        Ok((blobs, download))
+    }
+
+    async fn request_backup(&self, query: &str) -> Result<BackupDownload, ClientError> {
+        let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{}{query}", route::BACKUP));
         let response = self.call_leader_with(Hedging::OnSilence, build, async |response| Ok(response)).await;
         let response = response.map_err(|failure| failure.error)?;
-        Ok(BackupDownload { response, verifier: BackupVerifier::default() })
+        Ok(BackupDownload { response, verifier: BackupVerifier::default(), buffered: None })
     }
 }
 
 impl BackupDownload {
+    /// Returns the number of blobs that the backup references, or `None` if the node's release does not report it.
+    pub fn blob_count(&self) -> Option<u64> {
+        self.response.headers().get(BLOB_COUNT)?.to_str().ok()?.parse().ok()
+    }
+
+    async fn read_blob_list(&mut self) -> Result<Vec<BlobRef>, ClientError> {
+        let Some(count) = self.blob_count() else {
+            let detail = "this node's release cannot back up images; hint: upgrade the nodes, or omit --with-images and \
+                          copy a node's `kept` directory";
+            let problem = ProblemDetails::new(ProblemCode::Conflict, detail);
+            return Err(self.client_error(NodeRequestError::Refused(Box::new(problem))));
+        };
+        let (mut blobs, mut buffer) = (Vec::new(), BytesMut::new());
+        while (blobs.len() as u64) < count {
+            if let Ok(blob) = read_blob_ref(&mut &buffer[..]) {
+                blobs.push(blob);
+                buffer.advance(BLOB_REF_BYTES);
+            } else if let Some(chunk) = self.read_chunk().await? {
+                buffer.extend_from_slice(&chunk);
+            } else {
+                return Err(self.client_error(NodeRequestError::BadAnswer("the blob list is truncated".to_owned())));
+            }
+        }
+        self.buffered = Some(buffer.freeze());
+        Ok(blobs)
+    }
+
+    async fn read_chunk(&mut self) -> Result<Option<Bytes>, ClientError> {
+        match timeout(READ_TIMEOUT, self.response.chunk()).await {
+            Ok(chunk) => chunk.map_err(|error| self.client_error(NodeRequestError::from_transport(&error))),
+            Err(_) => Err(self.client_error(NodeRequestError::Timeout(READ_TIMEOUT))),
+        }
+    }
+
     /// Returns the next chunk, or `None` at the end of the backup.
     ///
     /// # Errors
     /// Fails if the connection is lost or times out.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
-        let chunk = match timeout(READ_TIMEOUT, self.response.chunk()).await {
-            Ok(chunk) => chunk.map_err(|error| self.client_error(NodeRequestError::from_transport(&error)))?,
-            Err(_) => return Err(self.client_error(NodeRequestError::Timeout(READ_TIMEOUT))),
+        let chunk = match self.buffered.take() {
+            None => self.read_chunk().await?,
+            chunk => chunk,
         };
         if let Some(chunk) = &chunk {
             self.verifier.update(chunk);
@@ -51,7 +102,7 @@ impl BackupDownload {
     /// # Errors
     /// Fails if the backup is incomplete or corrupt.
     pub fn finish(self) -> Result<BackupMetadata, ClientError> {
-        let BackupDownload { response, verifier } = self;
+        let BackupDownload { response, verifier, .. } = self;
         let result = verifier.finish();
         result
             .map(|(description, _)| description)
@@ -63,6 +114,6 @@ impl BackupDownload {
     }
 }
 
-fn exchange_error(response: &Response, source: NodeRequestError) -> ClientError {
+pub(super) fn exchange_error(response: &Response, source: NodeRequestError) -> ClientError {
     ClientError::Exchange { address: response.url().origin().ascii_serialization(), source }
 }

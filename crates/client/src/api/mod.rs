@@ -6,6 +6,7 @@
 //! `restore_guard.rs` checks whether a cluster that is presumed lost is still running.
 
 mod backup;
+mod backup_archive;
 mod blobs;
 pub(crate) mod cluster_client;
 mod error;
@@ -35,6 +36,7 @@ mod standby;
 mod upgrade;
 
 pub use backup::BackupDownload;
+pub use backup_archive::{BackupArchiveDownload, BackupArchiveSummary};
 pub use cluster_client::Cluster;
 pub use error::{ClientError, NodeRequestError};
 pub use kv::{KvLookupResult, ReadConsistency, VersionedValue};

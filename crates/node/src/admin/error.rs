@@ -60,8 +60,8 @@ pub enum NodeError {
     )]
     NotConfirmed { id: NodeId, path: std::path::PathBuf, bytes: u64 },
     #[error(
-        "this would permanently delete {} ({}), including all data for {} and the cluster keys, so encrypted images \
-         could no longer be opened; hint: add --yes to confirm",
+        "this would permanently delete the node data in {} ({}, {}) and the cluster keys, so encrypted images could \
+         no longer be opened; hint: add --yes to confirm",
         .data.display(), format_size(*.bytes), pluralize(*.nodes as u64, "node", "nodes")
     )]
     NotConfirmedAll { data: PathBuf, nodes: usize, bytes: u64 },

@@ -1,9 +1,11 @@
 //! `cloud-node reset`: deletes the data of one node or all nodes, after safety checks.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_base::units::format::{self, format_size};
 
 use super::error::NodeError;
@@ -56,7 +58,7 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
         move |error| DataDirError::Io { what: operation, path, error }
     };
     if !data.exists() {
-        return Ok(format!("{} does not exist; nothing to delete\n", data.display()));
+        return Ok(format!("{} does not exist; nothing to delete\n{}", data.display(), describe_blobs_left(config)));
     }
     let mut nodes = Vec::new();
     for (id, path) in config.node_directories().map_err(io_error("read"))? {
@@ -85,10 +87,37 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
     };
     Ok(format!(
         "deleted the data for {} ({}) and the cluster secrets; the next start will create a new cluster\n\
-         {leftover_note}",
+         {leftover_note}{}",
         format::pluralize(count, "node", "nodes"),
-        format_size(bytes)
+        format_size(bytes),
+        describe_blobs_left(config)
     ))
+}
+
+/// Describes the blob directory, which a reset keeps because a backup may need it and other clusters may share it.
+fn describe_blobs_left(config: &ClusterConfig) -> String {
+    let directory = config.blob_directory();
+    match measure_blobs(&directory) {
+        (0, _) => String::new(),
+        (count, bytes) => format!(
+            "Stored images were not deleted: {} ({}, {}). Delete that directory unless a backup or another cluster \
+             needs it.\n",
+            directory.display(),
+            format::pluralize(count, "file", "files"),
+            format_size(bytes)
+        ),
+    }
+}
+
+/// Returns the number and total size of the blobs in a directory and its subdirectories.
+fn measure_blobs(directory: &Path) -> (u64, u64) {
+    let measure = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => measure_blobs(&entry.path()),
+        Ok(metadata) if entry.file_name().to_string_lossy().parse::<FileHash>().is_ok() => (1, metadata.len()),
+        _ => (0, 0),
+    };
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.map(measure).fold((0, 0), |total, entry| (total.0 + entry.0, total.1 + entry.1))
 }
 
 #[cfg(test)]
@@ -181,6 +210,20 @@ mod tests {
         assert_eq!(fs::read_dir(&data).unwrap().count(), 4, "nothing should be deleted");
         assert!(reset_all(&config, true).unwrap().contains("2 nodes"));
         assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "unrelated files should be left alone");
+    }
+
+    #[test]
+    fn reset_all_names_the_stored_images_that_it_leaves() {
+        let root = tempfile::tempdir().unwrap();
+        let config = test_config(root.path());
+        assert!(!reset_all(&config, true).unwrap().contains("Stored images"));
+        let blobs = config.blob_directory();
+        fs::create_dir_all(blobs.join("quarantine")).unwrap();
+        for name in ["ab".repeat(32), format!("quarantine/{}", "cd".repeat(32)), "cluster.id".to_owned()] {
+            fs::write(blobs.join(name), [0; 10]).unwrap();
+        }
+        let output = reset_all(&config, true).unwrap();
+        assert!(output.contains(&format!("not deleted: {} (2 files, 20 B)", blobs.display())), "{output}");
     }
 
     /// A node added at runtime has no address in the configuration, and a reset does not need one.

@@ -7,20 +7,21 @@
 //! ensure that the cluster is not running anywhere else.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{self, CLUSTER_KEY_FILE, ClusterKeyBytes, read_cluster_keys};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::id::{ClusterId, KeyId, MemberId, NodeId};
-use image_cloud_base::protocol::backup::{self, BackupError, MAX_BACKUP_BYTES};
+use image_cloud_base::protocol::backup::BackupMetadata;
 use image_cloud_base::protocol::membership::{MemberAddresses, majority};
 use image_cloud_base::time::{format_local, unix_millis};
 use image_cloud_base::units::format;
 
+use super::backup_file::BackupFile;
 use super::error::NodeError;
 use super::restore_error::DisasterRecoveryError;
+use super::restore_images::{BackupImageReport, BackupImages, ImageRestoreOptions};
 use crate::data_dir::{DataDir, DataDirError};
 use crate::raft::{ExportedState, RaftError};
 
@@ -34,6 +35,8 @@ pub struct DisasterRecoveryPlan {
     cluster: ClusterId,
     replica: ExportedState,
     source: DisasterRecoverySource,
+    /// The backup's images, until they are restored.
+    images: Option<BackupImages>,
 }
 
 #[derive(Debug)]
@@ -47,28 +50,70 @@ enum DisasterRecoverySource {
     Disk(DataDir),
 }
 
-/// Verifies a backup against the cluster's `secrets` without changing anything, and returns a human-readable summary.
+/// Like [`check_backup`] with the default configuration, but returns a single text.
 ///
 /// # Errors
 /// Returns the [`DisasterRecoveryError`] that a restore from this file would fail with.
 pub fn verify_backup(file: &Path, secrets: &Path) -> Result<String, NodeError> {
-    let invalid_backup = |why| DisasterRecoveryError::NoBackup { path: file.to_owned(), why };
-    let bytes =
-        read_backup_file(file).map_err(|source| DisasterRecoveryError::Unreadable { path: file.to_owned(), source })?;
-    let (description, state) = backup::read(&bytes).map_err(invalid_backup)?;
-    let members: BTreeMap<MemberId, MemberAddresses> =
-        description.members.into_iter().map(|backup_member| (backup_member.member, backup_member.place)).collect();
-    let nodes: Vec<String> = members.keys().map(|member| member.node.to_string()).collect();
-    ExportedState::read(description.position, members, state).map_err(|_| invalid_backup(BackupError::OtherRelease))?;
-    check_keys(&description.keys, secrets)?;
-    Ok(format!(
-        "{} is intact: {}, created {} on a cluster with nodes {}.\nThe keys in {} can decrypt its images.\n",
+    let (summary, images) = check_backup(file, &ClusterConfig::default(), secrets, &ImageRestoreOptions::default())?;
+    Ok(format!("{summary}{images}.\n"))
+}
+
+/// Verifies a backup and its images against the cluster's `secrets` without changing anything. Returns a human-readable
+/// summary of the state, and where the images that it references are.
+///
+/// # Errors
+/// Returns the [`DisasterRecoveryError`] that a restore from this file would fail with.
+pub fn check_backup(
+    file: &Path,
+    config: &ClusterConfig,
+    secrets: &Path,
+    options: &ImageRestoreOptions<'_>,
+) -> Result<(String, BackupImageReport), NodeError> {
+    let (metadata, state, images) = open_backup(file, config)?;
+    check_keys(&metadata.keys, secrets)?;
+    let images = images.verify(options)?;
+    let nodes: Vec<String> = state.members.keys().map(|member| member.node.to_string()).collect();
+    let verdict = match images {
+        BackupImageReport { damage: Some(_), .. } => "has an intact ledger",
+        BackupImageReport { in_directory: 0, missing: 0, .. } => "is intact",
+        _ => "is intact, but lacks images",
+    };
+    let summary = format!(
+        "{} {verdict}: {}, created {} on a cluster with nodes {}.\nThe keys in {} can decrypt its images.\n",
         file.display(),
-        description.amount.summary(),
-        format_local(description.made_unix_ms),
+        metadata.amount.summary(),
+        format_local(metadata.made_unix_ms),
         nodes.join(", "),
         secrets.display()
-    ))
+    );
+    Ok((summary, images))
+}
+
+/// Copies the images of a backup to this machine's blob directory, and leaves the nodes' data unchanged. The nodes may
+/// be running.
+///
+/// # Errors
+/// Returns [`DisasterRecoveryError`] if the backup has no images, is damaged, or cannot be written.
+pub fn restore_images_only(
+    file: &Path,
+    config: &ClusterConfig,
+    options: &ImageRestoreOptions<'_>,
+) -> Result<BackupImageReport, NodeError> {
+    let (.., images) = open_backup(file, config)?;
+    if !images.reader.has_blobs() {
+        return Err(DisasterRecoveryError::NoImages { path: file.to_owned() }.into());
+    }
+    Ok(images.restore(options)?)
+}
+
+fn open_backup(
+    file: &Path,
+    config: &ClusterConfig,
+) -> Result<(BackupMetadata, ExportedState, BackupImages), DisasterRecoveryError> {
+    let BackupFile { metadata, state, blobs: reader } = BackupFile::open(file)?;
+    let (cluster, version) = (metadata.cluster, state.state().cluster_version());
+    Ok((metadata, state, BackupImages { reader, root: config.blob_directory(), cluster, version }))
 }
 
 impl DisasterRecoveryPlan {
@@ -80,14 +125,7 @@ impl DisasterRecoveryPlan {
         config: &ClusterConfig,
         secrets: &Path,
     ) -> Result<DisasterRecoveryPlan, NodeError> {
-        let invalid_backup = |why| DisasterRecoveryError::NoBackup { path: file.to_owned(), why };
-        let bytes = read_backup_file(file)
-            .map_err(|source| DisasterRecoveryError::Unreadable { path: file.to_owned(), source })?;
-        let (description, state) = backup::read(&bytes).map_err(invalid_backup)?;
-        let members =
-            description.members.into_iter().map(|backup_member| (backup_member.member, backup_member.place)).collect();
-        let replica = ExportedState::read(description.position, members, state)
-            .map_err(|_| invalid_backup(BackupError::OtherRelease))?;
+        let (description, replica, images) = open_backup(file, config)?;
         check_keys(&description.keys, secrets)?;
         let local_secrets = config.secrets_directory();
         let has_local_secrets = local_secrets.join(CLUSTER_KEY_FILE).exists();
@@ -106,7 +144,15 @@ impl DisasterRecoveryPlan {
         let addresses = resolve_addresses(id, config, &replica.members)?;
         let secrets = (!has_local_secrets).then(|| (secrets.to_owned(), local_secrets));
         let source = DisasterRecoverySource::Backup { created_unix_ms: description.made_unix_ms, secrets };
-        Ok(DisasterRecoveryPlan { node: id, addresses, path, cluster: description.cluster, replica, source })
+        Ok(DisasterRecoveryPlan {
+            node: id,
+            addresses,
+            path,
+            cluster: description.cluster,
+            replica,
+            source,
+            images: Some(images),
+        })
     }
 
     /// Plans a rescue of node `id` from its own disk.
@@ -133,6 +179,7 @@ impl DisasterRecoveryPlan {
             cluster,
             replica,
             source: DisasterRecoverySource::Disk(directory),
+            images: None,
         })
     }
 
@@ -255,12 +302,25 @@ impl DisasterRecoveryPlan {
         Ok(format!("cluster {cluster} is restored as a single-member cluster (node {node}) {origin}: {contents}"))
     }
 
+    /// Copies the backup's images to the blob directory, which [`execute`](Self::execute) otherwise does with the
+    /// default options. Returns `None` for a rescue, or if the images are already restored.
+    ///
+    /// # Errors
+    /// Returns [`DisasterRecoveryError`] if the images are damaged or cannot be written.
+    pub fn restore_images(
+        &mut self,
+        options: &ImageRestoreOptions<'_>,
+    ) -> Result<Option<BackupImageReport>, NodeError> {
+        Ok(self.images.take().map(|images| images.restore(options)).transpose()?)
+    }
+
     /// Creates the data directory from which the node starts as the only member. An existing directory is preserved
     /// under a new name, which is returned.
     ///
     /// # Errors
     /// Returns [`DataDirError`] or [`RaftError`], leaving any existing directory unchanged.
-    pub async fn execute(self) -> Result<Option<PathBuf>, NodeError> {
+    pub async fn execute(mut self) -> Result<Option<PathBuf>, NodeError> {
+        self.restore_images(&ImageRestoreOptions::default())?;
         if let DisasterRecoverySource::Backup { secrets: Some((backup_secrets, destination)), .. } = &self.source {
             secrets::restore_backup(backup_secrets, destination)?;
         }
@@ -284,14 +344,6 @@ impl DisasterRecoveryPlan {
 fn format_node_ids(peers: &[(MemberId, ExportedState)]) -> String {
     let nodes: Vec<NodeId> = peers.iter().map(|(member, _)| member.node).collect();
     format::format_list(nodes)
-}
-
-/// Reads a backup from a file, or from stdin if the path is `-`. Stops reading past the maximum backup size.
-fn read_backup_file(path: &Path) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let input: Box<dyn Read> = if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
-    input.take(MAX_BACKUP_BYTES as u64 + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }
 
 /// Checks that the secrets contain every required key. Keys retired since the backup are accepted, because the secrets

@@ -7,7 +7,7 @@ use image_cloud_base::id::{KeyId, LogPosition, NodeId};
 use image_cloud_base::protocol::backup::BackupError;
 use thiserror::Error;
 
-/// A restore or rescue that was rejected without changing anything.
+/// A restore or rescue that was rejected without changing any node's data.
 #[derive(Debug, Error)]
 pub enum DisasterRecoveryError {
     #[error("cannot read {path}: {source}; hint: pass a backup created by `client backup`")]
@@ -73,6 +73,17 @@ pub enum DisasterRecoveryError {
     Lives { nodes: String },
     #[error("confirmation required (planned result: {0}); hint: add --yes to confirm")]
     NotConfirmed(String),
+    #[error(
+        "{path} is damaged: {what}; hint: use another copy, or pass --skip-damaged to continue with the intact images"
+    )]
+    ImagesDamaged { path: PathBuf, what: String },
+    #[error(
+        "cannot write images to {path}: {source}; hint: free up disk space, run the command as the directory's owner, \
+         or set `kept` in the configuration to another directory"
+    )]
+    ImagesUnwritable { path: PathBuf, source: io::Error },
+    #[error("{path} does not contain images; hint: pass a backup created by `client backup --with-images`")]
+    NoImages { path: PathBuf },
 }
 
 impl DisasterRecoveryError {
@@ -86,6 +97,7 @@ impl DisasterRecoveryError {
                 | DisasterRecoveryError::MajorityIsHere { .. }
                 | DisasterRecoveryError::IsAlone { .. }
                 | DisasterRecoveryError::NewerHere { .. }
+                | DisasterRecoveryError::ImagesUnwritable { .. }
         );
         !self.is_corruption() && !is_cluster_state_error
     }
@@ -94,7 +106,9 @@ impl DisasterRecoveryError {
     pub const fn is_corruption(&self) -> bool {
         matches!(
             self,
-            DisasterRecoveryError::NoBackup { why: BackupError::Damaged, .. } | DisasterRecoveryError::Damaged { .. }
+            DisasterRecoveryError::NoBackup { why: BackupError::Damaged, .. }
+                | DisasterRecoveryError::Damaged { .. }
+                | DisasterRecoveryError::ImagesDamaged { .. }
         )
     }
 }

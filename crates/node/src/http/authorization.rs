@@ -157,6 +157,10 @@ fn extract_token(request: &HttpRequest) -> Option<(String, ProblemCode)> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AdminAction(pub String);
 
+/// A response extension that keeps an admin request out of the event log, because it is one of thousands.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct UnloggedAdminRequest;
+
 /// Middleware for admin routes: rejects requests without the admin token.
 async fn require_admin(
     access: web::Data<HttpAccessPolicy>,
@@ -168,7 +172,8 @@ async fn require_admin(
     match access.check(request.request(), RequiredAuth::Token) {
         Ok(()) => {
             let response = next.call(request).await?;
-            if let Some(node) = node.filter(|_| response.status().is_success()) {
+            let is_logged = !response.response().extensions().contains::<UnloggedAdminRequest>();
+            if let Some(node) = node.filter(|_| is_logged && response.status().is_success()) {
                 let reported = response.response().extensions().get::<AdminAction>().cloned();
                 let what = reported.map_or(action, |AdminAction(text)| text);
                 node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: client_ip });

@@ -1,21 +1,34 @@
-//! The backup endpoint, which streams the replicated state as a single file.
+//! The backup endpoints, which stream the replicated state as a single file, and each blob that it references.
 
+use std::io::{Seek, SeekFrom};
 use std::sync::Arc;
 
+use actix_web::body::SizedStream;
+use actix_web::http::header::{HeaderName, HeaderValue};
 use actix_web::{HttpRequest, HttpResponse, web};
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 use image_cloud_base::protocol::backup::route;
+use image_cloud_base::protocol::backup_archive::encode_blob_ref;
+use image_cloud_base::protocol::backup_archive::route::{BLOB, BLOB_COUNT};
+use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use serde::Deserialize;
 use tokio::sync::Semaphore;
+use utoipa::IntoParams;
 
-use super::chunked_body;
+use super::authorization::UnloggedAdminRequest;
 use super::error::ApiError;
-use super::openapi_errors::BackupErrors;
+use super::openapi_errors::{BackupBlobErrors, BackupErrors};
+use super::{blobs, chunked_body};
 use crate::services::Node;
 use crate::services::backup::{self, BackupStream};
 
 /// `Retry-After` value while another backup is in progress, in milliseconds.
 const RETRY_AFTER_MS: u64 = 1000;
+
+/// Number of blob references per chunk of the response.
+const REFERENCES_PER_CHUNK: usize = 4096;
 
 /// Allows one backup at a time, because each occupies a CPU core and holds a snapshot of the state in memory.
 pub struct BackupLimiter(Arc<Semaphore>);
@@ -26,25 +39,77 @@ impl Default for BackupLimiter {
     }
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct BackupQuery {
+    /// Prepend the list of referenced blobs: for each, its size (8 bytes, big-endian) and its hash (32 bytes).
+    #[serde(default)]
+    blobs: bool,
+}
+
 /// Download a backup of the replicated state
 ///
 /// Contains the users, permissions, view counts, keys and values at the time of the request. Restore it with
 /// `cloud-node restore`.
 #[utoipa::path(get, path = route::BACKUP, operation_id = "backup", tag = "cluster", security(("admin_token" = [])),
+    params(BackupQuery),
     responses((status = 200, description = "The backup file, ending with a hash of its contents", body = [u8],
-        content_type = "application/octet-stream"), BackupErrors))]
+        content_type = "application/octet-stream",
+        headers(("x-blob-count" = String, description = "Number of blobs that the backup references"))), BackupErrors))]
 pub async fn backup(
     node: web::Data<Node>,
     limiter: web::Data<BackupLimiter>,
     request: HttpRequest,
+    query: web::Query<BackupQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let Ok(permit) = limiter.0.clone().try_acquire_owned() else {
         let detail = "another backup is in progress on this node; hint: retry later or use another node";
         return Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
-    let chunks = backup::start_backup(&node).await?;
+    let (state, referenced) = backup::start_backup_with_references(&node).await?;
+    let blob_count = HeaderValue::from(referenced.len());
+    let list = stream::iter(query.blobs.then_some(referenced).into_iter().flatten()).chunks(REFERENCES_PER_CHUNK);
+    let list = list.map(|blobs| Ok(blobs.into_iter().flat_map(encode_blob_ref).collect::<Bytes>()));
+    let chunks: BackupStream = list.chain(state).boxed();
     // The stream holds the permit until the last chunk is sent or the client disconnects.
     let next = |(mut chunks, permit): (BackupStream, _)| async { Some((chunks.next().await?, (chunks, permit))) };
     let chunks = stream::unfold((chunks, permit), next);
-    Ok(chunked_body::stream("application/octet-stream", chunks, &request))
+    let mut response = chunked_body::stream("application/octet-stream", chunks, &request);
+    response.headers_mut().insert(HeaderName::from_static(BLOB_COUNT), blob_count);
+    Ok(response)
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct BackupBlobQuery {
+    /// The blob's hash.
+    #[param(value_type = String)]
+    hash: FileHash,
+    /// The blob's size in bytes.
+    bytes: u64,
+    /// Byte offset to start from.
+    #[serde(default)]
+    from: u64,
+}
+
+/// Download a blob that a backup references
+///
+/// The blob is encrypted with a key that neither the cluster nor the backup holds.
+#[utoipa::path(get, path = BLOB, operation_id = "backup_blob", tag = "cluster", security(("admin_token" = [])),
+    params(BackupBlobQuery),
+    responses((status = 200, description = "The blob, starting at the requested offset", body = [u8],
+        content_type = "application/octet-stream"), BackupBlobErrors))]
+pub async fn blob(node: web::Data<Node>, query: web::Query<BackupBlobQuery>) -> Result<HttpResponse, ApiError> {
+    let BackupBlobQuery { hash, bytes, from } = query.into_inner();
+    let (mut file, _, permit) = node.kept.open_for_backup(BlobRef { hash, bytes }).await?;
+    let Some(remaining) = bytes.checked_sub(from) else {
+        return Err(ApiError::new(ProblemCode::BadRequest, format!("from={from} is beyond the end of the file")));
+    };
+    let seek_result = file.seek(SeekFrom::Start(from));
+    seek_result.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the image: {error}")))?;
+    let body = SizedStream::new(remaining, blobs::stream_file(file, node.into_inner(), permit));
+    let mut response = HttpResponse::Ok().content_type("application/octet-stream").body(body);
+    response.extensions_mut().insert(UnloggedAdminRequest);
+    Ok(response)
 }

@@ -47,8 +47,9 @@ error_responses! {
     /// Membership changes.
     MembershipErrors [BadRequest, NotLeader, NotFound, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
     UpgradeErrors [NotLeader, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
-    BackupErrors [NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
     WatchErrors [BadRequest, Forgotten, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
+    BackupErrors [BadRequest, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
+    BackupBlobErrors [BadRequest, NotFound, Overloaded, StorageFull];
     /// Image jobs.
     JobErrors [SignatureRefused, NotFound, BadRequest, TooLarge, TooSlow, BadImage, CarrierTooSmall, Busy, NotActive, NoClusterId];
     /// State hash requests.

@@ -67,6 +67,7 @@ pub fn all() -> Vec<ApiRoute> {
         read_only(endpoint::<members::__path_members, _, _>(members::members)),
         admin_only(endpoint::<members::__path_change, _, _>(members::change)),
         admin_only(endpoint::<backup::__path_backup, _, _>(backup::backup)),
+        admin_only(endpoint::<backup::__path_blob, _, _>(backup::blob)),
         admin_only(endpoint::<upgrade::__path_finish, _, _>(upgrade::finish)),
         read_only(endpoint::<node_control::__path_status, _, _>(node_control::status)),
         read_only(endpoint::<node_control::__path_events, _, _>(node_control::events)),

@@ -1,12 +1,14 @@
 //! Online backups. A backup is streamed as it is encoded, so it is never fully buffered in memory.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use image_cloud_base::protocol::backup::{self, BackupMember, BackupMetadata};
-use image_cloud_base::protocol::problem_details::ProblemDetails;
+use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::ClusterKey;
 use tokio::sync::mpsc::{Sender, channel};
@@ -25,6 +27,13 @@ pub type BackupStream = BoxStream<'static, io::Result<Bytes>>;
 /// # Errors
 /// Fails if the read barrier cannot reach a quorum.
 pub async fn start_backup(node: &Node) -> Result<BackupStream, ProblemDetails> {
+    start_backup_with_references(node).await.map(|(chunks, _)| chunks)
+}
+
+/// Like [`start_backup`], but also returns the blobs that the backup references.
+pub(crate) async fn start_backup_with_references(
+    node: &Node,
+) -> Result<(BackupStream, BTreeSet<BlobRef>), ProblemDetails> {
     let ledger = &node.ledger;
     ledger.read_barrier().await?;
     let replica = ledger.raft.replica();
@@ -39,6 +48,9 @@ pub async fn start_backup(node: &Node) -> Result<BackupStream, ProblemDetails> {
         members: members.collect(),
         amount: replica.ledger().record_counts(),
     };
+    let snapshot = replica.ledger().clone();
+    let blobs = tokio::task::spawn_blocking(move || snapshot.referenced_blobs()).await;
+    let blobs = blobs.map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
     let (sender, receiver) = channel(MAX_QUEUED_CHUNKS);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = backup::write(&description, replica.state(), ChannelWriter(&sender)) {
@@ -47,7 +59,8 @@ pub async fn start_backup(node: &Node) -> Result<BackupStream, ProblemDetails> {
             let _ = sender.blocking_send(Err(error));
         }
     });
-    Ok(stream::unfold(receiver, |mut receiver| async { Some((receiver.recv().await?, receiver)) }).boxed())
+    let chunks = stream::unfold(receiver, |mut receiver| async { Some((receiver.recv().await?, receiver)) });
+    Ok((chunks.boxed(), blobs))
 }
 
 /// Sends each write as a chunk, blocking while the channel is full.

@@ -15,6 +15,7 @@ mod users;
 
 pub(crate) use blobs::BlobStoreError;
 pub use blobs::{BlobService, BlobStore, BlobTransferPermit, BlobWriter, store_problem};
+pub(crate) use blobs::{blob_search_path, claim_blob_directory};
 pub use health_warnings::health_warnings;
 pub(crate) use health_warnings::{SLOW_DISK_WARNING, slow_disk_warning};
 pub use ledger::{HELD_REQUEST_PERMITS, KvQuery, KvQueryResult, LedgerService};

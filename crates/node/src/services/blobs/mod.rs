@@ -17,6 +17,7 @@
 //! Blobs have a second layer of encryption (`identity/blob_key.rs`), so neither a node nor a stolen disk reveals the
 //! image.
 
+mod backup;
 mod directory;
 mod gc;
 mod store;
@@ -46,6 +47,7 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::format_size;
 
+pub(crate) use self::backup::{blob_search_path, claim_blob_directory};
 use self::directory::BlobDirectory;
 use self::gc::BlobGarbageCollector;
 pub(crate) use self::store::BlobStoreError;

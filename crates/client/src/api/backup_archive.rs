@@ -1,0 +1,150 @@
+//! Assembles a backup with images from a backup of the state and one download per blob. Each download can resume at
+//! another node, so no connection has to last for the whole backup.
+
+use std::collections::BTreeSet;
+
+use image_cloud_base::protocol::backup::BackupMetadata;
+use image_cloud_base::protocol::backup_archive::{ArchiveRecord, MAGIC, route};
+use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use reqwest::{Method, Response};
+
+use super::backup::{BackupDownload, exchange_error};
+use super::cluster_client::Cluster;
+use super::error::{ClientError, NodeRequestError};
+use super::http;
+use super::retry::{NodeUrl, Recovery, RetryRules, select_first};
+
+/// A blob's download fails after this many consecutive connections that delivered no data.
+const MAX_STALLED_ATTEMPTS: u32 = 5;
+
+/// A backup with images that is about to be downloaded.
+pub struct BackupArchiveDownload {
+    cluster: Cluster,
+    state: BackupDownload,
+    blobs: Vec<BlobRef>,
+}
+
+/// The contents of a finished backup with images.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupArchiveSummary {
+    pub metadata: BackupMetadata,
+    /// The number of blobs in the backup.
+    pub included: u64,
+    /// The number of blobs that were withdrawn and deleted during the backup.
+    pub withdrawn: u64,
+    /// The number of blobs that are still referenced, but that no node could supply.
+    pub missing: u64,
+}
+
+impl Cluster {
+    /// Starts a backup of everything committed so far, including the blobs that it references.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unavailable, or the node runs a release that cannot back up images.
+    pub async fn backup_with_images(&self) -> Result<BackupArchiveDownload, ClientError> {
+        let (mut blobs, state) = self.backup_with_blob_list().await?;
+        // Editing a share link deletes its previous image list. The lists are small, so this saves them first.
+        blobs.sort_by_key(|blob| blob.bytes);
+        Ok(BackupArchiveDownload { cluster: self.clone(), state, blobs })
+    }
+
+    async fn request_backup_blob(&self, blob: BlobRef, offset: u64) -> Result<Response, ClientError> {
+        let path = format!("{}?hash={}&bytes={}&from={offset}", route::BLOB, blob.hash, blob.bytes);
+        let get = |url: NodeUrl| http::send(self.unsigned_request(Method::GET, &format!("{url}{path}")));
+        let rules = RetryRules::new(&self.shared.settings, recovery);
+        let result = self.shared.retry.run(rules, &self.shared.urls_from_random_start(), None, select_first, get).await;
+        result.map(|(_, response)| response).map_err(|failure| self.call_error(failure))
+    }
+
+    /// Writes the record of a blob. Returns `false`, and writes nothing, if no node has the blob.
+    async fn write_blob_record<E: From<ClientError>>(
+        &self,
+        blob: BlobRef,
+        write: &mut impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<bool, E> {
+        let mut response = match self.request_backup_blob(blob, 0).await {
+            Err(error) if error.problem_code() == Some(ProblemCode::NotFound) => return Ok(false),
+            result => result?,
+        };
+        write(&ArchiveRecord::Blob(blob).encode())?;
+        let (mut hasher, mut stalled_attempts) = (blake3::Hasher::new(), 0);
+        while hasher.count() <= blob.bytes {
+            match self.read_blob_chunk(&mut response).await {
+                Ok(Some(chunk)) => {
+                    stalled_attempts = 0;
+                    hasher.update(&chunk);
+                    write(&chunk)?;
+                }
+                Ok(None) => break,
+                Err(error) if stalled_attempts == MAX_STALLED_ATTEMPTS => {
+                    return Err(exchange_error(&response, error).into());
+                }
+                Err(_) => {
+                    stalled_attempts += 1;
+                    response = self.request_backup_blob(blob, hasher.count()).await?;
+                }
+            }
+        }
+        if hasher.finalize() != blob.hash.0 {
+            let detail = format!("image file {} does not match its hash; hint: run the backup again", blob.hash);
+            return Err(exchange_error(&response, NodeRequestError::BadAnswer(detail)).into());
+        }
+        Ok(true)
+    }
+}
+
+impl BackupArchiveDownload {
+    /// Returns the total size of the blobs, in bytes.
+    pub fn blob_bytes(&self) -> u64 {
+        self.blobs.iter().map(|blob| blob.bytes).fold(0, u64::saturating_add)
+    }
+
+    /// Streams the backup to `write`, verifying the state and each blob.
+    ///
+    /// # Errors
+    /// Fails if `write` or a download fails. Missing blobs are counted in the summary instead.
+    pub async fn write<E: From<ClientError>>(
+        self,
+        mut write: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<BackupArchiveSummary, E> {
+        let BackupArchiveDownload { cluster, mut state, blobs } = self;
+        write(&MAGIC)?;
+        while let Some(chunk) = state.next().await? {
+            if !chunk.is_empty() {
+                write(&ArchiveRecord::State { bytes: chunk.len() as u64 }.encode())?;
+                write(&chunk)?;
+            }
+        }
+        let metadata = state.finish()?;
+        write(&ArchiveRecord::State { bytes: 0 }.encode())?;
+
+        let mut absent = BTreeSet::new();
+        for blob in &blobs {
+            if !cluster.write_blob_record(*blob, &mut write).await? {
+                absent.insert(*blob);
+            }
+        }
+        let included = (blobs.len() - absent.len()) as u64;
+        write(&ArchiveRecord::End { blobs: included }.encode())?;
+
+        let still_referenced = if absent.is_empty() { Vec::new() } else { cluster.backup_with_blob_list().await?.0 };
+        let missing = still_referenced.iter().filter(|blob| absent.contains(blob)).count() as u64;
+        Ok(BackupArchiveSummary {
+            metadata,
+            included,
+            withdrawn: (absent.len() as u64).saturating_sub(missing),
+            missing,
+        })
+    }
+}
+
+fn recovery(error: &NodeRequestError) -> Recovery {
+    match error.problem_code() {
+        Some(ProblemCode::Busy | ProblemCode::Overloaded | ProblemCode::NoLeader) => Recovery::Backoff,
+        Some(ProblemCode::NotFound | ProblemCode::StorageFull) => Recovery::NextNode,
+        _ if error.is_retryable() => Recovery::NextNode,
+        _ => Recovery::Fail,
+    }
+}

@@ -1,0 +1,139 @@
+//! Reads a backup file in one pass, so that it can come from a pipe: first the state, then the blobs, if it has any.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+
+use image_cloud_base::protocol::backup::{self, BackupError, BackupMetadata, MAX_BACKUP_BYTES};
+use image_cloud_base::protocol::backup_archive::{ArchiveRecord, MAGIC};
+use image_cloud_base::protocol::blobs::BlobRef;
+
+use super::restore_error::DisasterRecoveryError;
+use crate::raft::ExportedState;
+
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// A backup whose state has been read and verified.
+pub(super) struct BackupFile {
+    pub metadata: BackupMetadata,
+    pub state: ExportedState,
+    pub blobs: BackupBlobReader,
+}
+
+/// The part of a backup that follows the state.
+pub(super) struct BackupBlobReader {
+    pub path: PathBuf,
+    /// The blobs that the state references.
+    pub referenced: BTreeSet<BlobRef>,
+    /// `None` for a backup without images, and after the last blob.
+    input: Option<Input>,
+    blobs_read: u64,
+}
+
+type Input = BufReader<Box<dyn Read + Send + Sync>>;
+
+/// Why a blob could not be copied.
+pub(super) enum BlobCopyError {
+    Read(io::Error),
+    Write(io::Error),
+    /// The content does not match its hash. The following blobs can still be read.
+    Corrupt,
+}
+
+impl BackupFile {
+    /// Opens a backup file, or stdin if the path is `-`.
+    pub fn open(path: &Path) -> Result<BackupFile, DisasterRecoveryError> {
+        let invalid = |why| DisasterRecoveryError::NoBackup { path: path.to_owned(), why };
+        let (bytes, input) = open_input(path).and_then(read_state).map_err(|source| match is_damage(&source) {
+            true => invalid(BackupError::Damaged),
+            false => DisasterRecoveryError::Unreadable { path: path.to_owned(), source },
+        })?;
+        let is_archive = input.is_some();
+        let (metadata, state) =
+            backup::read(&bytes).map_err(|why| invalid(if is_archive { BackupError::Damaged } else { why }))?;
+        let members = metadata.members.iter().map(|member| (member.member, member.place.clone())).collect();
+        let state =
+            ExportedState::read(metadata.position, members, state).map_err(|_| invalid(BackupError::OtherRelease))?;
+        let referenced = state.ledger().referenced_blobs();
+        let blobs = BackupBlobReader { path: path.to_owned(), referenced, input, blobs_read: 0 };
+        Ok(BackupFile { metadata, state, blobs })
+    }
+}
+
+/// Whether a read failed because of the file's content.
+pub(super) fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::InvalidData)
+}
+
+fn open_input(path: &Path) -> io::Result<Input> {
+    let input: Box<dyn Read + Send + Sync> =
+        if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+    Ok(BufReader::with_capacity(BUFFER_BYTES, input))
+}
+
+/// Returns the backup of the state, and the rest of the input if it is an archive.
+fn read_state(mut input: Input) -> io::Result<(Vec<u8>, Option<Input>)> {
+    let mut state = Vec::new();
+    input.by_ref().take(MAGIC.len() as u64).read_to_end(&mut state)?;
+    if state != MAGIC {
+        input.take(MAX_BACKUP_BYTES as u64).read_to_end(&mut state)?;
+        return Ok((state, None));
+    }
+    state.clear();
+    loop {
+        match ArchiveRecord::read(&mut input)? {
+            ArchiveRecord::State { bytes: 0 } => return Ok((state, Some(input))),
+            ArchiveRecord::State { bytes } if bytes <= (MAX_BACKUP_BYTES - state.len()) as u64 => {
+                input.by_ref().take(bytes).read_to_end(&mut state)?;
+            }
+            _ => return Err(ErrorKind::InvalidData.into()),
+        }
+    }
+}
+
+impl BackupBlobReader {
+    /// Whether the backup was created with images, and they have not been read yet.
+    pub fn has_blobs(&self) -> bool {
+        self.input.is_some()
+    }
+
+    /// Returns the next blob, whose content the caller must then read with [`copy_content`](Self::copy_content).
+    pub fn next_blob(&mut self) -> io::Result<Option<BlobRef>> {
+        let Some(mut input) = self.input.take() else { return Ok(None) };
+        match ArchiveRecord::read(&mut input)? {
+            ArchiveRecord::Blob(blob) => {
+                self.input = Some(input);
+                self.blobs_read += 1;
+                Ok(Some(blob))
+            }
+            ArchiveRecord::End { blobs } if blobs == self.blobs_read && input.fill_buf()?.is_empty() => Ok(None),
+            _ => Err(ErrorKind::InvalidData.into()),
+        }
+    }
+
+    /// Copies the content of the current blob and verifies its hash.
+    pub fn copy_content(&mut self, blob: BlobRef, output: &mut impl Write) -> Result<(), BlobCopyError> {
+        let truncated = || BlobCopyError::Read(ErrorKind::UnexpectedEof.into());
+        let mut content = self.input.as_mut().ok_or_else(truncated)?.take(blob.bytes);
+        let mut hasher = blake3::Hasher::new();
+        while content.limit() > 0 {
+            let chunk = content.fill_buf().map_err(BlobCopyError::Read)?;
+            let length = chunk.len();
+            if length == 0 {
+                return Err(truncated());
+            }
+            hasher.update(chunk);
+            output.write_all(chunk).map_err(BlobCopyError::Write)?;
+            content.consume(length);
+        }
+        if hasher.finalize() == blob.hash.0 { Ok(()) } else { Err(BlobCopyError::Corrupt) }
+    }
+}
+
+impl fmt::Debug for BackupBlobReader {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("BackupBlobReader").field("path", &self.path).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,179 @@
+//! Verifies or restores the blobs of a backup, and counts the referenced blobs that a restored cluster would lack.
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use image_cloud_base::id::ClusterId;
+use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::units::format::pluralize;
+
+use super::backup_file::{BackupBlobReader, BlobCopyError, is_damage};
+use super::restore_error::DisasterRecoveryError;
+use crate::services::{blob_search_path, claim_blob_directory};
+
+/// How the images of a backup are read.
+#[non_exhaustive]
+pub struct ImageRestoreOptions<'a> {
+    /// Whether to continue with the intact images of a damaged backup.
+    pub skip_damaged: bool,
+    /// Called after each image with the bytes read so far and the expected total.
+    pub on_progress: &'a dyn Fn(u64, u64),
+}
+
+impl Default for ImageRestoreOptions<'_> {
+    fn default() -> Self {
+        ImageRestoreOptions { skip_damaged: false, on_progress: &|_, _| {} }
+    }
+}
+
+/// Where the image files that a backup references were found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupImageReport {
+    /// Files that are intact in the backup.
+    pub in_backup: u64,
+    /// Files that are only in the blob directory.
+    pub in_directory: u64,
+    /// Files that are in neither place.
+    pub missing: u64,
+    /// The blob directory of this machine.
+    pub directory: PathBuf,
+    /// The damage that was skipped.
+    pub damage: Option<String>,
+}
+
+impl BackupImageReport {
+    /// Returns a warning for each reason why the backup alone cannot restore every image.
+    pub fn warnings(&self) -> Vec<String> {
+        let (directory, files) = (self.directory.display(), |count| pluralize(count, "image file", "image files"));
+        let damage = self.damage.iter().map(|damage| format!("the backup is damaged: {damage}"));
+        let missing = (self.missing > 0).then(|| {
+            format!(
+                "the backup and {directory} both lack {}, which recipients cannot open after a restore; hint: copy \
+                 another node's `kept` directory there, or use a backup created with `client backup --with-images`",
+                files(self.missing)
+            )
+        });
+        let omitted = (self.in_directory > 0).then(|| {
+            format!(
+                "the backup omits {} stored in {directory}; hint: keep that directory, or create a complete backup \
+                 with `client backup --with-images`",
+                files(self.in_directory)
+            )
+        });
+        damage.chain(missing).chain(omitted).collect()
+    }
+}
+
+impl fmt::Display for BackupImageReport {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let BackupImageReport { in_backup, in_directory, missing, directory, .. } = self;
+        let directory = directory.display();
+        write!(
+            formatter,
+            "Image files: {in_backup} in the backup, {in_directory} only in {directory}, {missing} missing"
+        )
+    }
+}
+
+/// The blobs of a backup, and the blob directory that they belong in.
+#[derive(Debug)]
+pub(super) struct BackupImages {
+    pub reader: BackupBlobReader,
+    pub root: PathBuf,
+    pub cluster: ClusterId,
+    pub version: ClusterVersion,
+}
+
+impl BackupImages {
+    /// Verifies the blobs without writing anything.
+    pub fn verify(self, options: &ImageRestoreOptions<'_>) -> Result<BackupImageReport, DisasterRecoveryError> {
+        self.read_all(options, |reader, blob| reader.copy_content(blob, &mut io::sink()))
+    }
+
+    /// Durably writes the blobs to the blob directory. After an error, the intact blobs written so far remain.
+    pub fn restore(self, options: &ImageRestoreOptions<'_>) -> Result<BackupImageReport, DisasterRecoveryError> {
+        if !self.reader.has_blobs() {
+            return self.verify(options);
+        }
+        let path = self.root.clone();
+        let write_error = |source| DisasterRecoveryError::ImagesUnwritable { path: path.clone(), source };
+        let directory = claim_blob_directory(&self.root, self.cluster, self.version, &self.reader.referenced)
+            .map_err(write_error)?;
+        let report = self.read_all(options, |reader, blob| write_blob(reader, blob, &directory))?;
+        File::open(&directory).and_then(|directory| directory.sync_all()).map_err(write_error)?;
+        Ok(report)
+    }
+
+    fn read_all(
+        self,
+        options: &ImageRestoreOptions<'_>,
+        copy: impl Fn(&mut BackupBlobReader, BlobRef) -> Result<(), BlobCopyError>,
+    ) -> Result<BackupImageReport, DisasterRecoveryError> {
+        let BackupImages { mut reader, root, cluster, .. } = self;
+        let mut absent = std::mem::take(&mut reader.referenced);
+        let total_bytes = absent.iter().map(|blob| blob.bytes).fold(0, u64::saturating_add);
+        let (mut in_backup, mut corrupt, mut bytes_read) = (0, 0, 0);
+        let read_error = loop {
+            let blob = match reader.next_blob() {
+                Ok(Some(blob)) => blob,
+                Ok(None) => break None,
+                Err(error) => break Some(error),
+            };
+            match copy(&mut reader, blob) {
+                Ok(()) => in_backup += u64::from(absent.remove(&blob)),
+                Err(BlobCopyError::Corrupt) => corrupt += 1,
+                Err(BlobCopyError::Read(error)) => break Some(error),
+                Err(BlobCopyError::Write(source)) => {
+                    return Err(DisasterRecoveryError::ImagesUnwritable { path: root, source });
+                }
+            }
+            bytes_read += blob.bytes;
+            (options.on_progress)(bytes_read, total_bytes);
+        };
+
+        let path = reader.path;
+        let ending = match read_error {
+            Some(error) if error.kind() == ErrorKind::UnexpectedEof => Some("the file is truncated".to_owned()),
+            Some(error) if is_damage(&error) => Some("the rest of the file is corrupt".to_owned()),
+            Some(error) if options.skip_damaged => Some(format!("the rest of the file is unreadable: {error}")),
+            Some(source) => return Err(DisasterRecoveryError::Unreadable { path, source }),
+            None => None,
+        };
+        let corruption = (corrupt > 0).then(|| pluralize(corrupt, "image file is corrupt", "image files are corrupt"));
+        let faults: Vec<String> = corruption.into_iter().chain(ending).collect();
+        let damage = (!faults.is_empty()).then(|| {
+            format!(
+                "{}, leaving {in_backup} of {} image files intact",
+                faults.join(" and "),
+                in_backup + absent.len() as u64
+            )
+        });
+        if let Some(what) = damage.clone().filter(|_| !options.skip_damaged) {
+            return Err(DisasterRecoveryError::ImagesDamaged { path, what });
+        }
+
+        let directories = blob_search_path(&root, cluster);
+        let has_copy = |directory: &Path, blob: &BlobRef| {
+            directory.join(blob.hash.to_string()).metadata().is_ok_and(|metadata| metadata.len() == blob.bytes)
+        };
+        let is_on_disk = |blob: &&BlobRef| directories.iter().any(|directory| has_copy(directory, blob));
+        let in_directory = absent.iter().filter(is_on_disk).count() as u64;
+        let missing = absent.len() as u64 - in_directory;
+        Ok(BackupImageReport { in_backup, in_directory, missing, directory: root, damage })
+    }
+}
+
+/// Writes the current blob under its name, replacing any existing copy, which may be corrupt.
+fn write_blob(reader: &mut BackupBlobReader, blob: BlobRef, directory: &Path) -> Result<(), BlobCopyError> {
+    let temporary = directory.join(format!("{}.{:016x}.part", blob.hash, rand::random::<u64>()));
+    let mut file = File::create_new(&temporary).map_err(BlobCopyError::Write)?;
+    let result = reader.copy_content(blob, &mut file).and_then(|()| {
+        let target = directory.join(blob.hash.to_string());
+        file.sync_all().and_then(|()| fs::rename(&temporary, target)).map_err(BlobCopyError::Write)
+    });
+    result.inspect_err(|_| _ = fs::remove_file(&temporary))
+}
