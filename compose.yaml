@@ -5,7 +5,7 @@ x-node: &node
   pull_policy: never
   command: sh -c 'exec cloud-node "$$NODE" --secrets "/secrets/node-$$NODE" --listen 0.0.0.0:8001'
   healthcheck:
-    test: cloud-node ready "$$NODE" --secrets "/secrets/node-$$NODE"
+    test: cloud-node ready "$$NODE" --skip-images --secrets "/secrets/node-$$NODE"
     interval: 5s
     retries: 6 # on a busy host, a node may be unresponsive for several seconds
     start_period: 60s

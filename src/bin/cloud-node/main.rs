@@ -5,6 +5,7 @@ mod lan;
 mod link_address;
 mod log_dump;
 mod node_args;
+mod ready;
 mod restore;
 mod run_node;
 mod show_config;
@@ -83,9 +84,9 @@ enum NodeSubcommand {
     Down(up::StopNodesArguments),
     /// Restart nodes one at a time
     Restart(up::RestartNodesArguments),
-    /// Check whether nodes accept requests; exit with code 4 if any does not
+    /// Check whether nodes accept requests and store all images; exit with code 4 if any does not
     #[command(alias = "status")]
-    Ready(up::ReadinessCheckArguments),
+    Ready(ready::ReadinessCheckArguments),
     /// Create the secrets for a multi-machine cluster: one bundle per node and one for the operator
     #[command(after_help = "\
 Examples:
@@ -113,7 +114,9 @@ Examples:
   cloud-node reset 2             show what would be deleted
   cloud-node reset 2 --yes       delete the log, snapshots and vote
   cloud-node reset all --yes     also delete the cluster keys; encrypted images
-                                 can no longer be opened")]
+                                 can no longer be opened
+
+Stored images (data/kept) are never deleted, because a backup may need them.")]
     Reset {
         /// Node ID, or `all`
         node: NodeSelector,
@@ -269,7 +272,7 @@ fn main() -> ExitCode {
         Some(NodeSubcommand::Up(arguments)) => up::up(arguments),
         Some(NodeSubcommand::Down(arguments)) => up::down(arguments),
         Some(NodeSubcommand::Restart(arguments)) => up::restart(arguments),
-        Some(NodeSubcommand::Ready(arguments)) => up::ready(arguments),
+        Some(NodeSubcommand::Ready(arguments)) => ready::ready(arguments),
         _ => return node_exit_code(run(arguments, &matches)),
     };
     ExitCode::from(result.unwrap_or_else(|error| {

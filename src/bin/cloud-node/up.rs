@@ -1,9 +1,8 @@
-//! `cloud-node up`, `down`, `restart` and `ready`: manage the nodes on this machine.
+//! `cloud-node up`, `down` and `restart`: manage the nodes on this machine.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::File;
-use std::io::Write;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -12,25 +11,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::value_parser;
-use futures::future::join_all;
 use image_cloud_base::cli::{format_error, format_warning, split_hints};
 use image_cloud_base::config::env::NODE_ID;
 use image_cloud_base::config::secrets::{NodeCertificateError, SecretsError};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::time::now;
-use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::node_runner::control_socket::{self, ControlServer, RunnerControlRequest};
 use image_cloud_client::node_runner::{
     CombinedNodeLog, NodeRunner, NodeRunnerConfig, NodeRunnerError, RotatingLogFile, SelectedCluster,
 };
-use image_cloud_client::observe::ClusterOverview;
-use image_cloud_client::{ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress, NodeRequestError};
+use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::lan_addresses;
 use tokio::runtime;
 use tokio::sync::mpsc::channel;
-use tokio::time::timeout;
 
 use crate::lan::{self, ServeLanArgument, format_addresses};
 use crate::link_address::{self, LinkAddressArgument};
@@ -40,7 +35,7 @@ const EXIT_FAILED: u8 = 1;
 /// Exit code when the arguments are invalid for this machine or its configuration.
 const EXIT_USAGE: u8 = 2;
 /// Exit code when a node is not ready.
-const EXIT_NOT_READY: u8 = 4;
+pub const EXIT_NOT_READY: u8 = 4;
 
 /// Time allowed for a new background runner to respond on its control socket.
 const RUNNER_START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -129,30 +124,6 @@ pub struct RestartNodesArguments {
     #[command(flatten)]
     paths: ClusterPathArguments,
 }
-
-#[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "\
-Examples:
-  cloud-node ready 1                    health check: exit code 0 or 4
-  cloud-node ready                      one line per node
-  cloud-node ready 1 --secrets node-1   for a node with a secrets bundle
-
-A node is ready when it accepts requests.")]
-pub struct ReadinessCheckArguments {
-    /// Node ID, or `all`
-    #[arg(default_value = "all")]
-    node: NodeSelector,
-    /// Maximum time to wait for readiness
-    #[arg(short, long, value_name = "TIME", value_parser = parse_duration)]
-    wait: Option<Duration>,
-    /// Secrets bundle that the node was started with
-    #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
-    secrets: Option<PathBuf>,
-    #[command(flatten)]
-    paths: ClusterPathArguments,
-}
-
-const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One node or all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -538,7 +509,7 @@ fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequ
 }
 
 /// Creates a runtime and a client for the local nodes.
-fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runtime::Runtime), NodeRunnerError> {
+pub fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runtime::Runtime), NodeRunnerError> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let guard = runtime.enter();
     let cluster = cluster_for(selected)?;
@@ -551,73 +522,6 @@ fn cluster_for(selected: &SelectedCluster) -> Result<Cluster, NodeRunnerError> {
     let credentials = ClientCredentials::load(&selected.config, None, None)?;
     let settings = ClientSettings::new(NodeAddress::from_config(&selected.config), rand::random());
     Ok(Cluster::new(ClientSettings { credentials, ..settings })?)
-}
-
-pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError> {
-    let mut selected = arguments.paths.select_cluster()?;
-    selected.config.secrets = arguments.secrets.clone().or(selected.config.secrets);
-    let config = &selected.config;
-    let nodes = match arguments.node {
-        NodeSelector::Node(node) => vec![config.node(node)?.id],
-        NodeSelector::All => config.nodes.iter().map(|node| node.id).collect(),
-    };
-    let (cluster, runtime) = cluster_with_runtime(&selected)?;
-    runtime.block_on(async {
-        let mut processes = BTreeMap::new();
-        let record_state = |line: &str| {
-            let fields = line.trim_start_matches("node ").split_once("  ");
-            processes.extend(fields.and_then(|(node, state)| Some((node.parse::<NodeId>().ok()?, state.to_owned()))));
-        };
-        let deadline = now() + arguments.wait.unwrap_or_default();
-        while now() < deadline
-            && join_all(nodes.iter().map(|node| cluster.ready_for_store(*node))).await.iter().any(Result::is_err)
-        {
-            tokio::time::sleep(READY_POLL_INTERVAL).await;
-        }
-        // Best effort: without a runner, there is no process state to show.
-        let _ = timeout(
-            Duration::from_secs(1),
-            control_socket::send_request(&selected.directory(), &RunnerControlRequest::Status, record_state),
-        )
-        .await;
-        let (mut not_ready, mut any_unreachable) = (Vec::new(), false);
-        for node in nodes {
-            let state = match (cluster.ready_for_store(node).await, processes.get(&node)) {
-                (Ok(()), Some(process)) if process.starts_with("ready") => process.clone(),
-                (Ok(()), _) => "ready".to_owned(),
-                (Err(error), process) => {
-                    not_ready.push(node);
-                    any_unreachable |=
-                        matches!(error, ClientError::Exchange { source: NodeRequestError::Connection(_), .. });
-                    // Ignore the runner's "ready": it describes only the process, and the node itself is not ready.
-                    let process = process.filter(|process| !process.starts_with("ready"));
-                    process.cloned().unwrap_or_else(|| match error {
-                        ClientError::Exchange { source, .. } => format!("not ready: {source}"),
-                        error => format!("not ready: {error}"),
-                    })
-                }
-            };
-            // Hints go to stderr, so that stdout has one line per node.
-            let state = split_hints(state);
-            let (state, hints) = state.split_once('\n').unwrap_or((&state, ""));
-            // Ignore a broken pipe.
-            let _ = writeln!(std::io::stdout(), "node {node}  {state}");
-            hints.lines().for_each(|hint| eprintln!("{hint}"));
-        }
-        if not_ready.is_empty() {
-            return Ok(0);
-        }
-        // Only a coordinator can admit nodes, so there is nothing to suggest without one.
-        let overview = Some(ClusterOverview::from_reports(&cluster.status().await))
-            .filter(|overview| overview.coordinator.is_some());
-        let advice = not_ready.into_iter().filter_map(|node| overview.as_ref()?.advice_for(node));
-        advice.for_each(|advice| eprintln!("{}", format_warning(advice)));
-        // `cloud-node up` does not start nodes that use a secrets bundle.
-        if any_unreachable && config.secrets.is_none() {
-            eprintln!("hint: run `cloud-node up` to start the nodes");
-        }
-        Ok(EXIT_NOT_READY)
-    })
 }
 
 #[cfg(test)]

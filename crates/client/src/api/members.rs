@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::{MemberList, MembershipChangeRequest, MembershipChangeResponse, route};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use reqwest::Method;
@@ -25,6 +26,12 @@ impl Cluster {
         let responses = futures::future::join_all(responsive.map(|report| query(report.address))).await;
         let latest = responses.into_iter().flatten().max_by_key(|members| (members.leads, members.commit));
         latest.ok_or_else(|| self.unavailable_error())
+    }
+
+    /// Returns the URL of the member at `address`. All nodes of a cluster use the same scheme.
+    pub fn url_of(&self, address: &HostAndPort) -> String {
+        let scheme = self.shared.urls.first().and_then(|url| url.split("://").next()).unwrap_or("http");
+        format!("{scheme}://{address}")
     }
 
     /// Changes the membership and waits for completion. If the response to a successful attempt is lost, the retry is

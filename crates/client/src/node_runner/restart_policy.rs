@@ -9,6 +9,9 @@ const MAX_FAILED_STARTS: u32 = 5;
 /// The delay after the first failed start. It doubles with each further failure.
 const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(100);
 
+/// The exit code of a node that was removed from the cluster or replaced.
+pub const REMOVED_EXIT_CODE: i32 = 5;
+
 /// Tracks one node's consecutive failed starts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestartPolicy {
@@ -35,7 +38,7 @@ impl RestartPolicy {
     /// Records an exit and decides whether to restart. `code` is `None` if the node was killed by a signal.
     pub fn on_exit(&mut self, code: Option<i32>) -> RestartDecision {
         // `cloud-node --help` lists these exit codes.
-        if matches!(code, Some(0 | 2 | 5)) {
+        if matches!(code, Some(0 | 2 | REMOVED_EXIT_CODE)) {
             return RestartDecision::StayDown;
         }
         self.failed_starts += 1;

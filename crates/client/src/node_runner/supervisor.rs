@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{sleep, timeout};
 
-use super::restart_policy::{RestartDecision, RestartPolicy};
+use super::restart_policy::{REMOVED_EXIT_CODE, RestartDecision, RestartPolicy};
 use super::{CombinedNodeLog, NodeProcesses, NodeRunnerError};
 use crate::observe::ClusterOverview;
 use crate::{ClientSettings, Cluster};
@@ -66,12 +66,24 @@ struct NodeRunnerState {
     nodes: BTreeMap<NodeId, SupervisedNode>,
 }
 
+impl NodeRunnerState {
+    fn is_removed(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|supervised| supervised.is_removed)
+    }
+
+    fn are_all_removed(&self) -> bool {
+        !self.nodes.is_empty() && self.nodes.values().all(|supervised| supervised.is_removed)
+    }
+}
+
 #[derive(Default)]
 struct SupervisedNode {
     phase: NodeProcessPhase,
     restarts: RestartPolicy,
     /// Whether the node exited unexpectedly or failed to start.
     has_failed: bool,
+    /// Whether the node exited because it is no longer a member, which is not a failure while other nodes run.
+    is_removed: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -120,7 +132,7 @@ impl NodeRunner {
                     && state.nodes.values().all(|supervised| supervised.phase == NodeProcessPhase::Down)
                 {
                     self.options.log.flush();
-                    return !state.nodes.values().any(|supervised| supervised.has_failed);
+                    return !state.nodes.values().any(|supervised| supervised.has_failed) && !state.are_all_removed();
                 }
                 let is_starting =
                     |(_, supervised): &(&NodeId, &SupervisedNode)| supervised.phase == NodeProcessPhase::Starting;
@@ -168,7 +180,8 @@ impl NodeRunner {
 
     /// Applies the restart policy to a node that exited unexpectedly, and logs the decision.
     fn phase_after_exit(&self, node: NodeId, status: ExitStatus, supervised: &mut SupervisedNode) -> NodeProcessPhase {
-        supervised.has_failed = true;
+        supervised.is_removed = status.code() == Some(REMOVED_EXIT_CODE);
+        supervised.has_failed = !supervised.is_removed;
         let (action, phase) = match supervised.restarts.on_exit(status.code()) {
             RestartDecision::RestartAfter(delay) if self.options.restarts => {
                 ("restarting".to_owned(), NodeProcessPhase::Backoff(now() + delay))
@@ -200,7 +213,7 @@ impl NodeRunner {
     }
 
     /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `progress`
-    /// and returns whether all succeeded.
+    /// and returns whether all succeeded. Removed nodes are skipped, unless no other node was requested.
     pub async fn start(&self, nodes: &[NodeId], progress: &ProgressSender) -> bool {
         let mut pending = Vec::new();
         let mut success = true;
@@ -219,7 +232,9 @@ impl NodeRunner {
             let _ = progress.send(line).await;
         }
         self.state().exits_with_last_node = true;
-        self.wait_until_ready(pending, progress).await && success
+        success &= self.wait_until_ready(pending, progress).await;
+        let state = self.state();
+        success && (nodes.is_empty() || !nodes.iter().all(|node| state.is_removed(*node)))
     }
 
     /// Starts one node. Returns `None` if it was spawned, or a message if it was already running.
@@ -312,6 +327,13 @@ impl NodeRunner {
                     .unwrap_or_default();
                 let pid = self.state().processes.pid(node).unwrap_or_default();
                 return Some((format!("node {node} ready on {url} (pid {pid})"), true));
+            }
+            NodeProcessPhase::Down if self.state().is_removed(node) => {
+                let line = format!(
+                    "node {node} was not started because it was removed from the cluster or replaced; hint: delete it \
+                     from the configuration, or run `cloud-node reset {node}` to prepare it for joining again"
+                );
+                return Some((line, true));
             }
             NodeProcessPhase::Down | NodeProcessPhase::Stopping if self.state().is_shutting_down => {
                 return Some((format!("node {node} was stopped before it became ready"), false));
@@ -454,6 +476,7 @@ impl NodeRunner {
                 NodeProcessPhase::Starting => "not ready",
                 NodeProcessPhase::Backoff(_) => "crashed, restarting",
                 NodeProcessPhase::Stopping => "stopping",
+                NodeProcessPhase::Down if supervised.is_removed => "removed from the cluster",
                 NodeProcessPhase::Down => "down",
             };
             (*node, format!("{phase}{pid}"))

@@ -185,18 +185,28 @@ impl ClusterOverview {
         })
     }
 
-    /// Returns one line for each configured node that is unreachable and not a member.
-    fn non_member_warnings(&self) -> impl Iterator<Item = String> {
+    /// Whether `row` is only a leftover in the configuration: its node is unreachable, and no member lists it as a peer.
+    pub fn is_former_member(&self, row: &NodeOverview) -> bool {
         let has_same_coordinator = |status: &NodeStatus| !status.is_outsider && status.coordinator == self.coordinator;
         let is_membership_known = self.coordinator.is_some()
             && self.nodes.iter().filter_map(|row| row.status.as_ref()).any(has_same_coordinator);
-        let unreachable =
-            self.nodes.iter().filter(move |row| is_membership_known && !row.answers).filter_map(|row| row.node);
+        is_membership_known && !row.answers && row.node.is_some_and(|node| !self.is_member(node))
+    }
+
+    /// Removes the rows of [former members](Self::is_former_member).
+    pub fn remove_former_members(&mut self) {
+        let former: Vec<_> = self.nodes.iter().filter(|row| self.is_former_member(row)).map(|row| row.node).collect();
+        self.nodes.retain(|row| row.answers || !former.contains(&row.node));
+    }
+
+    /// Returns one line for each configured node that is unreachable and not a member.
+    fn non_member_warnings(&self) -> impl Iterator<Item = String> {
+        let former = self.nodes.iter().filter(|row| self.is_former_member(row)).filter_map(|row| row.node);
         let reachable_addresses = self.nodes.iter().filter(|row| row.answers).filter_map(|row| row.address.as_deref());
         let reachable_addresses = reachable_addresses.collect::<Vec<_>>().join(",");
-        unreachable.filter(|node| !self.is_member(*node)).map(move |node| {
+        former.map(move |node| {
             format!(
-                "node {node} is unreachable and not a member; hint: if it was removed, delete its address from the \
+                "node {node} is configured but is not a member; hint: if it was removed, delete its address from the \
                  configuration or run `export CLOUD_NODES={reachable_addresses}`"
             )
         })
@@ -220,7 +230,13 @@ impl ClusterOverview {
     pub fn upgrade(&self) -> Option<ClusterUpgradeStatus> {
         let members = self.nodes.iter().filter_map(|row| row.status.as_ref()).filter(|status| !status.is_outsider);
         let is_unavailable = |row: &&NodeOverview| row.status.as_ref().is_none_or(|status| status.stands_by);
-        let unavailable = self.nodes.iter().filter(is_unavailable).filter_map(|row| row.node).collect();
+        let unavailable = self
+            .nodes
+            .iter()
+            .filter(is_unavailable)
+            .filter(|row| !self.is_former_member(row))
+            .filter_map(|row| row.node)
+            .collect();
         ClusterUpgradeStatus::from_statuses(
             &members.collect::<Vec<_>>(),
             self.coordinator.map(|coordinator| coordinator.node),

@@ -9,8 +9,9 @@ use image_cloud_base::protocol::membership::{
 };
 use image_cloud_base::time;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::{Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
+use image_cloud_client::{ClientError, Cluster, MEMBERSHIP_CHANGE_TIMEOUT, NodeRequestError};
 
+use super::member_images::{ensure_other_copies, wait_until_copied};
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, new_table, print_line, print_table};
@@ -33,6 +34,9 @@ A new member joins as a learner and is promoted to voter once it has caught up w
 available throughout. A replaced or removed node is notified and exits with code 5. Membership changes require the \
 admin token.
 
+Before a node is replaced or removed, another member must have a copy of every shared image. `replace` then waits \
+until the new node has copied them all.
+
 Exit codes: 1 if the change is not allowed right now (the reason is printed), 3 if the node does not exist, 4 if \
 there is no quorum.")]
 pub struct MembersArguments {
@@ -49,12 +53,24 @@ pub enum MembersSubcommand {
     Add(NewMemberArguments),
     /// Replace a running or failed node with a new disk or machine, or update the address of a node that moved with its
     /// disk
-    Replace(NewMemberArguments),
+    Replace {
+        #[command(flatten)]
+        member: NewMemberArguments,
+        /// Do not wait for copies of the images; any that only the old node stores are lost
+        #[arg(long)]
+        force: bool,
+    },
     /// Remove a member from the cluster
     Remove {
         /// Node ID
         #[arg(value_name = "NODE")]
         node: NodeId,
+        /// Maximum time to wait while the other members make no progress copying images
+        #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_wait)]
+        wait: Duration,
+        /// Do not wait for copies of the images; any that only this node stores are lost
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -69,7 +85,8 @@ pub struct NewMemberArguments {
     /// Address for peer traffic [default: same host, port + 1000]
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: Option<HostAndPort>,
-    /// Maximum time to wait for the node to catch up; on timeout, it remains a learner
+    /// Maximum time to wait for the node to catch up on the log (on timeout, it remains a learner), or while copying
+    /// images makes no progress
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_wait)]
     pub wait: Duration,
 }
@@ -90,13 +107,55 @@ pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArgumen
     let wait = Duration::from_millis(request.wait_ms.unwrap_or_default());
     // Add the slack twice: once for the change itself and once for leader discovery.
     let cluster = target.open(Some(wait + 2 * MEMBERSHIP_CHANGE_TIMEOUT))?;
+    if let MembersSubcommand::Replace { member: NewMemberArguments { node, wait, .. }, force: false }
+    | MembersSubcommand::Remove { node, wait, force: false } = command
+    {
+        ensure_other_copies(&cluster, *node, *wait).await?;
+    }
+    let before = cluster.members().await?;
     let response = tokio::select! {
         response = cluster.change_members(&request) => response?,
         never = print_progress(&cluster, request.node) => match never {},
     };
     notify(&response.done);
     response.members.warnings.iter().for_each(warn);
+    old_certificate_warnings(&before, &response.members).for_each(warn);
+    if let MembersSubcommand::Add(member) | MembersSubcommand::Replace { member, .. } = command {
+        let url = cluster.url_of(&member.address);
+        if let Some(warning) = new_certificate_warning(&cluster, member, &url).await {
+            warn(warning);
+        } else if matches!(command, MembersSubcommand::Replace { force: false, .. }) {
+            wait_until_copied(&cluster, member.node, &url, member.wait).await?;
+        }
+    }
     print_members(&response.members, arguments.output)
+}
+
+/// Warns about each machine that has left the cluster, because certificates cannot be revoked.
+fn old_certificate_warnings(before: &MemberList, after: &MemberList) -> impl Iterator<Item = String> {
+    let host = |member: &MemberStatus| member.address.rsplit_once(':').map(|(host, _)| host.to_owned());
+    let has_left = move |old: &&MemberStatus| {
+        let is_remote = old.address.parse::<HostAndPort>().is_ok_and(|address| !address.is_loopback());
+        is_remote && after.members.iter().all(|new| new.incarnation != old.incarnation && host(new) != host(old))
+    };
+    before.members.iter().filter(has_left).map(|MemberStatus { node, address, .. }| {
+        format!(
+            "the certificate of the former node {node} at {address} remains valid; hint: delete the secrets bundle on \
+             that machine, or erase its disk"
+        )
+    })
+}
+
+/// Warns if clients reject a new member's certificate. Its peers do not, because they verify only the node ID.
+async fn new_certificate_warning(cluster: &Cluster, member: &NewMemberArguments, url: &str) -> Option<String> {
+    let NewMemberArguments { node, address, .. } = member;
+    match cluster.blob_status_at(url).await {
+        Err(ClientError::Exchange { source: NodeRequestError::Certificate(reason), .. }) => Some(format!(
+            "clients reject the certificate of node {node} at {address}: {reason}; hint: run `cloud-node init --out \
+             secrets --add {node}={address}`, copy secrets/node-{node} to that machine, and check `cloud-node ready`"
+        )),
+        _ => None,
+    }
 }
 
 fn build_request(command: &MembersSubcommand) -> MembershipChangeRequest {
@@ -109,8 +168,8 @@ fn build_request(command: &MembersSubcommand) -> MembershipChangeRequest {
     };
     match command {
         MembersSubcommand::Add(member) => request_for(MembershipChangeKind::Add, member),
-        MembersSubcommand::Replace(member) => request_for(MembershipChangeKind::Replace, member),
-        MembersSubcommand::Remove { node } => MembershipChangeRequest {
+        MembersSubcommand::Replace { member, .. } => request_for(MembershipChangeKind::Replace, member),
+        MembersSubcommand::Remove { node, .. } => MembershipChangeRequest {
             change: MembershipChangeKind::Remove,
             node: *node,
             address: None,
@@ -192,6 +251,31 @@ fn member_row(member: &MemberStatus, members: &MemberList) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn old_certificate_is_mentioned_only_if_its_machine_leaves() {
+        let list = |incarnation, address: &str| MemberList {
+            node: NodeId(1),
+            leads: true,
+            commit: 1,
+            entries: 1,
+            is_changing: false,
+            members: vec![MemberStatus {
+                node: NodeId(2),
+                incarnation: image_cloud_base::id::Incarnation(incarnation),
+                role: MemberRole::Voter,
+                address: address.to_owned(),
+                peer_address: String::new(),
+                since_unix_ms: None,
+                last_seen_ms: None,
+                entries: None,
+            }],
+            warnings: Vec::new(),
+        };
+        let before = list(1, "10.0.0.2:8001");
+        let changes = [list(2, "10.0.0.4:8001"), list(2, "10.0.0.2:8002"), list(1, "10.0.0.4:8001")];
+        assert_eq!(changes.map(|after| old_certificate_warnings(&before, &after).count()), [1, 0, 0]);
+    }
 
     #[test]
     fn age_uses_largest_fitting_unit() {

@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod dashboard;
 pub mod events;
+mod member_images;
 pub mod members;
 pub mod raft_log;
 pub mod standby;

@@ -56,7 +56,10 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
         }
         let should_clear = arguments.watch && arguments.output == OutputFormat::Table && io::stdout().is_terminal();
         let text = match arguments.output {
-            OutputFormat::Json => json_line(&overview)?,
+            OutputFormat::Json => {
+                overview.remove_former_members();
+                json_line(&overview)?
+            }
             OutputFormat::Table => render(&overview, terminal_width()),
         };
         print_line(&format!("{}{text}", if should_clear { CLEAR_SCREEN } else { "" }))?;
@@ -72,6 +75,7 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
 
 /// Renders the heading, table and footer, fitting the table to `width` if possible.
 fn render(overview: &ClusterOverview, width: Option<u16>) -> String {
+    let rows = || overview.nodes.iter().filter(|row| !overview.is_former_member(row));
     let table = |layout| {
         let mut table = new_table();
         table.set_header([
@@ -87,7 +91,7 @@ fn render(overview: &ClusterOverview, width: Option<u16>) -> String {
             "LAG",
             "LAST SEEN",
         ]);
-        for row in &overview.nodes {
+        for row in rows() {
             table.add_row(node_row(row, overview.coordinator, layout));
         }
         for column in table.column_iter_mut().skip(4) {
@@ -97,7 +101,7 @@ fn render(overview: &ClusterOverview, width: Option<u16>) -> String {
     };
     let [term, load, queue, done, commit, lag] = [4, 5, 6, 7, 8, 9];
     let table = fit_table(table, &[done, term, commit, queue, lag, load], width);
-    let problems = overview.nodes.iter().filter_map(|row| {
+    let problems = rows().filter_map(|row| {
         let (address, problem) = (row.address.as_ref()?, row.problem.as_ref()?);
         Some(format!("\n{address}: {problem}"))
     });

@@ -252,7 +252,8 @@ fn footer_reports_removed_node_still_in_config() {
         )
     };
     let output = table(&[1, 2]);
-    assert!(output.contains("\nnode 3 is unreachable and not a member"), "{output}");
+    assert!(output.contains("\nnode 3 is configured but is not a member"), "{output}");
+    assert!(!output.contains("unreachable") && !output.contains("no response"), "{output}");
     assert!(output.contains("`export CLOUD_NODES=http://127.0.0.1:8001,http://127.0.0.1:8002`"), "{output}");
     assert!(!table(&[1, 2, 3]).contains("not a member"), "{}", table(&[1, 2, 3]));
 }

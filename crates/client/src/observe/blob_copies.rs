@@ -1,0 +1,194 @@
+//! Waits for copies of the stored images, so that a membership change neither discards the only copy of an image nor
+//! finishes with a node that lacks some.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::blobs::BlobStatus;
+use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::units::format::{format_size, pluralize};
+use thiserror::Error;
+use tokio::time::sleep;
+
+use super::ClusterOverview;
+use crate::api::{ClientError, Cluster};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long to wait for a coordinator, or for an unreachable node, before giving up.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a wait for copies ended early.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum BlobWaitError {
+    /// Copying made no progress for too long. Holds a description of the last state.
+    #[error("{0}")]
+    Stalled(String),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+}
+
+/// Describes what an incomplete node is doing, e.g. `copying images: 28 of 40 files stored, 36.0 MiB left`.
+pub fn describe_blob_progress(status: &BlobStatus) -> String {
+    let BlobStatus { stored, missing, missing_bytes, .. } = *status;
+    match &status.problem {
+        Some(problem) => format!("missing {}: {problem}", pluralize(missing, "image file", "image files")),
+        None if missing == 0 => "checking the stored images".to_owned(),
+        None => {
+            format!(
+                "copying images: {stored} of {} files stored, {} left",
+                stored + missing,
+                format_size(missing_bytes)
+            )
+        }
+    }
+}
+
+/// Waits until a member other than `leaving` stores every image, for as long as copying makes progress at least once
+/// per `patience`. Calls `on_progress` with the current state while it waits.
+///
+/// # Errors
+/// Returns [`BlobWaitError::Stalled`] if `leaving` may still hold the only copy of an image.
+pub async fn wait_for_other_copies(
+    cluster: &Cluster,
+    leaving: NodeId,
+    patience: Duration,
+    mut on_progress: impl FnMut(&str),
+) -> Result<(), BlobWaitError> {
+    let members = cluster.members().await?.members;
+    if members.iter().all(|member| member.node == leaving) || members.iter().all(|member| member.node != leaving) {
+        // The leader rejects the change, or it only moves the single member.
+        return Ok(());
+    }
+    let (mut timer, mut coordinator_seen_at) = (StallTimer::new(now(), patience), now());
+    loop {
+        let overview = ClusterOverview::from_reports(&cluster.status().await);
+        let others = overview.nodes.iter().filter_map(|row| {
+            let status = row.status.as_ref()?;
+            (status.node != leaving && !status.is_outsider && !status.stands_by).then_some(status.node)
+        });
+        let query = async |node| Some((node, cluster.blob_status(node).await.ok()?));
+        let statuses: Vec<_> = join_all(others.map(query)).await.into_iter().flatten().collect();
+        let has_coordinator = overview.coordinator.is_some();
+        if is_safe_to_leave(&statuses, has_coordinator) {
+            return Ok(());
+        }
+        if has_coordinator {
+            coordinator_seen_at = now();
+        } else if now().since(coordinator_seen_at) >= OUTAGE_TIMEOUT {
+            return Err(ClientError::NoCoordinator.into());
+        }
+        let known = statuses.iter().filter_map(|(node, status)| Some((node, status.as_ref()?)));
+        let best = known.min_by_key(|(_, status)| (!status.is_current, status.missing));
+        let state = best.map_or_else(
+            || "no other member is reachable".to_owned(),
+            |(node, status)| format!("node {node} is {}", describe_blob_progress(status)),
+        );
+        if timer.has_stalled(now(), best.map_or(0, |(_, status)| status.stored)) {
+            return Err(BlobWaitError::Stalled(state));
+        }
+        on_progress(&state);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Decides whether a member can leave, given the statuses of the other reachable members. A status is `None` if the
+/// node's release does not report it.
+fn is_safe_to_leave(others: &[(NodeId, Option<BlobStatus>)], has_coordinator: bool) -> bool {
+    let known = || others.iter().filter_map(|(_, status)| status.as_ref());
+    let is_older_release = !others.is_empty() && known().next().is_none();
+    // Without a quorum no status is current, and the cluster's own rejection of the change explains more.
+    let has_no_images = !has_coordinator && known().all(|status| status.referenced == 0);
+    known().any(BlobStatus::is_complete) || is_older_release || has_no_images
+}
+
+/// Waits until `node`, whose URL is `url`, stores every image, like [`wait_for_other_copies`]. Returns its status, or
+/// `None` if its release does not report one.
+///
+/// # Errors
+/// Returns [`BlobWaitError::Stalled`] if the node still lacks images, or the error of the last request.
+pub async fn wait_for_own_copies(
+    cluster: &Cluster,
+    node: NodeId,
+    url: &str,
+    patience: Duration,
+    mut on_progress: impl FnMut(&str),
+) -> Result<Option<BlobStatus>, BlobWaitError> {
+    let (mut timer, mut seen_at) = (StallTimer::new(now(), patience), now());
+    loop {
+        match cluster.blob_status_at(url).await {
+            Ok(Some(status)) if !status.is_complete() => {
+                seen_at = now();
+                let state = format!("node {node} is {}", describe_blob_progress(&status));
+                if timer.has_stalled(seen_at, status.stored) {
+                    return Err(BlobWaitError::Stalled(state));
+                }
+                on_progress(&state);
+            }
+            Ok(status) => return Ok(status),
+            Err(error) if now().since(seen_at) >= OUTAGE_TIMEOUT => return Err(error.into()),
+            Err(_) => {}
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Detects that the number of stored blobs has stopped growing.
+struct StallTimer {
+    patience: Duration,
+    most_stored: u64,
+    progressed_at: MonotonicTime,
+}
+
+impl StallTimer {
+    fn new(now: MonotonicTime, patience: Duration) -> StallTimer {
+        StallTimer { patience, most_stored: 0, progressed_at: now }
+    }
+
+    fn has_stalled(&mut self, now: MonotonicTime, stored: u64) -> bool {
+        if stored > self.most_stored {
+            (self.most_stored, self.progressed_at) = (stored, now);
+        }
+        now.since(self.progressed_at) >= self.patience
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(is_current: bool, stored: u64, missing: u64, lost: u64) -> Option<BlobStatus> {
+        let mut status = BlobStatus::default();
+        (status.is_current, status.stored, status.missing, status.lost) = (is_current, stored, missing, lost);
+        status.referenced = stored + missing + lost;
+        Some(status)
+    }
+
+    #[test]
+    fn member_leaves_only_if_another_one_has_every_image() {
+        let is_safe = |statuses: &[Option<BlobStatus>], has_coordinator| {
+            let others: Vec<_> = statuses.iter().map(|status| (NodeId(1), status.clone())).collect();
+            is_safe_to_leave(&others, has_coordinator)
+        };
+        assert!(is_safe(&[status(true, 5, 3, 0), status(true, 8, 0, 0)], true));
+        assert!(is_safe(&[status(true, 7, 0, 1)], true), "a lost image has no copy to discard");
+        assert!(is_safe(&[None, None], true), "older releases do not block");
+        assert!(is_safe(&[status(false, 0, 0, 0)], false));
+
+        assert!(!is_safe(&[status(true, 5, 3, 0), status(true, 7, 1, 0)], true));
+        assert!(!is_safe(&[status(true, 5, 3, 0), None], true));
+        assert!(!is_safe(&[status(false, 0, 0, 0)], true), "the first scan is still running");
+        assert!(!is_safe(&[status(false, 8, 0, 0)], false));
+        assert!(!is_safe(&[], true));
+    }
+
+    #[test]
+    fn slow_copying_is_not_a_stall() {
+        let at = |seconds: u64| MonotonicTime::from_millis(seconds * 1000);
+        let mut timer = StallTimer::new(at(0), Duration::from_secs(60));
+        let polls = [(50, 1), (100, 2), (150, 2), (160, 2)];
+        assert_eq!(polls.map(|(seconds, stored)| timer.has_stalled(at(seconds), stored)), [false, false, false, true]);
+    }
+}
