@@ -8,6 +8,8 @@
 
 mod alone;
 mod backup;
+mod blob_nemesis;
+mod blob_operations;
 mod browser;
 mod client_timeouts;
 mod clock_skew;

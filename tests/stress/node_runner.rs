@@ -127,3 +127,27 @@ async fn single_node_can_be_restarted() {
     let change = timeout(Duration::from_secs(30), lines.next_line()).await.expect("the watch should resume");
     assert!(change.unwrap().is_some_and(|line| line.contains("blue")));
 }
+
+/// A removed node that is still configured is neither listed as a member nor counted as a failure.
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_node_does_not_fail_up_or_ready() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let cluster = TestCluster::configure(3, testkit::RELAXED_TIMINGS);
+    let _guard = ClusterShutdownGuard(&cluster);
+    assert_eq!(cloud_node(&cluster, "up --detach").0, 0);
+    testkit::membership::change_membership(&cluster, "members remove 3").await;
+    wait_for("node 3 has exited", async || {
+        let (code, output) = cloud_node(&cluster, "ready");
+        (code == 0 && output.contains("node 3  not a member")).then_some(())
+    })
+    .await;
+    let status = cluster.run_client("status").await.1;
+    assert!(!status.contains("unreachable") && status.contains("node 3 is configured but"), "{status}");
+
+    assert_eq!(cloud_node(&cluster, "down").0, 0);
+    let (code, output) = cloud_node(&cluster, "up --detach");
+    assert_eq!(code, 0, "{output}");
+    testkit::node_runner::wait_until_ready(&cluster).await;
+    let (code, output) = cloud_node(&cluster, "up --detach");
+    assert!(code == 0 && output.contains("node 3 was not started because it was removed"), "{output}");
+}

@@ -85,6 +85,33 @@ impl TestCluster {
         TestCluster { directory, ports, node_ids, processes, http, binary }
     }
 
+    /// Like [`TestCluster::configure`], but gives each node its own blob directory, as on separate machines.
+    pub fn configure_with_blob_disks(nodes: u16, extra_config: &str) -> TestCluster {
+        let cluster = TestCluster::configure(nodes, extra_config);
+        let shared = fs::read_to_string(cluster.directory().join("cluster.toml")).unwrap();
+        for id in 1..=nodes {
+            let disk = cluster.directory().join(format!("disk-{id}"));
+            fs::create_dir(&disk).unwrap();
+            fs::write(cluster.directory().join(format!("node-{id}.toml")), format!("kept = {disk:?}\n{shared}"))
+                .unwrap();
+        }
+        cluster
+    }
+
+    /// Returns a node's blob directory in a cluster from [`TestCluster::configure_with_blob_disks`].
+    pub fn blob_disk(&self, id: u16) -> PathBuf {
+        self.directory().join(format!("disk-{id}/kept"))
+    }
+
+    /// Replaces a node's blob disk with an empty one, and marks it as mounted. The node may be running.
+    pub fn replace_blob_disk(&self, id: u16) {
+        let (directory, old_disk) = (self.blob_disk(id), tempfile::tempdir_in(self.directory()).unwrap());
+        fs::create_dir_all(&directory).unwrap();
+        fs::rename(&directory, old_disk.path().join("kept")).unwrap();
+        fs::create_dir_all(&directory).unwrap();
+        File::options().create(true).append(true).open(directory.join("cluster.id")).unwrap();
+    }
+
     /// Assigns new ports to all nodes in the configuration file.
     pub fn reassign_ports(&mut self) {
         let file = self.directory().join("cluster.toml");
@@ -134,11 +161,12 @@ impl TestCluster {
     }
 
     fn spawn_node(&mut self, id: u16, arguments: &[&str], environment: &[(&str, PathBuf)]) {
+        let own_config = Some(self.directory().join(format!("node-{id}.toml"))).filter(|file| file.exists());
         let mut command = Command::new(&self.binary);
         command
             .arg(self.node_id(id).to_string())
             .arg("--config")
-            .arg(self.directory.path().join("cluster.toml"))
+            .arg(own_config.unwrap_or_else(|| self.directory().join("cluster.toml")))
             .args(arguments)
             .envs(environment.iter().map(|(name, value)| (name, value)));
         self.spawn_with_command(id, &mut command);

@@ -15,6 +15,13 @@ pub async fn cloud_node_async(cluster: &TestCluster, arguments: &str) -> (i32, S
     log_output(arguments, tokio::process::Command::from(command(cluster, arguments)).output().await.unwrap())
 }
 
+/// Waits until `cloud-node ready` succeeds, which includes every node having all blobs. Returns its output.
+pub async fn wait_until_ready(cluster: &TestCluster) -> String {
+    let (code, output) = cloud_node_async(cluster, "ready --wait 2m").await;
+    assert_eq!(code, 0, "{output}");
+    output
+}
+
 pub fn command(cluster: &TestCluster, arguments: &str) -> Command {
     let mut command = Command::new(crate::binary_paths::binary("cloud-node"));
     command.args(arguments.split(' ')).arg("--config").arg(cluster.directory().join("cluster.toml"));

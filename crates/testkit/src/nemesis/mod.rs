@@ -23,6 +23,7 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use serde_json::json;
 
+use crate::node_runner::wait_until_ready;
 use crate::{TestCluster, wait_for};
 use clock_skew::ClockSkewInjector;
 pub use slow_disk::set_sync_delay;
@@ -54,9 +55,12 @@ pub enum NemesisFault {
     /// Restarts a node with stale data, as if restored from a backup. The node must stay out of the cluster until it is
     /// reset and readmitted.
     RestoreStaleData,
+    /// Empties one node's blob disk, while the node is running or after a SIGKILL. Like an operator, the nemesis waits
+    /// for `cloud-node ready` first. Requires [`start_cluster_with_blob_disks`].
+    LoseBlobDisk,
 }
 
-/// The faults in one round, shuffled each time.
+/// The default faults in one round, shuffled each time.
 const FAULTS_PER_ROUND: [NemesisFault; 16] = [
     NemesisFault::Kill,
     NemesisFault::Kill,
@@ -86,6 +90,8 @@ pub struct Nemesis {
     rng: SmallRng,
     http: reqwest::Client,
     clocks: ClockSkewInjector,
+    /// The faults in each round.
+    round: Vec<NemesisFault>,
     /// Faults remaining in the current round.
     pending_faults: Vec<NemesisFault>,
     /// Number of times each fault was injected.
@@ -94,7 +100,15 @@ pub struct Nemesis {
 
 /// Starts a cluster whose clocks, packets and disks the nemesis can control.
 pub fn start_cluster(nodes: u16) -> TestCluster {
-    let mut cluster = TestCluster::configure(nodes, "");
+    spawn_nodes(TestCluster::configure(nodes, ""), nodes)
+}
+
+/// Like [`start_cluster`], with a separate blob directory for each node.
+pub fn start_cluster_with_blob_disks(nodes: u16) -> TestCluster {
+    spawn_nodes(TestCluster::configure_with_blob_disks(nodes, ""), nodes)
+}
+
+fn spawn_nodes(mut cluster: TestCluster, nodes: u16) -> TestCluster {
     let clocks = ClockSkewInjector::new(&cluster);
     (1..=nodes).for_each(|node| clocks.spawn(&mut cluster, node));
     cluster
@@ -108,7 +122,20 @@ impl Nemesis {
         let headers = [(reqwest::header::AUTHORIZATION, token.parse().unwrap())].into_iter().collect();
         let http = reqwest::Client::builder().timeout(Duration::from_secs(1)).default_headers(headers).build().unwrap();
         let (rng, clocks) = (SmallRng::seed_from_u64(seed), ClockSkewInjector::new(cluster));
-        Nemesis { rng, http, clocks, pending_faults: Vec::new(), fault_counts: BTreeMap::new() }
+        Nemesis {
+            rng,
+            http,
+            clocks,
+            round: FAULTS_PER_ROUND.into(),
+            pending_faults: Vec::new(),
+            fault_counts: BTreeMap::new(),
+        }
+    }
+
+    /// Replaces the faults in each round.
+    #[must_use]
+    pub fn with_faults(self, round: &[NemesisFault]) -> Nemesis {
+        Nemesis { round: round.to_vec(), ..self }
     }
 
     /// Sleeps for a short random interval.
@@ -119,7 +146,7 @@ impl Nemesis {
     /// Injects the next fault and then heals it.
     pub async fn inject_next_fault(&mut self, cluster: &mut TestCluster) {
         if self.pending_faults.is_empty() {
-            self.pending_faults.extend(FAULTS_PER_ROUND);
+            self.pending_faults.extend(&self.round);
             self.pending_faults.shuffle(&mut self.rng);
         }
         let fault = self.pending_faults.pop().unwrap();
@@ -182,6 +209,16 @@ impl Nemesis {
                 self.clocks.set_offset(victim, 0);
             }
             NemesisFault::RestoreStaleData => self.restore_stale_data(cluster, victim).await,
+            NemesisFault::LoseBlobDisk => {
+                wait_until_ready(cluster).await;
+                if self.rng.random_bool(0.5) {
+                    cluster.replace_blob_disk(victim);
+                } else {
+                    cluster.kill(victim);
+                    cluster.replace_blob_disk(victim);
+                    self.clocks.spawn(cluster, victim);
+                }
+            }
         }
     }
 
