@@ -8,6 +8,10 @@ use image_cloud_base::time::MonotonicTime;
 /// read at startup.
 const MAX_LOG_ENTRIES: u64 = 1_000_000;
 
+/// Interval at which an unanswered request is repeated. Raft silently ignores a request while it builds a snapshot,
+/// which may cover fewer entries than one that the leader has installed meanwhile.
+const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Snapshot thresholds. The entry and byte limits apply only once the log has grown by the size of the state, which
 /// avoids repeatedly rewriting a large state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +51,8 @@ pub struct SnapshotScheduler {
     last_snapshot_at: MonotonicTime,
     /// Total bytes written when the in-progress snapshot was requested, or `None` if there is none.
     written_at_request: Option<u64>,
+    /// When a snapshot was last requested.
+    requested_at: MonotonicTime,
 }
 
 impl SnapshotScheduler {
@@ -59,10 +65,11 @@ impl SnapshotScheduler {
             written_at_snapshot,
             last_snapshot_at: now,
             written_at_request: None,
+            requested_at: now,
         }
     }
 
-    /// Returns `true` if a snapshot should start now. At most one snapshot is in progress at a time.
+    /// Returns `true` if a snapshot should start now. Until it completes, the request is repeated every few seconds.
     pub fn step(&mut self, now: MonotonicTime, stats: LogCompactionStats) -> bool {
         if stats.snapshot > self.snapshot_entries {
             self.snapshot_entries = stats.snapshot;
@@ -73,9 +80,11 @@ impl SnapshotScheduler {
         let is_over_limit = bytes >= self.limits.bytes || entries >= self.limits.entries;
         let is_too_large = (is_over_limit && bytes >= stats.state) || entries >= MAX_LOG_ENTRIES;
         let is_too_old = now.since(self.last_snapshot_at) >= self.limits.age;
-        let is_due = self.written_at_request.is_none() && entries > 0 && (is_too_large || is_too_old);
+        let is_waiting = self.written_at_request.is_some() && now.since(self.requested_at) < REQUEST_RETRY_INTERVAL;
+        let is_due = !is_waiting && entries > 0 && (is_too_large || is_too_old);
         if is_due {
-            self.written_at_request = Some(stats.written);
+            self.written_at_request.get_or_insert(stats.written);
+            self.requested_at = now;
         }
         is_due
     }
@@ -112,6 +121,14 @@ mod tests {
         assert!(compaction.step(now, stats(6000, 0, 60, 50)));
         // A snapshot installed by the leader also resets the counters.
         assert!(!compaction.step(now, stats(6100, 0, 61, 61)));
+    }
+
+    #[test]
+    fn ignored_request_is_repeated() {
+        let (mut compaction, at) = (new_compaction(), MonotonicTime::from_millis);
+        let requests = [0, 4_999, 5_000, 5_001, 10_000].map(|now| compaction.step(at(now), stats(1000, 0, 10, 0)));
+        assert_eq!(requests, [true, false, true, false, true]);
+        assert!(!compaction.step(at(15_000), stats(1100, 0, 11, 10)), "the snapshot completed");
     }
 
     #[test]
