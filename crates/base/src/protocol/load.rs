@@ -139,6 +139,8 @@ pub struct WorkReport {
 pub struct LoadReport {
     pub parts: LoadParts,
     pub work: WorkReport,
+    /// How much the node's log can grow before it uses reserved disk space, if known.
+    pub disk_headroom_bytes: Option<u64>,
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::Heartbeat;
+use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::time;
 
 use crate::jobs::LoadSample;
@@ -42,6 +43,7 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, workers: u32) {
         // The cluster version never decreases, so the replicated state need not be locked again once it is reached.
         sends_load_reports = sends_load_reports || raft.cluster_version() >= ClusterVersion::LOAD_REPORTS;
         if sends_load_reports {
+            let report = LoadReport { disk_headroom_bytes: Some(raft.disk_headroom()), ..report };
             node.membership.links.heartbeat_with_load(heartbeat, report);
         } else {
             node.membership.links.heartbeat(heartbeat);

@@ -33,6 +33,9 @@ impl PeerMessageHandler for InboundPeerHandler {
     }
 
     fn heartbeat_with_load(&self, heartbeat: Heartbeat, report: LoadReport) {
+        if let Some(bytes) = report.disk_headroom_bytes {
+            self.0.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
+        }
         let heartbeat = HeartbeatReceived { heartbeat, at: time::now() };
         if self.0.actor.try_send(LoadReportReceived { heartbeat, report }).is_err() {
             self.log_dropped("a heartbeat");

@@ -153,7 +153,7 @@ impl JobQueue {
             load: parts.total(),
             pressure: parts_with(state.admission.pressure(), cpu_starvation).total(),
             counters: state.admission.counters(),
-            report: LoadReport { parts, work: state.service_time.report(now) },
+            report: LoadReport { parts, work: state.service_time.report(now), ..LoadReport::default() },
             added,
         }
     }

@@ -1,9 +1,13 @@
-//! Reserves disk space for operations that must succeed on a nearly full disk: elections, views and deletions.
+//! Reserves disk space for operations that must succeed on a nearly full disk: elections, views, deletions and the next
+//! snapshot. `core::disk_headroom` extends the reserve to the followers' disks.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use image_cloud_base::id::MemberId;
 use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_core::disk_headroom::PeerDiskHeadroom;
 use parking_lot::Mutex;
 use rustix::fs::statvfs;
 
@@ -19,39 +23,54 @@ pub fn reserved_bytes(disk_bytes: u64) -> u64 {
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 const RESAMPLE_AFTER_BYTES: u64 = 256 << 10;
 
-/// Monitors the free space on the disk that holds the log.
+/// Monitors the free space on the disks that hold the members' logs.
 #[derive(Debug)]
 pub struct DiskSpace {
     directory: PathBuf,
     sample: Mutex<DiskSample>,
+    peers: Mutex<PeerDiskHeadroom>,
 }
 
 #[derive(Debug, Default)]
 struct DiskSample {
     taken_at: Option<MonotonicTime>,
     bytes_written: u64,
-    is_low: bool,
+    /// Free space above the reserve.
+    spare_bytes: u64,
 }
 
 impl DiskSpace {
     pub fn new(directory: PathBuf) -> DiskSpace {
-        DiskSpace { directory, sample: Mutex::default() }
+        DiskSpace { directory, sample: Mutex::default(), peers: Mutex::default() }
     }
 
-    /// Whether writing `bytes` would use reserved space.
-    pub fn is_low(&self, bytes: u64) -> bool {
-        let mut sample = self.sample.lock();
+    /// Returns how much the log can grow on this node. The next snapshot, of about `ledger_bytes`, is written before
+    /// the previous one is deleted, so it needs space of its own.
+    pub fn headroom(&self, ledger_bytes: u64) -> u64 {
+        self.measure().saturating_sub(ledger_bytes)
+    }
+
+    /// Records the headroom from a member's heartbeat.
+    pub fn record_peer_headroom(&self, member: MemberId, bytes: u64) {
+        self.peers.lock().observe(now(), member, bytes);
+    }
+
+    /// Whether this node, and with it a majority of `voters`, can write `bytes` without using reserved space.
+    pub fn admit(&self, bytes: u64, ledger_bytes: u64, voters: &BTreeSet<MemberId>) -> bool {
+        let (mut sample, now) = (self.sample.lock(), now());
         sample.bytes_written += bytes;
-        let now = now();
         if sample.bytes_written >= RESAMPLE_AFTER_BYTES
             || sample.taken_at.is_none_or(|taken_at| now.since(taken_at) >= SAMPLE_INTERVAL)
         {
-            // If `statvfs` fails, rely on the log to detect a full disk.
-            let is_low = statvfs(&self.directory).is_ok_and(|disk| {
-                disk.f_bavail * disk.f_frsize < reserved_bytes(disk.f_blocks * disk.f_frsize) + bytes
-            });
-            *sample = DiskSample { taken_at: Some(now), bytes_written: 0, is_low };
+            *sample = DiskSample { taken_at: Some(now), bytes_written: 0, spare_bytes: self.measure() };
         }
-        sample.is_low
+        sample.spare_bytes.saturating_sub(ledger_bytes) > bytes && self.peers.lock().admit(now, voters, bytes)
+    }
+
+    /// Returns the free space above the reserve. If `statvfs` fails, the log is left to detect a full disk.
+    fn measure(&self) -> u64 {
+        statvfs(&self.directory).map_or(u64::MAX, |disk| {
+            (disk.f_bavail * disk.f_frsize).saturating_sub(reserved_bytes(disk.f_blocks * disk.f_frsize))
+        })
     }
 }

@@ -81,8 +81,8 @@ pub enum StateHashError {
 
 fn full_message(limit: u64) -> String {
     match limit {
-        0 => "not enough disk space on the leader; hint: find the leader with `client status` and free up space \
-             there, or delete keys"
+        0 => "not enough disk space on the coordinator or its followers; hint: free up space on the nodes that \
+             `client status` names, or delete keys"
             .to_owned(),
         limit => format!(
             "the ledger has reached its limit of {} MiB (limits.ledger_mib); hint: delete keys or remove images",

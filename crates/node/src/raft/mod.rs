@@ -398,18 +398,32 @@ impl RaftNode {
         self.cluster_clock.record_reading(member, peer_time, received_at);
     }
 
+    /// Returns how much the local log can grow before it uses reserved disk space.
+    pub(crate) fn disk_headroom(&self) -> u64 {
+        self.disk_space.headroom(self.read(Ledger::footprint_bytes).1)
+    }
+
+    /// Records the disk headroom from another member's heartbeat.
+    pub(crate) fn record_disk_headroom(&self, member: MemberId, bytes: u64) {
+        self.disk_space.record_peer_headroom(member, bytes);
+    }
+
     /// Returns the members whose clocks deviate significantly from the cluster time.
     pub fn skewed_clocks(&self) -> Vec<ClockSkew> {
         self.cluster_clock.skewed_clocks(self.last_applied_time())
     }
 
-    /// Rejects a write that would exceed the ledger's size limit or fill the disk. Delete-only and duplicate writes are
+    /// Rejects a write that would exceed the ledger's size limit or fill the disks. Delete-only and duplicate writes are
     /// always admitted. Image views get extra headroom, so that a full store does not prevent users from viewing their
     /// images.
     fn check_capacity(&self, write: &LedgerWriteCommand) -> Result<(), ProposeError> {
         let (applied, is_view) = (self.group.machine().applied(), write.is_view());
         let ledger = applied.state.ledger();
-        if !is_view && self.disk_space.is_low(write.size_bytes() as u64) && !ledger.has_capacity_for(write, 0) {
+        let has_disk_space = || {
+            let membership = self.memberships.borrow();
+            self.disk_space.admit(write.size_bytes() as u64, ledger.footprint_bytes(), &membership.voters)
+        };
+        if !is_view && !has_disk_space() && !ledger.has_capacity_for(write, 0) {
             return Err(ProposeError::Full { limit: 0 });
         }
         let limit = if is_view { self.max_ledger_bytes + self.max_ledger_bytes / 16 } else { self.max_ledger_bytes };
