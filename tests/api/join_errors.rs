@@ -64,6 +64,9 @@ async fn invalid_invitation_fails_with_actionable_error() {
     outcome.expect_success();
     // Joining is idempotent, because an interrupted attempt may already have succeeded.
     join(&bobs_code).expect_success();
+    // The configuration lists the same cluster under its loopback address.
+    let on_host = run_in_home(Command::new(CLIENT), &admin_home, &format!("join {config}"), &invite("carol"));
+    assert!(on_host.stderr.contains("will now connect to it automatically"), "{}", on_host.stderr);
     let second_home = create_dir(&cluster.directory(), "again");
     let join_from_second_home = |input: &str| run_in_home(Command::new(CLIENT), &second_home, "join", input);
     join_from_second_home(&bobs_code).expect_failure(5, "bob has already joined");

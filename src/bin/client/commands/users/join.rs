@@ -2,8 +2,10 @@
 
 use std::io::{self, BufRead, IsTerminal, Read, stdin};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use image_cloud_base::config::secrets::read_secret;
+use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::invitation::{CODE_PREFIX, InvitationCode, ParseInvitationError, encode_secret};
 use image_cloud_client::sharing::{self, RegistrationOptions};
 use image_cloud_client::{ClientSettings, Cluster};
@@ -40,6 +42,9 @@ pub struct RedeemInvitationArguments {
 /// The maximum amount of input searched for an invitation code.
 const MAX_INPUT_BYTES: u64 = 64 << 10;
 
+/// How long to wait for the default cluster to identify itself.
+const DEFAULT_CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
+
 pub async fn run(
     arguments: &RedeemInvitationArguments,
     target: &ClusterConnectionArguments,
@@ -62,7 +67,7 @@ pub async fn run(
     let identity = sharing::join(&cluster, &cluster_identity, &store, options, invitation.until, &prompt).await?;
     store.remember_cluster(&cluster, &cluster_identity)?;
     let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
-    let warning = connection_warning(&urls, target);
+    let warning = connection_warning(cluster_identity.cluster_id, &urls, target).await;
     let connection = if warning.is_none() { "; `client` will now connect to it automatically" } else { "" };
     let fields =
         json!({ "name": name, "user": identity.user(), "cluster": cluster_identity.cluster_id, "nodes": urls });
@@ -72,15 +77,21 @@ pub async fn run(
 
 /// Returns a warning if later commands will not use the cluster at `urls` by default. Another cluster, such as a local
 /// one, may take precedence.
-fn connection_warning(urls: &[String], target: &ClusterConnectionArguments) -> Option<String> {
-    match target.settings() {
-        Ok(settings) if settings.nodes.iter().any(|node| urls.contains(&node.url)) => None,
-        Ok(_) => Some(format!(
-            "`client` defaults to a different cluster; hint: pass --nodes {} to use this one",
-            urls.first()?
-        )),
-        Err(error) => error.message,
+async fn connection_warning(joined: ClusterId, urls: &[String], target: &ClusterConnectionArguments) -> Option<String> {
+    let settings = match target.settings() {
+        Ok(settings) => settings,
+        Err(error) => return error.message,
+    };
+    if settings.nodes.iter().any(|node| urls.contains(&node.url)) {
+        return None;
     }
+    // One cluster can have several addresses, e.g. loopback addresses on its own machine.
+    if let Ok(default) = Cluster::new(ClientSettings { request_deadline: DEFAULT_CLUSTER_TIMEOUT, ..settings })
+        && default.identity().await.is_ok_and(|identity| identity.cluster_id == joined)
+    {
+        return None;
+    }
+    Some(format!("`client` defaults to a different cluster; hint: pass --nodes {} to use this one", urls.first()?))
 }
 
 /// Reads the invitation from a file, a pipe or the terminal.

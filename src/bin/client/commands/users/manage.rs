@@ -117,6 +117,12 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
         return print_read_only_token(arguments, target);
     }
     let (cluster, name) = (target.open(None)?, arguments.name.as_deref());
+    // Wait only in interactive use. After a key reset, the user exists before they join.
+    let should_wait = stdout().is_terminal() && arguments.output != OutputFormat::Json;
+    let before = match name {
+        Some(name) if should_wait => cluster.user(None, new_request_id(), name).await?,
+        _ => None,
+    };
     let invitation = cluster.invite(new_request_id(), arguments.time.as_millis() as u64, name).await?;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&invitation)?);
@@ -128,8 +134,11 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
              only for {name}, and expires {}.",
             date(invitation.until)
         );
-        // Wait only in interactive use.
-        return if stdout().is_terminal() { wait_for_join(name, &cluster, invitation.until).await } else { Ok(()) };
+        return if should_wait {
+            wait_for_join(name, before.as_ref(), &cluster, invitation.until).await
+        } else {
+            Ok(())
+        };
     }
     print_line(&invitation.invitation)?;
     eprintln!(
@@ -157,13 +166,20 @@ fn print_read_only_token(arguments: &InviteArguments, target: &ClusterConnection
     Ok(())
 }
 
-/// Polls until `name` has joined or the invitation expires.
-async fn wait_for_join(name: &str, cluster: &Cluster, expires_at: UnixMillis) -> Result<(), CommandError> {
+/// Polls until `name` has joined or the invitation expires. `before` is the user's record from before the invitation.
+async fn wait_for_join(
+    name: &str,
+    before: Option<&User>,
+    cluster: &Cluster,
+    expires_at: UnixMillis,
+) -> Result<(), CommandError> {
     eprintln!("waiting for {name} to join; press Ctrl-C to stop waiting (the invitation stays valid)");
     while unix_millis() < expires_at.0 {
         sleep(JOIN_POLL_INTERVAL).await;
         // Ignore errors: the nodes may be restarting.
-        if let Ok(Some(_)) = cluster.user(None, new_request_id(), name).await {
+        if let Ok(Some(user)) = cluster.user(None, new_request_id(), name).await
+            && has_joined(before, &user)
+        {
             eprintln!("{name} has joined");
             return Ok(());
         }
@@ -172,6 +188,11 @@ async fn wait_for_join(name: &str, cluster: &Cluster, expires_at: UnixMillis) ->
         CliExitCode::Failure,
         format!("the invitation expired before {name} joined; hint: run `client invite {name}` to create a new one"),
     ))
+}
+
+/// Whether the user has registered since `before`. Changed keys do not prove that, because keys can also be rotated.
+fn has_joined(before: Option<&User>, user: &User) -> bool {
+    before.is_none_or(|before| before.reset != user.reset)
 }
 
 pub async fn expel(arguments: &ExpelUserArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
@@ -192,4 +213,21 @@ pub async fn expel(arguments: &ExpelUserArguments, target: &ClusterConnectionArg
     }
     eprintln!("banned {} (user {})", user.name, user.id);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::user::{PublicKey, UserPublicKeys};
+
+    use super::*;
+
+    #[test]
+    fn user_with_reset_keys_joins_only_by_registering_again() {
+        let keys = |byte| UserPublicKeys { signing: PublicKey([byte; 32]), agreement: PublicKey([byte; 32]) };
+        let bob = User { id: keys(1).user(), name: "bob".to_owned(), keys: keys(1), is_expelled: false, reset: None };
+        assert!(has_joined(None, &bob));
+        assert!(!has_joined(Some(&bob), &bob));
+        assert!(!has_joined(Some(&bob), &User { keys: keys(2), ..bob.clone() }));
+        assert!(has_joined(Some(&bob), &User { keys: keys(2), reset: Some(UnixMillis(1)), ..bob.clone() }));
+    }
 }
