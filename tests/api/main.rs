@@ -20,3 +20,4 @@ mod privacy;
 mod share_links;
 mod sharing;
 mod unauthorized;
+mod upload_quota;

@@ -105,6 +105,9 @@ async fn admin_can_reset_lost_keys() {
     fs::rename(fixture.path("keys"), fixture.path("lost")).unwrap();
     assert_ne!(fixture.run_client("register alice").await.0, 0, "a registered name must not be taken over");
     fixture.cluster.run_client_ok("keys reset alice").await;
+    let with_lost_keys = format!("inbox --user alice --keys {}", fixture.path("lost").display());
+    let (code, _, stderr) = fixture.cluster.run_client(&with_lost_keys).await;
+    assert!(code == 5 && stderr.contains("revoked by a key reset"), "{stderr}");
     fixture.run_ok("register alice").await;
     fixture.run_ok("revoke @locked.png bob --user alice").await;
     assert_ne!(fixture.run_client("register bob").await.0, 0, "the reset must not affect other users");

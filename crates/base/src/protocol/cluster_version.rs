@@ -47,6 +47,12 @@ impl ClusterVersion {
     pub const WITHDRAWALS: ClusterVersion = ClusterVersion(9);
     /// The first version in which all nodes look up blobs in a per-cluster subdirectory.
     pub const BLOB_SUBDIRECTORIES: ClusterVersion = ClusterVersion(9);
+    /// The first version in which uploads are reserved in the ledger.
+    pub const UPLOAD_RESERVATIONS: ClusterVersion = ClusterVersion(9);
+    /// The first version in which removed image records leave tombstones, so that expiry can follow a corrected clock.
+    pub const IMAGE_TOMBSTONES: ClusterVersion = ClusterVersion(9);
+    /// The first version in which a key reset revokes the user's keys immediately.
+    pub const KEY_REVOCATION: ClusterVersion = ClusterVersion(9);
     /// The first version whose heartbeats include a [`LoadReport`](super::load::LoadReport).
     pub const LOAD_REPORTS: ClusterVersion = ClusterVersion(9);
 }

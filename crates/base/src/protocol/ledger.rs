@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{RequestId, UserId};
+use crate::protocol::blobs::BlobRef;
 use crate::protocol::inbox::{InboxAction, InboxLedgerCommand, InboxOutcome};
 pub use crate::protocol::ledger_error::LedgerError;
 use crate::protocol::rights::{ImageRightsAction, ImageRightsCommand, ImageRightsOutcome};
@@ -58,6 +59,13 @@ pub enum LedgerRequest {
     Letter(Box<InboxLedgerCommand>),
     /// A share link table command.
     Link(Box<ShareLinkCommand>),
+    /// Counts an upload against the caller before its body is read. Requires cluster version 9.
+    ReserveUpload {
+        signed: SignatureKeyAndTime,
+        blob: BlobRef,
+        /// The per-user storage quota of the node that received the upload.
+        quota_bytes: u64,
+    },
 }
 
 impl LedgerWriteCommand {
@@ -73,7 +81,8 @@ impl LedgerWriteCommand {
             LedgerRequest::User { .. }
             | LedgerRequest::Image(_)
             | LedgerRequest::Letter(_)
-            | LedgerRequest::Link(_) => &[],
+            | LedgerRequest::Link(_)
+            | LedgerRequest::ReserveUpload { .. } => &[],
         }
     }
 
@@ -82,7 +91,7 @@ impl LedgerWriteCommand {
         match &self.request {
             LedgerRequest::Kv(operations) => operations.iter().map(KvOperation::size_bytes).sum(),
             LedgerRequest::User { command: UserAccountCommand::Register { name, .. }, .. } => name.len() + 128,
-            LedgerRequest::User { .. } => 128,
+            LedgerRequest::User { .. } | LedgerRequest::ReserveUpload { .. } => 128,
             LedgerRequest::Image(command) => 256 + 128 * command.rights_count(),
             LedgerRequest::Letter(command) => 512 + command.size_bytes(),
             LedgerRequest::Link(command) => command.size_bytes(),
@@ -96,7 +105,10 @@ impl LedgerWriteCommand {
                 matches!(command.action, ImageRightsAction::View | ImageRightsAction::Revoke { .. })
             }
             LedgerRequest::Link(command) => matches!(command.action, ShareLinkAction::View { .. }),
-            LedgerRequest::Kv(_) | LedgerRequest::User { .. } | LedgerRequest::Letter(_) => false,
+            LedgerRequest::Kv(_)
+            | LedgerRequest::User { .. }
+            | LedgerRequest::Letter(_)
+            | LedgerRequest::ReserveUpload { .. } => false,
         }
     }
 
@@ -117,7 +129,7 @@ impl LedgerWriteCommand {
             }
             LedgerRequest::Letter(command) => matches!(command.action, InboxAction::Close { .. }),
             LedgerRequest::Link(command) => matches!(command.action, ShareLinkAction::Close { .. }),
-            LedgerRequest::Image(_) => false,
+            LedgerRequest::Image(_) | LedgerRequest::ReserveUpload { .. } => false,
         }
     }
 }
@@ -258,7 +270,7 @@ pub struct LedgerCommandResult {
 pub enum LedgerCommandOutput {
     /// The result of each operation.
     Kv(Vec<KvOperationResult>),
-    /// The user command succeeded.
+    /// The user command or upload reservation succeeded.
     User,
     /// The output of an image command.
     Image(ImageRightsOutcome),
@@ -306,7 +318,8 @@ impl KvOperationResult {
     }
 }
 
-/// The reason a command was rejected, and the operation that caused it. A rejected command has no effect.
+/// The reason a command was rejected, and the operation that caused it. A rejected command has no effect, except for
+/// [`LedgerError::UploadsDiscarded`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Refused")]
 pub struct LedgerCommandRejection {

@@ -155,6 +155,19 @@ pub enum LedgerError {
     LinkChanged,
     #[error("too many images for one share link (maximum {max}); hint: split them across several links")]
     TooManyLinkImages { max: u64 },
+    #[error(
+        "these keys were revoked by a key reset; hint: create new keys with `client register NAME` or `client join`, \
+         using a new --keys directory"
+    )]
+    KeysReset,
+    /// The caller's unshared uploads were discarded, because recent uploads exceeded twice the storage quota.
+    #[error(
+        "storage quota exceeded by uploads that are not shared yet, so they were discarded; hint: share again, with \
+         fewer or smaller images"
+    )]
+    UploadsDiscarded,
+    #[error("storage quota exceeded by discarded uploads that are still being deleted; hint: retry in 5 minutes")]
+    UploadsAwaitDeletion,
 }
 
 impl LedgerError {
@@ -163,6 +176,7 @@ impl LedgerError {
             LedgerError::IdReused => ProblemCode::BadRequest,
             LedgerError::NotOfThisTime { .. }
             | LedgerError::KeyReplaced
+            | LedgerError::KeysReset
             | LedgerError::UnknownCaller
             | LedgerError::UserExpelled => ProblemCode::SignatureRefused,
             LedgerError::NotInvited
@@ -192,6 +206,8 @@ impl LedgerError {
             | LedgerError::TooManyLetters
             | LedgerError::LinkChanged
             | LedgerError::TooManyLinkImages { .. }
+            | LedgerError::UploadsDiscarded
+            | LedgerError::UploadsAwaitDeletion
             | LedgerError::ToOneself => ProblemCode::Conflict,
             LedgerError::TooMuchKept { .. } => ProblemCode::StorageFull,
         }

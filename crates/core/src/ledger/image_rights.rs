@@ -3,7 +3,8 @@
 //! Initially, an image's rights are those in its wrap, the part of the sealed file that only nodes can unseal. The
 //! first permitted command creates a record in this table, which is authoritative from then on. The record is removed
 //! once both its own expiry and the wrap's have passed, since an expired wrap grants no rights. If either has no
-//! expiry, the record is permanent, so that spent views cannot be restored.
+//! expiry, the record is permanent, so that spent views cannot be restored. From cluster version 9, a removed record
+//! leaves a tombstone, so its wrap stays expired even if the cluster time moves back.
 //!
 //! The audit chain also stores the request ID of each applied command, so duplicates are detected for the lifetime of
 //! the record. The key-value deduplication table is insufficient here, because a signature is valid for two minutes on
@@ -33,6 +34,7 @@ use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 
 use super::snapshot_serde;
+use super::tombstones::ImageTombstoneTable;
 
 /// Approximate size of a record, excluding its rights and audit entries.
 const RECORD_BYTES: u64 = 512;
@@ -68,6 +70,9 @@ pub(super) struct ImageTable {
     bytes: OrdMap<UserId, u64>,
     #[serde(skip_serializing)]
     footprint_bytes: u64,
+    /// Serialized separately in a snapshot.
+    #[serde(skip_serializing)]
+    pub tombstones: ImageTombstoneTable,
 }
 
 /// The snapshot representation of the table, without the derived indexes.
@@ -87,7 +92,14 @@ impl From<ImageTableSnapshot> for ImageTable {
             *bytes.entry(record.terms.owner).or_default() += record.footprint_bytes();
         }
         let footprint_bytes = bytes.values().sum();
-        ImageTable { records, by_expiry: due, by_owner: owned, bytes, footprint_bytes }
+        ImageTable {
+            records,
+            by_expiry: due,
+            by_owner: owned,
+            bytes,
+            footprint_bytes,
+            tombstones: ImageTombstoneTable::default(),
+        }
     }
 }
 
@@ -143,7 +155,7 @@ pub(super) struct ImageCommandContext<'a> {
     pub caller: UserId,
     pub id: RequestId,
     pub command: &'a ImageRightsCommand,
-    /// The highest timestamp of any entry so far. Anything expired by this time stays expired.
+    /// The time that expiry is checked against.
     pub max_timestamp: UnixMillis,
     /// This entry's timestamp. Recorded in the audit chain and used to check lease expiry.
     pub entry_timestamp: UnixMillis,
@@ -168,8 +180,9 @@ impl LedgerImageRecord {
         terms: &UnwrappedAccessTerms,
         caller: UserId,
         max_timestamp: UnixMillis,
+        tombstones: &ImageTombstoneTable,
     ) -> Result<LedgerImageRecord, LedgerError> {
-        if terms.expires.is_some_and(|expires| expires <= max_timestamp) {
+        if terms.expires.is_some_and(|expires| expires <= max_timestamp || tombstones.covers(image, expires)) {
             let is_listed = terms.owner == caller || terms.rights.contains_key(&caller);
             return Err(if is_listed { LedgerError::Expired } else { LedgerError::NoRight });
         }
@@ -411,7 +424,13 @@ impl ImageTable {
         let owner = terms.owner;
         let new_record = match existing {
             Some(_) => None,
-            None => Some(LedgerImageRecord::from_wrap(image, terms, context.caller, context.max_timestamp)?),
+            None => Some(LedgerImageRecord::from_wrap(
+                image,
+                terms,
+                context.caller,
+                context.max_timestamp,
+                &self.tombstones,
+            )?),
         };
         let Some(record) = existing.or(new_record.as_ref()) else { return Err(LedgerError::NoRight) };
         if let ImageRightsAction::Grant { user, .. } | ImageRightsAction::SetQuota { user, .. } = action
@@ -530,11 +549,14 @@ impl ImageTable {
     }
 
     /// Removes expired records, up to a limit.
-    pub fn expire(&mut self, max_timestamp: UnixMillis) {
+    pub fn expire(&mut self, max_timestamp: UnixMillis, leaves_tombstones: bool) {
         let due = self.by_expiry.iter().take_while(|(date, _)| *date <= max_timestamp).take(MAX_EXPIRIES_PER_ENTRY);
         for (date, image) in due.copied().collect::<Vec<_>>() {
             self.by_expiry.remove(&(date, image));
             if let Some(record) = self.records.remove(&image) {
+                if leaves_tombstones && let Some(wrap_expiry) = record.terms.expires {
+                    self.tombstones.insert(image, wrap_expiry);
+                }
                 let owner = record.terms.owner;
                 self.footprint_bytes -= record.footprint_bytes();
                 self.by_owner.remove(&(owner, image));
@@ -573,7 +595,9 @@ impl ImageTable {
     ) -> Result<ImageRightsRecord, LedgerError> {
         let record = match self.records.get(&image) {
             Some(record) => record.to_image_record(),
-            None => LedgerImageRecord::from_wrap(image, terms, caller, max_timestamp)?.to_image_record(),
+            None => {
+                LedgerImageRecord::from_wrap(image, terms, caller, max_timestamp, &self.tombstones)?.to_image_record()
+            }
         };
         let has_right = terms.owner == caller || record.rights.contains_key(&caller);
         if has_right { Ok(record) } else { Err(LedgerError::NoRight) }

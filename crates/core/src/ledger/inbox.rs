@@ -1,6 +1,6 @@
 //! The inbox table: view requests, image offers and user presence.
 //!
-//! Items are numbered in log order and all have the same TTL regardless of state, so they expire in number order.
+//! Items are numbered in log order and all have the same TTL regardless of state.
 //! Resending an open item does not create a second one, so recipients are not flooded with identical requests. If the
 //! resent item requests a different number of views, it replaces the original under a new number. The request that a
 //! number refers to therefore never changes.
@@ -54,6 +54,9 @@ pub struct InboxTable {
     bytes: OrdMap<UserId, u64>,
     #[serde(skip_serializing)]
     footprint_bytes: u64,
+    /// Expiry index for items. It differs from number order only after the cluster time has moved back.
+    #[serde(skip_serializing)]
+    items_by_expiry: OrdSet<(UnixMillis, u64)>,
     /// Expiry index for presence records.
     #[serde(skip_serializing)]
     presence_by_expiry: OrdSet<(UnixMillis, UserId)>,
@@ -136,7 +139,7 @@ pub(super) struct InboxCommandContext<'a> {
     pub caller: UserId,
     pub id: RequestId,
     pub command: &'a InboxLedgerCommand,
-    /// The highest timestamp of any entry so far. Never decreases.
+    /// The time that expiry is checked against.
     pub max_timestamp: UnixMillis,
     pub entry_timestamp: UnixMillis,
     /// Total size of the blobs referenced by the user's share links, in bytes.
@@ -319,6 +322,7 @@ impl InboxTable {
             self.open.insert((from, to, number));
         }
         self.ids.insert((from, record.id), number);
+        self.items_by_expiry.insert((record.expires_at(), number));
         *self.bytes.entry(from).or_default() += record.footprint_bytes();
         self.footprint_bytes += record.footprint_bytes();
         self.items.insert(number, record);
@@ -331,6 +335,7 @@ impl InboxTable {
         self.by_user.remove(&(to, number));
         self.open.remove(&(from, to, number));
         self.ids.remove(&(from, record.id));
+        self.items_by_expiry.remove(&(record.expires_at(), number));
         self.footprint_bytes -= record.footprint_bytes();
         let remaining = self.bytes.get(&from).copied().unwrap_or_default().saturating_sub(record.footprint_bytes());
         if remaining == 0 {
@@ -344,8 +349,7 @@ impl InboxTable {
     /// Removes expired items and presence records, up to a limit.
     pub(super) fn expire(&mut self, max_timestamp: UnixMillis) {
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
-            let oldest = self.items.get_min().filter(|(_, record)| record.expires_at() <= max_timestamp);
-            let Some(number) = oldest.map(|(number, _)| *number) else { break };
+            let Some(number) = self.first_expired(max_timestamp) else { break };
             self.remove(number);
             self.blobs.remove(number);
         }
@@ -357,6 +361,11 @@ impl InboxTable {
             self.presence_by_expiry.remove(&oldest);
             self.presence.remove(&oldest.1);
         }
+    }
+
+    /// Returns the number of an item that has expired by `now`, if any.
+    pub(super) fn first_expired(&self, now: UnixMillis) -> Option<u64> {
+        self.items_by_expiry.get_min().filter(|(until, _)| *until <= now).map(|(_, number)| *number)
     }
 
     /// Returns an item if the user is its sender or recipient.

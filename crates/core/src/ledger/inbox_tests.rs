@@ -248,6 +248,52 @@ fn blob_is_retained_while_an_offer_references_it() {
 }
 
 #[test]
+fn expiry_is_due_once_per_offer_even_after_a_clock_correction() {
+    let mut harness = InboxTestHarness::new();
+    harness.ledger.upgrade(ClusterVersion::NEWEST);
+    for (image, now) in [(1, NOW + 2 * INBOX_ITEM_TTL_MS), (2, NOW)] {
+        harness.now = now;
+        harness.submit(ALICE, offer(BOB, image)).unwrap();
+    }
+    let (mut ledger, until) = (harness.ledger, NOW + INBOX_ITEM_TTL_MS);
+    assert!(!ledger.is_expiry_due(UnixMillis(until - 1)) && ledger.is_expiry_due(UnixMillis(until)));
+    ledger.advance(LedgerTime(until), UnixMillis(until));
+    assert!(ledger.inbox().get_for_user(user(BOB), 2).is_none() && !ledger.is_expiry_due(UnixMillis(until)));
+}
+
+#[test]
+fn uploads_count_until_withdrawn_and_only_unshared_ones_are_discarded() {
+    let mut harness = InboxTestHarness::new();
+    harness.ledger.upgrade(ClusterVersion::NEWEST);
+    let blob = |byte, bytes| BlobRef { hash: FileHash([byte; 32]), bytes };
+    let reserve = |harness: &mut InboxTestHarness, blob| {
+        let request = LedgerRequest::ReserveUpload { signed: harness.signed(ALICE), blob, quota_bytes: 100 };
+        harness.apply(ALICE, 5, request).map(drop)
+    };
+    for number in 1..=5 {
+        let full_size = blob(number, 100);
+        reserve(&mut harness, full_size).unwrap();
+        harness.submit(ALICE, offer_with_blob(BOB, number, full_size, 100)).unwrap();
+        assert_eq!(reserve(&mut harness, full_size), Ok(()), "a shared blob can be uploaded again");
+        assert_eq!(reserve(&mut harness, blob(9, 50)), Err(LedgerError::TooMuchKept { most_bytes: 100 }));
+        harness.submit(ALICE, InboxAction::Close { number: number.into() }).unwrap();
+    }
+    // Each offer of the same image replaces the previous blob.
+    let versions = [10, 11, 12, 13].map(|byte| blob(byte, 50));
+    for version in versions {
+        reserve(&mut harness, version).unwrap();
+        harness.submit(ALICE, offer_with_blob(BOB, 9, version, 100)).unwrap();
+    }
+    assert_eq!(reserve(&mut harness, blob(14, 50)), Err(LedgerError::UploadsDiscarded));
+    let is_discarded = |blob: BlobRef| harness.ledger.withdrawals().withdrawn_at(blob.hash).is_some();
+    assert_eq!(versions.map(is_discarded), [true, true, true, false]);
+    let offer_discarded = offer_with_blob(CAROL, 9, versions[0], 100);
+    assert_eq!(harness.submit(ALICE, offer_discarded.clone()), Err(LedgerError::UploadsDiscarded));
+    assert_eq!(reserve(&mut harness, versions[0]), Ok(()));
+    assert!(harness.submit(ALICE, offer_discarded).is_ok(), "the blob was uploaded again");
+}
+
+#[test]
 fn only_closing_the_last_offer_of_a_blob_records_a_withdrawal() {
     let mut harness = InboxTestHarness::new();
     let blob = BlobRef { hash: FileHash([1; 32]), bytes: 40 };
@@ -291,6 +337,8 @@ fn link_view_retry_is_free_for_one_hour_and_close_withdraws_blobs() {
         note: Vec::new(),
     };
     submit_link(&mut harness, ALICE, 10, ShareLinkAction::Make { link, most_bytes: 100 }).unwrap();
+    let is_due_after = |elapsed| harness.ledger.is_expiry_due(UnixMillis(NOW + elapsed));
+    assert!(!is_due_after(INBOX_ITEM_TTL_MS - 1) && is_due_after(INBOX_ITEM_TTL_MS));
     for (elapsed, expected) in [(0, Ok(())), (VIEW_TTL_MS - 1, Ok(())), (VIEW_TTL_MS, Err(LedgerError::ViewOver))] {
         harness.now = NOW + elapsed;
         assert_eq!(submit_link(&mut harness, LINK, 11, ShareLinkAction::View { image }).map(drop), expected);

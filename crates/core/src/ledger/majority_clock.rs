@@ -1,7 +1,7 @@
 //! Cluster wall-clock time: the latest time that the clocks of a majority of voters have reached. The leader records it
 //! in each entry.
 //!
-//! Anything that has expired by an entry's timestamp stays expired, so no single clock may determine it. Each heartbeat
+//! Anything that has expired by an entry's timestamp is removed permanently, so no single clock may determine it. Each heartbeat
 //! carries the sender's wall-clock time, which the receiver extrapolates with its own monotonic clock. Every node
 //! therefore knows the cluster time, not just the leader.
 //!
@@ -11,8 +11,9 @@
 //! up.
 //!
 //! Each entry has two timestamps. Cluster time is used for signatures and image expiry. Ledger time (`leader_clock.rs`)
-//! measures durations, and can be a day behind after a day without a leader. Because cluster time can move back, expiry
-//! is checked against the highest timestamp of any entry; otherwise an expired image could be opened again.
+//! measures durations, and can be a day behind after a day without a leader. When cluster time moves back, tombstones
+//! (`tombstones.rs`) keep removed image records from being recreated with their spent views. Below cluster version 9,
+//! expiry is checked against the highest timestamp of any entry instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -119,7 +120,7 @@ impl MajorityClock {
     }
 }
 
-fn is_far_behind(clock: UnixMillis, time: UnixMillis) -> bool {
+pub(super) fn is_far_behind(clock: UnixMillis, time: UnixMillis) -> bool {
     clock.0.saturating_add(MAX_SKEW_MS) < time.0
 }
 

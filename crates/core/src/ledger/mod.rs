@@ -22,6 +22,8 @@ mod share_links;
 mod snapshot_serde;
 #[cfg(test)]
 mod tests;
+mod tombstones;
+mod uploads;
 mod users;
 mod withdrawn_blobs;
 
@@ -37,16 +39,21 @@ pub use self::kv::{KvPage, MAX_PAGE_BYTES};
 pub use self::leader_clock::{IDLE_TICK_INTERVAL_MS, LeaderClock};
 pub use self::majority_clock::MajorityClock;
 pub use self::share_links::{ShareLinkRecord, ShareLinkTable};
+pub use self::tombstones::ImageTombstoneTable;
+pub use self::uploads::UploadTable;
 pub use self::withdrawn_blobs::WithdrawnBlobTable;
 
 use self::dedup::{DedupLookup, DedupTable, UNRECORDED_DEDUP_TTL_MS};
 use self::image_rights::{AppliedCommandOutput, ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
 use self::inbox::InboxCommandContext;
 use self::kv::KvTable;
+use self::majority_clock::is_far_behind;
+use self::uploads::UploadDecision;
 pub use self::users::UserKeyResetTable;
 use image_cloud_base::id::{ImageId, UserId, UserKeyId};
 use image_cloud_base::protocol::backup::RecordCounts;
 use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::inbox::{InboxAction, InboxItemState, InboxLedgerCommand, InboxOutcome};
 use image_cloud_base::protocol::ledger::{
     CommandCaller, KvChange, KvOperation, LedgerCommandOutput, LedgerCommandRejection, LedgerCommandResult,
@@ -73,14 +80,18 @@ const FALLBACK_REVISION_SKIP: u64 = 1 << 40;
 /// value stays exactly representable in JSON for another two centuries.
 const MAX_REVISIONS_PER_MS: u64 = 1000;
 
+/// How far an upload may exceed the storage quota. Removing an image from a share link takes a new image list, which
+/// must be possible with a full quota.
+const MAX_QUOTA_OVERRUN_BYTES: u64 = 1 << 20;
+
 /// The replicated state. Clones are cheap, so a snapshot can be written while commands continue to be applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     revision: u64,
     #[serde(rename = "stamp")]
     time: LedgerTime,
-    /// The highest wall-clock timestamp of any entry. Image and inbox expiry is checked against it. It never decreases,
-    /// so an expired image stays expired across leader changes.
+    /// The highest wall-clock timestamp of any entry. Image and inbox expiry is checked against it. From cluster
+    /// version 9, it moves back when the cluster's clocks are corrected.
     #[serde(rename = "latest_date")]
     latest_timestamp: UnixMillis,
     /// The wall-clock timestamp of the last entry, used to validate signature timestamps. Earlier than
@@ -106,16 +117,48 @@ pub struct Ledger {
     /// Serialized separately, from cluster version 9.
     #[serde(skip)]
     withdrawals: WithdrawnBlobTable,
+    /// Serialized separately, from cluster version 9.
+    #[serde(skip)]
+    uploads: UploadTable,
+    /// The cluster version, which selects the rules. Serialized separately.
+    #[serde(skip)]
+    version: ClusterVersion,
 }
 
 impl Ledger {
+    /// Switches to the rules of a later cluster version. An earlier version is ignored.
+    pub fn upgrade(&mut self, version: ClusterVersion) {
+        let reaches = |feature| self.version < feature && feature <= version;
+        if reaches(ClusterVersion::WITHDRAWALS) {
+            // Older snapshots omit this table, so replicas may have diverged.
+            self.withdrawals = WithdrawnBlobTable::default();
+        }
+        if reaches(ClusterVersion::IMAGE_TOMBSTONES) {
+            // The records removed so far left no tombstones.
+            self.images.tombstones = ImageTombstoneTable::with_floor(self.latest_timestamp);
+        }
+        self.version = self.version.max(version);
+    }
+
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.version
+    }
+
+    /// Attaches the cluster version, which a snapshot stores separately.
+    pub fn with_cluster_version(self, version: ClusterVersion) -> Ledger {
+        Ledger { version, ..self }
+    }
+
     /// Advances time to that of the next entry, before its writes are applied, and removes expired state and cached
     /// results. Returns the keys that expired.
     pub fn advance(&mut self, ledger_time: LedgerTime, timestamp: UnixMillis) -> Vec<KvChange> {
         self.time = self.time.max(ledger_time);
         self.entry_timestamp = timestamp;
-        self.latest_timestamp = self.latest_timestamp.max(timestamp);
-        self.images.expire(self.latest_timestamp);
+        if timestamp > self.latest_timestamp || self.is_clock_correction(timestamp) {
+            self.latest_timestamp = timestamp;
+        }
+        self.images.expire(self.latest_timestamp, self.has_tombstones());
+        self.uploads.expire(self.time);
         self.inbox.expire(self.latest_timestamp);
         self.share_links.expire(self.latest_timestamp);
         self.withdrawals.expire(timestamp);
@@ -124,6 +167,15 @@ impl Ledger {
         self.dedup.expire(self.time, DEDUP_TTL_MS);
         self.unrecorded_image_results.expire(self.time, UNRECORDED_DEDUP_TTL_MS);
         expired.into_iter().map(|key| KvChange::Gone { key, revision: self.revision }).collect()
+    }
+
+    fn has_tombstones(&self) -> bool {
+        self.version >= ClusterVersion::IMAGE_TOMBSTONES
+    }
+
+    /// Whether an entry with this timestamp moves expiry back. Without tombstones, that would restore spent views.
+    fn is_clock_correction(&self, timestamp: UnixMillis) -> bool {
+        self.has_tombstones() && is_far_behind(timestamp, self.latest_timestamp)
     }
 
     /// Returns one change per key that the write modified. Must be called immediately after the write is applied,
@@ -144,7 +196,7 @@ impl Ledger {
         let (commit, outcome) = match &write.request {
             LedgerRequest::Kv(operations) => return self.apply_operations(commit, write, operations),
             LedgerRequest::User { signed, command } => {
-                let output = self.users.apply(write.caller, *signed, command, self.entry_timestamp);
+                let output = self.users.apply(write.caller, *signed, command, self.entry_timestamp, self.version);
                 (commit, output.map_or_else(reject, |()| Ok(LedgerCommandOutput::User)))
             }
             LedgerRequest::Image(command) => return self.apply_image(commit, write, command),
@@ -156,6 +208,11 @@ impl Ledger {
                 Ok((commit, output)) => (commit, Ok(output)),
                 Err(reason) => (commit, reject(reason)),
             },
+            LedgerRequest::ReserveUpload { signed, blob, quota_bytes } => {
+                let owner = self.users.authenticate(write.caller, *signed, self.entry_timestamp);
+                let output = owner.and_then(|owner| self.reserve_upload(owner, *blob, *quota_bytes));
+                (commit, output.map_or_else(reject, |()| Ok(LedgerCommandOutput::User)))
+            }
         };
         LedgerCommandResult { commit, revision: self.revision, outcome }
     }
@@ -244,6 +301,9 @@ impl Ledger {
         let link_blob_bytes = self.share_links.blobs().owner_bytes(caller);
         let context =
             InboxCommandContext { commit, caller, id, command, max_timestamp, entry_timestamp, link_blob_bytes };
+        if let InboxAction::OfferKept { kept: blob, .. } = &command.action {
+            self.uploads.check_not_discarded(caller, [blob.file])?;
+        }
         let closed_offer = match command.action {
             InboxAction::Close { number } => self.inbox.offer_blobs().owner_and_blob(number),
             _ => None,
@@ -269,7 +329,37 @@ impl Ledger {
     fn record_withdrawal(&mut self, owner: UserId, blob: BlobRef) {
         if !self.references(owner, blob) {
             self.withdrawals.insert(blob.hash, self.entry_timestamp);
+            self.uploads.release(owner, blob);
         }
+    }
+
+    /// Checks that the owner could share the blob in addition to their other shared blobs.
+    ///
+    /// # Errors
+    /// Returns [`LedgerError::TooMuchKept`] if the blob would exceed the quota.
+    pub fn check_upload_quota(&self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
+        let shared = self.share_links.blobs().owner_bytes(owner) + self.inbox.offer_blobs().blobs().owner_bytes(owner);
+        let limit = quota_bytes.saturating_add(MAX_QUOTA_OVERRUN_BYTES.min(quota_bytes / 16));
+        let fits = shared.saturating_add(blob.bytes) <= limit || self.references(owner, blob);
+        if fits { Ok(()) } else { Err(LedgerError::TooMuchKept { most_bytes: quota_bytes }) }
+    }
+
+    fn reserve_upload(&mut self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
+        self.check_upload_quota(owner, blob, quota_bytes)?;
+        if self.references(owner, blob) {
+            return Ok(());
+        }
+        let mut uploads = std::mem::take(&mut self.uploads);
+        let UploadDecision { result, discarded } =
+            uploads.reserve(self.time, owner, blob, quota_bytes, |blob| self.references(owner, blob));
+        self.uploads = uploads;
+        discarded.into_iter().for_each(|blob| self.withdrawals.insert(blob.hash, self.entry_timestamp));
+        result
+    }
+
+    /// Whether the blob counts against the owner, as a reserved upload or a shared blob.
+    pub fn is_upload_counted(&self, owner: UserId, blob: BlobRef) -> bool {
+        self.uploads.is_reserved(owner, blob) || self.references(owner, blob)
     }
 
     /// Applies a share link command. Also returns the log index at which it took effect, which is an earlier one for a
@@ -312,6 +402,10 @@ impl Ledger {
         }
         let signed = command.signed.ok_or(LedgerError::UnknownCaller)?;
         let caller = self.users.authenticate(write.caller, signed, entry_timestamp)?;
+        if let ShareLinkAction::Make { link, .. } | ShareLinkAction::Put { link, .. } = &command.action {
+            let blobs = link.pictures.iter().map(|(blob, ..)| *blob).chain([link.list]);
+            self.uploads.check_not_discarded(caller, blobs)?;
+        }
         match &command.action {
             ShareLinkAction::Make { link, most_bytes: max_bytes } => {
                 let existing = self.share_links.get(link.id);
@@ -411,6 +505,11 @@ impl Ledger {
         user.is_some_and(|user| self.users.is_key_reset_allowed(user.id, self.entry_timestamp))
     }
 
+    /// Whether a key reset has revoked the user's keys, and the user has not registered new ones yet.
+    pub fn has_revoked_keys(&self, user: UserId) -> bool {
+        self.users.has_revoked_keys(user)
+    }
+
     /// Attaches the share links, which a snapshot stores separately.
     pub fn with_links(self, links: ShareLinkTable) -> Ledger {
         Ledger { share_links: links, ..self }
@@ -423,6 +522,30 @@ impl Ledger {
     /// Attaches the withdrawals, which a snapshot stores separately.
     pub fn with_withdrawals(self, withdrawals: WithdrawnBlobTable) -> Ledger {
         Ledger { withdrawals, ..self }
+    }
+
+    pub fn uploads(&self) -> &UploadTable {
+        &self.uploads
+    }
+
+    /// Attaches the uploads, which a snapshot stores separately.
+    pub fn with_uploads(self, uploads: UploadTable) -> Ledger {
+        Ledger { uploads, ..self }
+    }
+
+    pub fn tombstones(&self) -> &ImageTombstoneTable {
+        &self.images.tombstones
+    }
+
+    /// Attaches the tombstones, which a snapshot stores separately.
+    pub fn with_tombstones(mut self, tombstones: ImageTombstoneTable) -> Ledger {
+        self.images.tombstones = tombstones;
+        self
+    }
+
+    /// A new image that expires at or before this time is rejected as expired, regardless of the cluster time.
+    pub fn expiry_floor(&self) -> UnixMillis {
+        if self.has_tombstones() { self.images.tombstones.floor() } else { self.latest_timestamp }
     }
 
     pub fn inbox(&self) -> &InboxTable {
@@ -563,7 +686,7 @@ impl Ledger {
     /// Approximate size of all tables, in bytes.
     pub fn footprint_bytes(&self) -> u64 {
         let sharing_bytes = self.users.footprint_bytes() + self.images.footprint_bytes() + self.inbox.footprint_bytes();
-        let sharing_bytes = sharing_bytes + self.share_links.footprint_bytes();
+        let sharing_bytes = sharing_bytes + self.share_links.footprint_bytes() + self.uploads.footprint_bytes();
         self.kv.footprint_bytes(KEY_OVERHEAD_BYTES) + sharing_bytes
     }
 
@@ -596,7 +719,10 @@ impl Ledger {
                 }
                 CommandCaller::Anyone | CommandCaller::Administrator => false,
             },
-            LedgerRequest::User { .. } | LedgerRequest::Letter(_) | LedgerRequest::Link(_) => false,
+            LedgerRequest::User { .. }
+            | LedgerRequest::Letter(_)
+            | LedgerRequest::Link(_)
+            | LedgerRequest::ReserveUpload { .. } => false,
         }
     }
 
@@ -628,5 +754,14 @@ impl Ledger {
     /// Whether any image record has expired by `now`. Removing it requires a log entry.
     pub fn has_expired_images(&self, now: UnixMillis) -> bool {
         self.images.has_expired_records(now)
+    }
+
+    /// Whether an entry with the timestamp `now` would remove an image record, an inbox item or a share link, or apply
+    /// a clock correction.
+    pub fn is_expiry_due(&self, now: UnixMillis) -> bool {
+        self.has_expired_images(now)
+            || self.inbox.first_expired(now).is_some()
+            || self.share_links.has_expired_links(now)
+            || self.is_clock_correction(now)
     }
 }

@@ -13,6 +13,7 @@ use image_cloud_base::protocol::user::{
     UserPublicKeys,
 };
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use super::*;
 
@@ -357,6 +358,91 @@ fn expired_image_stays_expired_after_record_removal() {
         Err(LedgerError::NoRight),
         "the expiry is not revealed to unlisted users"
     );
+}
+
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// Bob uses a view of an image that expires in 30 days. The clock then jumps 40 days ahead and is corrected.
+fn after_clock_jump(version: ClusterVersion) -> RightsTestHarness {
+    let mut harness = RightsTestHarness::new(Some(NOW + 30 * DAY_MS));
+    harness.ledger.upgrade(version);
+    assert!(harness.submit(BOB, ImageRightsAction::View).is_ok());
+    harness.ledger.advance(LedgerTime(NOW), UnixMillis(NOW + 40 * DAY_MS));
+    assert!(harness.ledger.image(IMAGE).is_none());
+    harness
+}
+
+/// Bob views a new image that expires in five days.
+fn view_new_image(harness: &mut RightsTestHarness) -> Result<(), LedgerError> {
+    let mut write = harness.write(BOB, u128::from(harness.commit), ImageRightsAction::View);
+    let LedgerRequest::Image(command) = &mut write.request else { unreachable!() };
+    command.image = ImageId([10; 32]);
+    command.terms.as_mut().unwrap().expires = Some(UnixMillis(NOW + 5 * DAY_MS));
+    harness.outcome(&write).map(drop)
+}
+
+#[test]
+fn corrected_clock_admits_new_images_but_restores_no_views() {
+    let mut harness = after_clock_jump(ClusterVersion::IMAGE_TOMBSTONES);
+    assert!(harness.ledger.is_expiry_due(UnixMillis(NOW)), "an idle leader must log the correction");
+    assert_eq!(view_new_image(&mut harness), Ok(()));
+    assert!(!harness.ledger.is_expiry_due(UnixMillis(NOW)) && harness.ledger.expiry_floor() <= UnixMillis(NOW));
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::Expired));
+    assert_eq!(harness.submit(ALICE, ImageRightsAction::Expire { at: None }), Err(LedgerError::Expired));
+    assert_eq!(harness.ledger.effective_rights(IMAGE, &harness.terms, user(BOB)), Err(LedgerError::Expired));
+}
+
+#[test]
+fn clock_jump_without_tombstones_restores_no_views_after_the_upgrade() {
+    let mut harness = after_clock_jump(ClusterVersion(8));
+    for version in [ClusterVersion(8), ClusterVersion::IMAGE_TOMBSTONES] {
+        harness.ledger.upgrade(version);
+        assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::Expired));
+        assert_eq!(view_new_image(&mut harness), Err(LedgerError::Expired));
+        assert_eq!(harness.ledger.expiry_floor(), UnixMillis(NOW + 40 * DAY_MS));
+        assert!(!harness.ledger.is_expiry_due(UnixMillis(NOW)));
+    }
+}
+
+#[test]
+fn key_reset_revokes_the_lost_keys_from_version_9() {
+    let reset_bob = |version| {
+        let mut harness = RightsTestHarness::new(None);
+        harness.ledger.upgrade(version);
+        let reset = UserAccountCommand::Reset { user: user(BOB), until: UnixMillis(NOW + DAY_MS) };
+        harness.user_command(CommandCaller::Administrator, None, reset).unwrap();
+        harness
+    };
+    let mut older = reset_bob(ClusterVersion(8));
+    assert!(older.submit(BOB, ImageRightsAction::View).is_ok(), "the rules of version 8 are frozen");
+
+    let mut harness = reset_bob(ClusterVersion::KEY_REVOCATION);
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::KeysReset));
+    let (bob, rotate) = (CommandCaller::User(user(BOB)), UserAccountCommand::Rotate { to: keys(7) });
+    assert_eq!(harness.user_command(bob, Some(harness.signed(BOB)), rotate.clone()), Err(LedgerError::KeysReset));
+    assert_eq!(harness.register(BOB, "bob", RegistrationAuthorization::Open), Err(LedgerError::KeysReset));
+    assert_eq!(harness.register(8, "bob", RegistrationAuthorization::Open), Ok(()));
+    assert_eq!(harness.submit(BOB, ImageRightsAction::View), Err(LedgerError::KeyReplaced));
+    assert_eq!(harness.user_command(bob, Some(harness.signed(8)), rotate), Ok(()));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    /// Invariant 27, with the upgrade to tombstones at any point.
+    #[test]
+    fn no_sequence_of_clock_jumps_restores_a_view(days in prop::collection::vec(0_u64..14, 1..30), upgrade_at in 0_usize..10) {
+        let mut harness = RightsTestHarness::new(Some(NOW + 10 * DAY_MS));
+        let mut views = 0;
+        for (step, day) in days.into_iter().enumerate() {
+            if step == upgrade_at {
+                harness.ledger.upgrade(ClusterVersion::IMAGE_TOMBSTONES);
+            }
+            harness.now = NOW + day * DAY_MS;
+            views += u64::from(harness.submit(BOB, ImageRightsAction::View).is_ok());
+        }
+        prop_assert!(views <= 3);
+    }
 }
 
 #[test]

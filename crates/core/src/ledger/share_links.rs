@@ -149,6 +149,10 @@ impl ShareLinkTable {
         }
     }
 
+    pub(super) fn has_expired_links(&self, now: UnixMillis) -> bool {
+        self.by_expiry.get_min().is_some_and(|(until, _)| *until <= now)
+    }
+
     pub fn get(&self, id: UserId) -> Option<&ShareLinkRecord> {
         self.links.get(&id)
     }

@@ -4,6 +4,7 @@
 //! snapshots.
 
 use image_cloud_base::id::{UserId, UserKeyId};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError};
 use image_cloud_base::protocol::user::{
     InvitationId, MAX_SIGNATURE_SKEW_MS, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis, User,
@@ -19,6 +20,9 @@ const USER_BYTES: u64 = 256;
 
 /// Maximum number of outstanding invitations.
 const MAX_INVITATIONS: usize = 10_000;
+
+/// Replaces the key ID of a user whose keys were reset, until they register new keys.
+const REVOKED_KEY: UserKeyId = UserKeyId([0; 8]);
 
 /// Users and invitations. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,6 +116,9 @@ impl UserTable {
         if record.is_expelled {
             return Err(LedgerError::UserExpelled);
         }
+        if record.key == REVOKED_KEY {
+            return Err(LedgerError::KeysReset);
+        }
         if record.key != signed.key {
             return Err(LedgerError::KeyReplaced);
         }
@@ -126,6 +133,7 @@ impl UserTable {
         signed: Option<SignatureKeyAndTime>,
         command: &UserAccountCommand,
         entry_timestamp: UnixMillis,
+        version: ClusterVersion,
     ) -> Result<(), LedgerError> {
         match command {
             UserAccountCommand::Register { name, keys, admission } => {
@@ -154,9 +162,12 @@ impl UserTable {
                 Ok(())
             }
             UserAccountCommand::Reset { user, until } => {
-                let record = self.users.get(user).ok_or(LedgerError::NoSuchUser)?;
+                let record = self.users.get_mut(user).ok_or(LedgerError::NoSuchUser)?;
                 if record.is_expelled {
                     return Err(LedgerError::UserExpelled);
+                }
+                if version >= ClusterVersion::KEY_REVOCATION {
+                    record.key = REVOKED_KEY;
                 }
                 let last_reset = self.resets.0.get(user).and_then(|reset| reset.reset_at);
                 self.resets.0.insert(*user, UserKeyResetRecord { until: *until, reset_at: last_reset });
@@ -174,6 +185,13 @@ impl UserTable {
     ) -> Result<(), LedgerError> {
         let (user, folded) = (keys.user(), fold_case(name));
         let (existing, owner) = (self.users.get(&user), self.names.get(&folded));
+        let is_lost_key = |owner: &UserId| {
+            let record = self.users.get(owner);
+            record.is_some_and(|record| record.key == REVOKED_KEY && (record.keys == keys || *owner == user))
+        };
+        if owner.is_some_and(is_lost_key) {
+            return Err(LedgerError::KeysReset);
+        }
         if existing.is_some_and(|record| !record.is_expelled) && owner == Some(&user) {
             return Ok(());
         }
@@ -236,6 +254,11 @@ impl UserTable {
     /// Returns the expiry time of an unused invitation or of a receipt, unless it has passed.
     pub fn invitation_expiry(&self, invitation: InvitationId, entry_timestamp: UnixMillis) -> Option<UnixMillis> {
         self.invitations.get(&invitation).copied().filter(|until| *until > entry_timestamp)
+    }
+
+    /// Whether the user's keys were revoked by a reset and have not been replaced yet.
+    pub fn has_revoked_keys(&self, user: UserId) -> bool {
+        self.users.get(&user).is_some_and(|record| record.key == REVOKED_KEY)
     }
 
     /// Whether the invitation is unused and has not expired.

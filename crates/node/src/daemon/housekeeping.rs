@@ -12,8 +12,9 @@ use std::time::Duration;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::config::secrets::{self, NodeSecrets, NodeTlsCredentials, SecretsError, has_ca_key};
 use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::status::{NodeHealthWarning, NodeResources};
-use image_cloud_base::time::{now, unix_millis};
+use image_cloud_base::protocol::status::{NodeHealthWarning, NodeResources, ResourceWarningKind};
+use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
+use image_cloud_base::time::{format_utc, now, unix_millis};
 use log::LevelFilter;
 use rustix::fs::statvfs;
 use tokio::signal::unix::{SignalKind, signal};
@@ -129,6 +130,18 @@ fn measure_resources(
     }
 }
 
+/// Warns if the ledger rejects new images as expired, because it cannot follow a clock correction.
+fn expiry_floor_warning(floor: UnixMillis, cluster_time: UnixMillis) -> Option<(ResourceWarningKind, String)> {
+    (floor.0 > cluster_time.0.saturating_add(MAX_SIGNATURE_SKEW_MS)).then(|| {
+        let text = format!(
+            "the cluster's clocks moved back, so new images and share links that expire before {} are rejected as \
+             expired; hint: check the clocks, and share with a later --expires until then",
+            format_utc(floor.0)
+        );
+        (ResourceWarningKind::Ledger, text)
+    })
+}
+
 /// Stores the current warnings for the node status, and records an event for each new one.
 fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
     let now = unix_millis();
@@ -136,7 +149,10 @@ fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
     let raft = &node.ledger.raft;
     let slow_disk = slow_disk_warning(raft.sustained_sync_latency(), raft.disk_wait_time());
     let mut current = Vec::new();
-    for (about, text) in health_warnings(node.shared.node(), &usage, now, auto_renews).chain(slow_disk) {
+    let expiry_floor = expiry_floor_warning(raft.read(|ledger| ledger.expiry_floor()).1, raft.cluster_time());
+    for (about, text) in
+        health_warnings(node.shared.node(), &usage, now, auto_renews).chain(slow_disk).chain(expiry_floor)
+    {
         // A disk can be both full and slow.
         let is_same_problem = |old: &&NodeHealthWarning| {
             old.about == about && (old.text == SLOW_DISK_WARNING) == (text == SLOW_DISK_WARNING)

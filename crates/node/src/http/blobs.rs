@@ -33,7 +33,8 @@ const CHUNK_SIZE: usize = 256 << 10;
 ///
 /// The body is an encrypted image, encrypted a second time with a key that only the caller holds, optionally followed
 /// by its preview. `Content-Length` is required. The response is sent once a majority of the nodes have stored it on
-/// disk. Unless an offer references it within an hour, it is quarantined and later deleted.
+/// disk. Unless an offer references it within an hour, it is quarantined and later deleted. The upload counts against
+/// the caller's storage quota, which is checked before the body is read.
 #[utoipa::path(put, path = route::BLOBS, operation_id = "kept_put", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
     request_body(content = [u8], content_type = "application/octet-stream"), security(("signature" = [])),
@@ -43,18 +44,19 @@ pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload
     signature_auth::check_timestamp(&node, &claim)?;
     // The signature covers the body hash, which is also the blob's content address.
     let hash = FileHash(claim.authorization.body.0);
-    signature_auth::authenticate(&node, &request, claim).await?;
+    let signer = signature_auth::authenticate(&node, &request, claim).await?;
     let bytes = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let bytes = bytes.ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "the Content-Length header is required"))?;
     let blob = BlobRef { hash, bytes };
-    let (writer, _permit) = node.kept.start_upload(blob).await?;
-    receive_body(writer, body).await?;
-    node.kept.replicate(blob).await?;
+    let reservation = node.kept.reserve_upload(signer, blob).await?;
+    let (mut writer, _permit) = node.kept.start_upload(blob).await?;
+    receive_body(&mut writer, body).await?;
+    node.kept.finish_upload(reservation, writer).await?;
     Ok(HttpResponse::Ok().json(blob))
 }
 
 /// Writes the body to `writer`. `None` means that the node already has the blob, so the body is discarded.
-async fn receive_body(mut writer: Option<BlobWriter>, mut body: web::Payload) -> Result<(), ApiError> {
+async fn receive_body(writer: &mut Option<BlobWriter>, mut body: web::Payload) -> Result<(), ApiError> {
     loop {
         let chunk = timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await.map_err(|_| {
             let detail =
@@ -63,18 +65,14 @@ async fn receive_body(mut writer: Option<BlobWriter>, mut body: web::Payload) ->
         })?;
         match chunk {
             Some(Ok(chunk)) => {
-                if let Some(writer) = &mut writer {
+                if let Some(writer) = writer {
                     writer.write_chunk(&chunk).await.map_err(store_problem)?;
                 }
             }
             Some(Err(error)) => return Err(ApiError::new(ProblemCode::BadRequest, error.to_string())),
-            None => break,
+            None => return Ok(()),
         }
     }
-    if let Some(writer) = writer {
-        writer.finish().await.map_err(store_problem)?;
-    }
-    Ok(())
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -43,7 +43,8 @@ error_responses! {
         NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown, NoClusterId];
     RelayErrors [BadRequest, SignatureRefused, NotFound, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
     BlobReadErrors [BadRequest, SignatureRefused, NotFound, Overloaded, NoClusterId];
-    BlobWriteErrors [BadRequest, SignatureRefused, TooLarge, TooSlow, Conflict, NoQuorum, Overloaded, StorageFull, NoClusterId];
+    BlobWriteErrors [BadRequest, SignatureRefused, NotLeader, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, StorageFull,
+        OutcomeUnknown, NoClusterId];
     /// Membership changes.
     MembershipErrors [BadRequest, NotLeader, NotFound, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
     UpgradeErrors [NotLeader, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];

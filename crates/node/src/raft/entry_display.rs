@@ -54,6 +54,7 @@ fn describe_write(write: &LedgerWriteCommand) -> String {
             UserAccountCommand::Expel { .. } => "request to remove a user",
             UserAccountCommand::Reset { .. } => "request to reset a user's keys",
         },
+        LedgerRequest::ReserveUpload { .. } => "request to upload an image",
         LedgerRequest::Image(command) => describe_image_action(&command.action),
         LedgerRequest::Letter(command) => match command.action {
             InboxAction::Appear(_) => "user presence update",

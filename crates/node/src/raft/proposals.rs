@@ -53,7 +53,7 @@ const MAX_NOOP_DEDUP_BYTES: u64 = 64 << 20;
 /// never proposed. A slow disk extends this timeout.
 const COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval at which an idle leader checks for expired keys. Under load, regular entries trigger expiry.
+/// Interval at which an idle leader checks for expired keys, images, offers and links. Under load, regular entries trigger expiry.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval at which a stopping node checks for pending writes.
@@ -158,6 +158,7 @@ fn max_encoded_size(write: &LedgerWriteCommand) -> u64 {
     let command_bytes = match &write.request {
         LedgerRequest::Kv(_) => 0,
         LedgerRequest::User { .. } => 512 + MAX_NAME_BYTES as u64,
+        LedgerRequest::ReserveUpload { .. } => 512,
         LedgerRequest::Image(command) => 512 + 64 * command.rights_count() as u64,
         LedgerRequest::Letter(command) => 512 + 2 * command.size_bytes() as u64,
         LedgerRequest::Link(command) => 512 + 2 * command.size_bytes() as u64,
@@ -281,7 +282,10 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
                 reject_new_writes(batch, |write| {
                     let exceeds_limit = match &write.request {
                         LedgerRequest::Kv(_) => is_full,
-                        LedgerRequest::User { .. } | LedgerRequest::Letter(_) | LedgerRequest::Link(_) => false,
+                        LedgerRequest::User { .. }
+                        | LedgerRequest::Letter(_)
+                        | LedgerRequest::Link(_)
+                        | LedgerRequest::ReserveUpload { .. } => false,
                         LedgerRequest::Image(command) => is_noop_full && !command.action.is_allowed_when_dedup_full(),
                     };
                     !exceeds_limit || ledger.is_duplicate(write)
@@ -306,7 +310,7 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         let ledger = applied.state.ledger();
         let quorum_time = self.cluster_clock.now(ledger.date());
         // Until the quorum time is known, the local clock drives ledger time, where skew has little effect. It must not
-        // set the wall-clock timestamp, which can never move backward.
+        // set the wall-clock timestamp, because expiry is permanent.
         let wall_time = quorum_time.unwrap_or_else(|| UnixMillis(time::unix_millis()));
         let stamp = self.clock.stamp(term, time::now(), LedgerTime(wall_time.0), ledger.stamp());
         read(ledger, EntryTimestamps { stamp, date: quorum_time.unwrap_or(ledger.date()) }, is_leader)
@@ -381,7 +385,7 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     fn empty_entry_timestamps(&mut self) -> Option<EntryTimestamps> {
         self.with_ledger(|ledger, timestamps, is_leader| {
             let is_idle = ledger.has_pending_expiry() && timestamps.stamp.0 >= ledger.stamp().0 + IDLE_TICK_INTERVAL_MS;
-            let is_due = ledger.has_expired_keys(timestamps.stamp) || ledger.has_expired_images(timestamps.date);
+            let is_due = ledger.has_expired_keys(timestamps.stamp) || ledger.is_expiry_due(timestamps.date);
             (is_leader && (is_idle || is_due)).then_some(timestamps)
         })
     }

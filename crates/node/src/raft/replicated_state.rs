@@ -9,7 +9,8 @@ use image_cloud_base::protocol::codec::{self, CodecError};
 use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::ledger::{KvChange, LedgerWriteCommand};
 use image_cloud_core::ledger::{
-    InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UserKeyResetTable, WithdrawnBlobTable,
+    ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UploadTable, UserKeyResetTable,
+    WithdrawnBlobTable,
 };
 use serde::{Serialize, Serializer};
 
@@ -24,7 +25,6 @@ pub const MAX_REMOVED_MEMBERS: usize = 1024;
 /// The result of applying the log's entries in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicatedState {
-    version: ClusterVersion,
     cluster_id: Option<ClusterId>,
     elections: VecDeque<ElectionResult>,
     ledger: Ledger,
@@ -36,9 +36,10 @@ pub struct ReplicatedState {
 /// The snapshot format that predates the inbox. Current snapshots start with the same fields.
 type SnapshotFormatPreInbox = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
 
-/// Snapshot formats of the frozen cluster versions. Version 9 appends [`WithdrawnBlobTable`] to the version 8 format.
+/// Snapshot formats of the frozen cluster versions. Version 9 appends [`TablesV9`] to the version 8 format.
 type SnapshotV7 = (SnapshotFormatPreInbox, InboxTable);
 type SnapshotV8 = (u8, ClusterVersion, SnapshotV7, OfferBlobTable, ShareLinkTable, UserKeyResetTable);
+type TablesV9 = (WithdrawnBlobTable, UploadTable, ImageTombstoneTable);
 
 /// First byte of a snapshot that records its cluster version in the next field. Version 7 snapshots have no such tag:
 /// they start with 0 or 1, the `Option` tag of the cluster ID.
@@ -48,17 +49,18 @@ const VERSIONED_SNAPSHOT_TAG: u8 = 2;
 /// different releases produce identical snapshots and hashes.
 impl Serialize for ReplicatedState {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let ReplicatedState { version, cluster_id, elections, ledger, removed } = self;
+        let ReplicatedState { cluster_id, elections, ledger, removed } = self;
+        let version = ledger.cluster_version();
         let state = ((cluster_id, elections, ledger, removed), ledger.inbox());
-        if *version == ClusterVersion::UNVERSIONED {
+        if version == ClusterVersion::UNVERSIONED {
             return state.serialize(serializer);
         }
         let v8 =
             (VERSIONED_SNAPSHOT_TAG, version, state, ledger.inbox().offer_blobs(), ledger.links(), ledger.resets());
-        if *version < ClusterVersion::WITHDRAWALS {
+        if version < ClusterVersion::WITHDRAWALS {
             return v8.serialize(serializer);
         }
-        (v8, ledger.withdrawals()).serialize(serializer)
+        (v8, (ledger.withdrawals(), ledger.uploads(), ledger.tombstones())).serialize(serializer)
     }
 }
 
@@ -68,26 +70,27 @@ impl ReplicatedState {
     /// # Errors
     /// Fails if the bytes are malformed or were written at a cluster version that this binary does not support.
     pub fn from_snapshot(bytes: &[u8]) -> Result<ReplicatedState, CodecError> {
-        let (v8, withdrawals): (SnapshotV8, WithdrawnBlobTable) = match *bytes {
+        let (v8, (withdrawals, uploads, tombstones)): (SnapshotV8, TablesV9) = match *bytes {
             [VERSIONED_SNAPSHOT_TAG, version, ..] => match ClusterVersion(version.into()) {
                 // Check the version first, because the rest of a newer snapshot has an unknown format.
                 version if version > max_supported_version() => {
                     return Err(CodecError::Malformed(format!("the snapshot requires {version}")));
                 }
-                version if version >= ClusterVersion::WITHDRAWALS => codec::decode_snapshot(bytes)?,
-                _ => (codec::decode_snapshot(bytes)?, WithdrawnBlobTable::default()),
+                version if version >= ClusterVersion::WITHDRAWALS => decode_v9(bytes)?,
+                _ => (codec::decode_snapshot(bytes)?, TablesV9::default()),
             },
             _ => {
                 let decode_pre_inbox =
                     |error| Ok((codec::decode_snapshot(bytes).map_err(|_| error)?, InboxTable::default()));
                 let v7 = codec::decode_snapshot::<SnapshotV7>(bytes).or_else(decode_pre_inbox)?;
-                let (blobs, share_links, resets, withdrawals) = Default::default();
-                ((VERSIONED_SNAPSHOT_TAG, ClusterVersion::UNVERSIONED, v7, blobs, share_links, resets), withdrawals)
+                let (blobs, share_links, resets, v9) = Default::default();
+                ((VERSIONED_SNAPSHOT_TAG, ClusterVersion::UNVERSIONED, v7, blobs, share_links, resets), v9)
             }
         };
         let (_, version, ((cluster_id, elections, ledger, removed), inbox), blobs, share_links, resets) = v8;
         let ledger = ledger.with_inbox(inbox.with_offer_blobs(blobs)).with_links(share_links).with_resets(resets);
-        Ok(ReplicatedState { version, cluster_id, elections, ledger: ledger.with_withdrawals(withdrawals), removed })
+        let ledger = ledger.with_withdrawals(withdrawals).with_uploads(uploads).with_tombstones(tombstones);
+        Ok(ReplicatedState { cluster_id, elections, ledger: ledger.with_cluster_version(version), removed })
     }
 
     /// Applies the command of log entry `commit` (1-based) and appends the resulting ledger changes to `changes`.
@@ -114,11 +117,7 @@ impl ReplicatedState {
                 RaftCommandOutcome::Answered(writes.iter().map(&mut apply).collect())
             }
             RaftCommand::Level(version) => {
-                if self.version < ClusterVersion::WITHDRAWALS && version >= ClusterVersion::WITHDRAWALS {
-                    // Older snapshots omit this table, so replicas may have diverged. Reset it.
-                    self.ledger = self.ledger.clone().with_withdrawals(WithdrawnBlobTable::default());
-                }
-                self.version = self.version.max(version);
+                self.ledger.upgrade(version);
                 RaftCommandOutcome::Recorded
             }
         }
@@ -147,7 +146,7 @@ impl ReplicatedState {
 
     /// Returns the cluster version. Features of a later version must not be sent, logged or stored yet.
     pub fn cluster_version(&self) -> ClusterVersion {
-        self.version
+        self.ledger.cluster_version()
     }
 
     /// Returns the cluster ID, which is known once the first membership has been applied.
@@ -165,6 +164,18 @@ impl ReplicatedState {
     }
 }
 
+/// Decodes a version 9 snapshot, which may end after the withdrawals.
+fn decode_v9(bytes: &[u8]) -> Result<(SnapshotV8, TablesV9), CodecError> {
+    codec::decode_snapshot(bytes).or_else(|error| {
+        let (v8, withdrawals): (SnapshotV8, WithdrawnBlobTable) = codec::decode_snapshot(bytes).map_err(|_| error)?;
+        let (_, _, ((_, _, ledger, _), _), ..) = &v8;
+        // The records that this ledger has removed left no tombstones, as in a ledger that is being upgraded.
+        let mut upgraded = ledger.clone();
+        upgraded.upgrade(ClusterVersion::IMAGE_TOMBSTONES);
+        Ok((v8, (withdrawals, UploadTable::default(), upgraded.tombstones().clone())))
+    })
+}
+
 /// Computes the BLAKE3-256 hash of the sorted members, each encoded as a big-endian node ID (2 bytes) and incarnation
 /// (8 bytes).
 fn derive_cluster_id(voters: &BTreeSet<MemberId>) -> ClusterId {
@@ -180,7 +191,9 @@ fn derive_cluster_id(voters: &BTreeSet<MemberId>) -> ClusterId {
 mod tests {
     use image_cloud_base::id::{Incarnation, NodeId, Term};
     use image_cloud_base::protocol::election::ElectionCause;
+    use image_cloud_base::protocol::ledger::LedgerTime;
     use image_cloud_base::protocol::status::ElectedCoordinator;
+    use image_cloud_base::protocol::user::UnixMillis;
 
     use super::*;
 
@@ -247,7 +260,13 @@ mod tests {
         let snapshot = codec::encode_snapshot(&state).unwrap();
         assert_eq!(ReplicatedState::from_snapshot(&snapshot).unwrap(), state);
         assert_eq!(snapshot[..2], [VERSIONED_SNAPSHOT_TAG, 8]);
+        let tick = RaftCommand::Ledger { stamp: LedgerTime(5), date: UnixMillis(5), writes: Vec::new().into() };
+        state.apply(2, tick, &mut Vec::new());
         set_version(&mut state, 9);
+        assert_eq!(state.ledger().expiry_floor(), UnixMillis(5));
+        let snapshot = codec::encode_snapshot(&state).unwrap();
+        let last_tables = codec::encode(&(state.ledger().uploads(), state.ledger().tombstones())).unwrap();
+        assert_eq!(ReplicatedState::from_snapshot(&snapshot[..snapshot.len() - last_tables.len()]).unwrap(), state);
         assert_eq!(ReplicatedState::from_snapshot(&codec::encode_snapshot(&state).unwrap()).unwrap(), state);
     }
 

@@ -222,7 +222,8 @@ impl RightsService {
         Ok(UserChangeResponse { commit, user })
     }
 
-    /// Allows a user who lost their keys to re-register the same name with new keys within a week.
+    /// Allows a user who lost their keys to re-register the same name with new keys within a week. From cluster
+    /// version 9, the lost keys are revoked immediately.
     ///
     /// # Errors
     /// Fails if the user does not exist or the cluster upgrade is not finalized.
@@ -291,7 +292,8 @@ impl RightsService {
     /// leader first.
     async fn signing_key(&self, claim: &UnverifiedSignature) -> Result<PublicKey, ProblemDetails> {
         let (user, key) = (claim.authorization.user, claim.authorization.key);
-        let is_current = |record: &User| record.keys.id() == key && !record.is_expelled;
+        let is_revoked = || self.ledger.raft.read(|ledger| ledger.has_revoked_keys(user)).1;
+        let is_current = |record: &User| record.keys.id() == key && !record.is_expelled && !is_revoked();
         if let Some(record) = self.user(user).filter(is_current) {
             return Ok(record.keys.signing);
         }
@@ -299,6 +301,7 @@ impl RightsService {
         match self.user(user) {
             Some(record) if is_current(&record) => Ok(record.keys.signing),
             Some(record) if record.is_expelled => Err(LedgerError::UserExpelled.problem(claim.id)),
+            Some(_) if is_revoked() => Err(LedgerError::KeysReset.problem(claim.id)),
             Some(_) => Err(LedgerError::KeyReplaced.problem(claim.id)),
             None => Err(LedgerError::UnknownCaller.problem(claim.id)),
         }

@@ -21,6 +21,7 @@ mod backup;
 mod directory;
 mod gc;
 mod store;
+mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -45,7 +46,6 @@ use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::peer_frame::max_transfer_time;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
-use image_cloud_base::units::format::format_size;
 
 pub(crate) use self::backup::{blob_search_path, claim_blob_directory};
 use self::directory::BlobDirectory;
@@ -148,29 +148,6 @@ impl BlobService {
                 Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(1000))
             }
         }
-    }
-
-    /// Starts an upload from the blob's owner. Returns no [`BlobWriter`] if this node already has the blob.
-    ///
-    /// # Errors
-    /// Fails if the blob is too large, the disk is full or blob storage is disabled.
-    pub async fn start_upload(
-        &self,
-        file: BlobRef,
-    ) -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> {
-        self.check_enabled()?;
-        let limit = self.most_bytes;
-        if file.bytes > limit {
-            let detail =
-                format!("the file size of {} exceeds the limit of {}", format_size(file.bytes), format_size(limit));
-            return Err(ProblemDetails::new(ProblemCode::TooLarge, detail));
-        }
-        let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
-        if self.touch(file).await {
-            return Ok((None, permit));
-        }
-        let directory = self.directory().await.map_err(store_problem)?;
-        Ok((Some(directory.store.start_write(file).await.map_err(store_problem)?), permit))
     }
 
     /// Replicates a local blob to the other voters. Returns once a quorum has it on disk.

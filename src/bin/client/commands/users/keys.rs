@@ -52,7 +52,7 @@ pub enum UserKeysSubcommand {
         #[command(flatten)]
         keys: KeyUnlockArguments,
     },
-    /// Let a user who lost their keys register the same name again (administrators only)
+    /// Revoke lost keys and let the user register again (administrators only)
     Reset {
         /// User name or ID
         #[arg(value_name = "USER")]
@@ -127,8 +127,10 @@ async fn reset(
     let name = &user.name;
     // Prompt only in interactive use.
     if !yes && stdin().is_terminal() {
-        let consequence =
-            format!("the next person to register as {name} within a week gets all of {name}'s permissions");
+        let consequence = format!(
+            "{name}'s keys are revoked, and the next person to register as {name} within a week gets all of \
+             {name}'s permissions"
+        );
         confirm(&consequence, "Have you verified the identity of the person requesting the reset?").await?;
     }
     cluster.reset_user_keys(new_request_id(), user.id).await?;

@@ -1,0 +1,314 @@
+//! Upload accounting, from cluster version 9. A node reserves each upload here before it reads the body.
+//!
+//! The storage quota limits the blobs that an owner shares. This table also limits the rest: uploads that were never
+//! offered, and blobs that were replaced or have expired, all of which would otherwise stay on disk for a week.
+//!
+//! | An owner's | Limit | At the limit |
+//! |---|---|---|
+//! | shared blobs, plus the new one | the quota | The upload is rejected. |
+//! | uploads of the last 8 days, unless withdrawn | 2 × the quota | Unshared uploads are discarded. |
+//! | the same, plus uploads awaiting deletion | 3 × the quota | The upload is rejected for up to 5 minutes. |
+//!
+//! The second quota lets a new share follow an interrupted one. If discarding abandoned uploads makes enough room, the
+//! upload proceeds. Otherwise the share in progress is probably too large: the upload is rejected and all unshared
+//! uploads are discarded, and the third quota lets the next share start while the nodes delete them.
+//!
+//! All durations are in ledger time, so a clock jump does not affect them.
+
+use image_cloud_base::id::UserId;
+use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
+use image_cloud_base::protocol::ledger::{LedgerError, LedgerTime};
+use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Serialize};
+
+use super::snapshot_serde;
+
+/// How long an upload counts: longer than an unshared blob stays on disk, including its quarantine.
+const UPLOAD_TTL_MS: u64 = 8 * 24 * 3_600_000;
+/// How long a discarded upload counts: enough for every running node to delete it.
+const DISCARDED_TTL_MS: u64 = 5 * 60_000;
+/// The age at which an unshared upload is considered abandoned.
+const MIN_ABANDONED_AGE_MS: u64 = 10 * 60_000;
+
+/// Each upload is charged at least this fraction of the quota, which bounds the number of records per owner.
+const MIN_CHARGE_DIVISOR: u64 = 1 << 16;
+/// Approximate size of a record and its index entry.
+const RECORD_BYTES: u64 = 192;
+/// Maximum number of records removed per log entry, to bound apply latency. Later entries remove the rest.
+const MAX_EXPIRIES_PER_ENTRY: usize = 1_000;
+
+/// Recent uploads and their derived indexes. Backed by persistent maps, so clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "UploadTableSnapshot")]
+pub struct UploadTable {
+    uploads: OrdMap<(UserId, BlobRef), UploadRecord>,
+    #[serde(skip_serializing)]
+    by_expiry: OrdSet<(LedgerTime, UserId, BlobRef)>,
+    /// The total charge by owner and state.
+    #[serde(skip_serializing)]
+    charges: OrdMap<(UserId, UploadState), u64>,
+}
+
+/// The snapshot representation of the table, without the derived indexes.
+#[derive(Deserialize)]
+struct UploadTableSnapshot {
+    #[serde(deserialize_with = "snapshot_serde::map::<(UserId, BlobRef), _, _, _>")]
+    uploads: OrdMap<(UserId, BlobRef), UploadRecord>,
+}
+
+impl From<UploadTableSnapshot> for UploadTable {
+    fn from(UploadTableSnapshot { uploads }: UploadTableSnapshot) -> UploadTable {
+        let mut table = UploadTable::default();
+        uploads.into_iter().for_each(|((owner, blob), record)| table.insert(owner, blob, record));
+        table
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct UploadRecord {
+    state: UploadState,
+    /// When the upload entered this state.
+    since: LedgerTime,
+    /// The bytes that count against the owner.
+    charge: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum UploadState {
+    Reserved,
+    Discarded,
+}
+
+impl UploadRecord {
+    fn expires_at(self) -> LedgerTime {
+        let ttl_ms = match self.state {
+            UploadState::Reserved => UPLOAD_TTL_MS,
+            UploadState::Discarded => DISCARDED_TTL_MS,
+        };
+        LedgerTime(self.since.0.saturating_add(ttl_ms))
+    }
+}
+
+/// The result of a reservation. Even a rejected one may discard earlier uploads.
+pub(super) struct UploadDecision {
+    pub result: Result<(), LedgerError>,
+    /// The blobs that the nodes must delete.
+    pub discarded: Vec<BlobRef>,
+}
+
+impl UploadTable {
+    /// Reserves an upload. Idempotent. `is_shared` returns whether an offer or a share link of the owner references a
+    /// blob; those blobs are never discarded.
+    pub(super) fn reserve(
+        &mut self,
+        now: LedgerTime,
+        owner: UserId,
+        blob: BlobRef,
+        quota: u64,
+        is_shared: impl Fn(BlobRef) -> bool,
+    ) -> UploadDecision {
+        let previous = self.remove(owner, blob);
+        let charge = blob.bytes.max(quota / MIN_CHARGE_DIVISOR);
+        let reserved = |table: &UploadTable| table.charge(owner, UploadState::Reserved).saturating_add(charge);
+        let total = reserved(self).saturating_add(self.charge(owner, UploadState::Discarded));
+        if previous.is_none() && total > quota.saturating_mul(3) {
+            return UploadDecision { result: Err(LedgerError::UploadsAwaitDeletion), discarded: Vec::new() };
+        }
+        let fits = |table: &UploadTable| reserved(table) <= quota.saturating_mul(2);
+        let unshared = if fits(self) { Vec::new() } else { self.unshared_oldest_first(owner, is_shared) };
+        let mut discarded = Vec::new();
+        // A share in progress fits in one quota and has the newest uploads, so this loop stops short of it.
+        for &(since, candidate) in &unshared {
+            if reserved(self) <= quota || since.0.saturating_add(MIN_ABANDONED_AGE_MS) > now.0 {
+                break;
+            }
+            self.discard(now, owner, candidate);
+            discarded.push(candidate);
+        }
+        if fits(self) {
+            self.insert(owner, blob, UploadRecord { state: UploadState::Reserved, since: now, charge });
+            return UploadDecision { result: Ok(()), discarded };
+        }
+        for &(_, candidate) in &unshared[discarded.len()..] {
+            self.discard(now, owner, candidate);
+            discarded.push(candidate);
+        }
+        if let Some(previous) = previous {
+            self.insert(owner, blob, previous);
+        }
+        UploadDecision { result: Err(LedgerError::UploadsDiscarded), discarded }
+    }
+
+    /// Whether the upload was reserved, and has not been discarded or withdrawn since.
+    pub(super) fn is_reserved(&self, owner: UserId, blob: BlobRef) -> bool {
+        self.uploads.get(&(owner, blob)).is_some_and(|record| record.state == UploadState::Reserved)
+    }
+
+    /// Rejects an offer or share link that would reference a blob that the nodes are deleting.
+    pub(super) fn check_not_discarded(
+        &self,
+        owner: UserId,
+        blobs: impl IntoIterator<Item = BlobRef>,
+    ) -> Result<(), LedgerError> {
+        let is_discarded =
+            |blob| self.uploads.get(&(owner, blob)).is_some_and(|record| record.state == UploadState::Discarded);
+        if blobs.into_iter().any(is_discarded) { Err(LedgerError::UploadsDiscarded) } else { Ok(()) }
+    }
+
+    /// Stops counting a withdrawn blob.
+    pub(super) fn release(&mut self, owner: UserId, blob: BlobRef) {
+        self.remove(owner, blob);
+    }
+
+    /// Removes expired records, up to a limit.
+    pub(super) fn expire(&mut self, now: LedgerTime) {
+        for _ in 0..MAX_EXPIRIES_PER_ENTRY {
+            let Some((_, owner, blob)) = self.by_expiry.get_min().copied().filter(|(until, ..)| *until <= now) else {
+                break;
+            };
+            self.remove(owner, blob);
+        }
+    }
+
+    pub(super) fn footprint_bytes(&self) -> u64 {
+        RECORD_BYTES * self.uploads.len() as u64
+    }
+
+    fn charge(&self, owner: UserId, state: UploadState) -> u64 {
+        self.charges.get(&(owner, state)).copied().unwrap_or_default()
+    }
+
+    fn unshared_oldest_first(&self, owner: UserId, is_shared: impl Fn(BlobRef) -> bool) -> Vec<(LedgerTime, BlobRef)> {
+        let first = (owner, BlobRef { hash: FileHash([0; 32]), bytes: 0 });
+        let owned = self.uploads.range(first..).take_while(|((user, _), _)| *user == owner);
+        let mut unshared: Vec<_> = owned
+            .filter(|((_, blob), record)| record.state == UploadState::Reserved && !is_shared(*blob))
+            .map(|((_, blob), record)| (record.since, *blob))
+            .collect();
+        unshared.sort_unstable();
+        unshared
+    }
+
+    fn discard(&mut self, now: LedgerTime, owner: UserId, blob: BlobRef) {
+        if let Some(record) = self.remove(owner, blob) {
+            self.insert(owner, blob, UploadRecord { state: UploadState::Discarded, since: now, ..record });
+        }
+    }
+
+    fn insert(&mut self, owner: UserId, blob: BlobRef, record: UploadRecord) {
+        self.set_charge(owner, record.state, self.charge(owner, record.state).saturating_add(record.charge));
+        self.by_expiry.insert((record.expires_at(), owner, blob));
+        self.uploads.insert((owner, blob), record);
+    }
+
+    fn remove(&mut self, owner: UserId, blob: BlobRef) -> Option<UploadRecord> {
+        let record = self.uploads.remove(&(owner, blob))?;
+        self.by_expiry.remove(&(record.expires_at(), owner, blob));
+        self.set_charge(owner, record.state, self.charge(owner, record.state).saturating_sub(record.charge));
+        Some(record)
+    }
+
+    fn set_charge(&mut self, owner: UserId, state: UploadState, charge: u64) {
+        if charge == 0 {
+            self.charges.remove(&(owner, state));
+        } else {
+            self.charges.insert((owner, state), charge);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::ops::Range;
+
+    use image_cloud_base::protocol::codec;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    const ALICE: UserId = UserId([1; 32]);
+    const QUOTA: u64 = 1_000;
+
+    fn blob(number: u16, bytes: u64) -> BlobRef {
+        BlobRef { hash: FileHash(*blake3::hash(&number.to_be_bytes()).as_bytes()), bytes }
+    }
+
+    /// Uploads one-byte blobs, one per millisecond, until one is rejected. Returns the number of discarded uploads.
+    fn upload(table: &mut UploadTable, start_ms: u64, numbers: Range<u16>) -> Result<usize, LedgerError> {
+        let mut discarded = 0;
+        for number in numbers {
+            let now = LedgerTime(start_ms + u64::from(number));
+            table.expire(now);
+            let decision = table.reserve(now, ALICE, blob(number, 1), QUOTA, |_| false);
+            decision.result?;
+            discarded += decision.discarded.len();
+        }
+        Ok(discarded)
+    }
+
+    #[test]
+    fn full_size_share_can_be_retried_and_can_follow_an_interrupted_one() {
+        let mut table = UploadTable::default();
+        assert_eq!(upload(&mut table, 0, 0..1_000), Ok(0));
+        assert_eq!(upload(&mut table, 0, 1_000..2_000), Ok(0));
+        assert_eq!(upload(&mut table, 0, 1_000..2_000), Ok(0), "a retry is not charged again");
+    }
+
+    #[test]
+    fn abandoned_uploads_make_room_without_affecting_a_slow_share() {
+        let mut table = UploadTable::default();
+        assert_eq!(upload(&mut table, 0, 0..2_000), Ok(0));
+        // The last 500 uploads belong to a share that continues after a long pause.
+        assert_eq!(upload(&mut table, MIN_ABANDONED_AGE_MS, 2_000..2_500), Ok(1_001));
+        assert!((1_500..2_500).all(|number| table.is_reserved(ALICE, blob(number, 1))));
+    }
+
+    #[test]
+    fn oversized_share_is_rejected_and_does_not_block_the_next_one() {
+        let mut table = UploadTable::default();
+        assert_eq!(upload(&mut table, 0, 0..2_001), Err(LedgerError::UploadsDiscarded));
+        assert!(!table.is_reserved(ALICE, blob(0, 1)));
+        assert_eq!(upload(&mut table, 0, 3_000..4_000), Ok(0));
+        assert_eq!(upload(&mut table, 0, 4_000..4_001), Err(LedgerError::UploadsAwaitDeletion));
+        let other_owner = table.reserve(LedgerTime(4_000), UserId([2; 32]), blob(0, QUOTA), QUOTA, |_| false);
+        assert_eq!(other_owner.result, Ok(()));
+        assert_eq!(upload(&mut table, DISCARDED_TTL_MS, 4_000..4_001), Ok(0));
+    }
+
+    #[test]
+    fn empty_uploads_are_charged_and_records_expire() {
+        let mut table = UploadTable::default();
+        table.reserve(LedgerTime(0), ALICE, blob(0, 0), 4 << 30, |_| false).result.unwrap();
+        assert_eq!(table.charge(ALICE, UploadState::Reserved), 64 << 10);
+        table.expire(LedgerTime(UPLOAD_TTL_MS));
+        assert_eq!(table, UploadTable::default());
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        /// Models a disk from which discarded blobs are deleted as late as possible.
+        #[test]
+        fn disk_usage_is_bounded_and_shared_blobs_are_never_discarded(
+            steps in prop::collection::vec((0_u16..40, prop_oneof![9 => 0_u64..1_000, 1 => 0_u64..900_000]), 1..150),
+        ) {
+            let (mut table, mut now) = (UploadTable::default(), 0);
+            let mut deleted_at: BTreeMap<BlobRef, u64> = BTreeMap::new();
+            let is_shared = |blob: BlobRef| blob.bytes < 100;
+            for (number, elapsed) in steps {
+                now += elapsed;
+                table.expire(LedgerTime(now));
+                let upload = blob(number, 20 * u64::from(number));
+                let decision = table.reserve(LedgerTime(now), ALICE, upload, QUOTA, is_shared);
+                prop_assert!(!decision.discarded.iter().copied().any(is_shared));
+                deleted_at.extend(decision.discarded.iter().map(|blob| (*blob, now + DISCARDED_TTL_MS)));
+                deleted_at.extend(decision.result.is_ok().then_some((upload, u64::MAX)));
+                deleted_at.retain(|_, at| *at > now);
+                prop_assert!(deleted_at.keys().map(|blob| blob.bytes).sum::<u64>() <= 3 * QUOTA);
+            }
+            prop_assert_eq!(codec::decode::<UploadTable>(&codec::encode(&table).unwrap()).unwrap(), table);
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Admits uploads. Each one counts against its owner before the body is read; `core::ledger` holds the rules.
+
+use image_cloud_base::id::UserId;
+use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerWriteCommand};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::units::format::format_size;
+use image_cloud_core::ledger::Ledger;
+
+use super::{BlobService, BlobTransferPermit, BlobWriter, store_problem};
+use crate::services::signature::AuthenticatedUser;
+
+/// An upload that counts against its owner.
+pub(crate) struct UploadReservation {
+    owner: UserId,
+    blob: BlobRef,
+    /// `false` below the cluster version that records uploads in the ledger.
+    is_recorded: bool,
+}
+
+impl BlobService {
+    /// Counts an upload against the signer's storage quota.
+    ///
+    /// # Errors
+    /// Fails if the blob is too large, the quota is exceeded or blob storage is disabled.
+    pub(crate) async fn reserve_upload(
+        &self,
+        AuthenticatedUser { user: owner, signed, id }: AuthenticatedUser,
+        blob: BlobRef,
+    ) -> Result<UploadReservation, ProblemDetails> {
+        self.check_uploadable(blob)?;
+        let quota_bytes = self.most_user_bytes;
+        let is_recorded = self.ledger.raft.cluster_version() >= ClusterVersion::UPLOAD_RESERVATIONS;
+        let result = if is_recorded {
+            let request = LedgerRequest::ReserveUpload { signed, blob, quota_bytes };
+            let write = LedgerWriteCommand { caller: CommandCaller::User(owner), id, request };
+            self.ledger.write(write).await?.answer.outcome.map(drop).map_err(|rejection| rejection.why)
+        } else {
+            self.check_ledger(|ledger| ledger.check_upload_quota(owner, blob, quota_bytes)).await?
+        };
+        result.map_err(|error| error.problem(id))?;
+        Ok(UploadReservation { owner, blob, is_recorded })
+    }
+
+    /// Starts an upload from the blob's owner. Returns no [`BlobWriter`] if this node already has the blob.
+    ///
+    /// # Errors
+    /// Fails if the blob is too large, the disk is full or blob storage is disabled.
+    pub async fn start_upload(
+        &self,
+        file: BlobRef,
+    ) -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> {
+        self.check_uploadable(file)?;
+        let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
+        if self.touch(file).await {
+            return Ok((None, permit));
+        }
+        let directory = self.directory().await.map_err(store_problem)?;
+        Ok((Some(directory.store.start_write(file).await.map_err(store_problem)?), permit))
+    }
+
+    /// Stores a received upload on a quorum.
+    ///
+    /// # Errors
+    /// Fails if the upload was discarded while it was in progress, does not match its hash, or cannot be stored.
+    pub(crate) async fn finish_upload(
+        &self,
+        UploadReservation { owner, blob, is_recorded }: UploadReservation,
+        writer: Option<BlobWriter>,
+    ) -> Result<(), ProblemDetails> {
+        let check_counted = |ledger: &Ledger| {
+            let is_counted = !is_recorded || ledger.is_upload_counted(owner, blob);
+            if is_counted { Ok(()) } else { Err(LedgerError::UploadsDiscarded) }
+        };
+        let result = self.check_ledger(check_counted).await?;
+        result.map_err(|error| ProblemDetails::new(ProblemCode::Conflict, error.to_string()))?;
+        if let Some(writer) = writer {
+            writer.finish().await.map_err(store_problem)?;
+        }
+        self.replicate(blob).await
+    }
+
+    fn check_uploadable(&self, blob: BlobRef) -> Result<(), ProblemDetails> {
+        self.check_enabled()?;
+        if blob.bytes <= self.most_bytes {
+            return Ok(());
+        }
+        let (size, limit) = (format_size(blob.bytes), format_size(self.most_bytes));
+        Err(ProblemDetails::new(ProblemCode::TooLarge, format!("the file size of {size} exceeds the limit of {limit}")))
+    }
+
+    /// Runs `check` on the local ledger. If it fails, catches up with the leader and runs it again.
+    async fn check_ledger(
+        &self,
+        check: impl Fn(&Ledger) -> Result<(), LedgerError>,
+    ) -> Result<Result<(), LedgerError>, ProblemDetails> {
+        if self.ledger.raft.read(&check).1.is_ok() {
+            return Ok(Ok(()));
+        }
+        self.ledger.read_barrier().await?;
+        Ok(self.ledger.raft.read(&check).1)
+    }
+}
