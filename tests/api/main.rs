@@ -17,6 +17,7 @@ mod join_errors;
 mod observability;
 mod openapi;
 mod privacy;
+mod share_link_editor;
 mod share_links;
 mod sharing;
 mod unauthorized;

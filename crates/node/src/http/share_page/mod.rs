@@ -3,7 +3,9 @@
 //! The port accepts plain HTTP on loopback from a local TLS proxy, so share links can be public without exposing the
 //! rest of the node. Paths are never logged, because an email client may have moved a link's secret into the path.
 
-use std::io;
+mod document;
+
+use std::io::{self, Seek, SeekFrom};
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,29 +13,23 @@ use std::time::Duration;
 use actix_web::body::SizedStream;
 use actix_web::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, REFERRER_POLICY};
 use actix_web::middleware::DefaultHeaders;
-use actix_web::{App, HttpRequest, HttpResponse, web};
+use actix_web::{App, HttpRequest, HttpResponse, Route, guard, web};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::UserId;
+use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::share_links::{ShareLinkViewRequest, link_id};
+use image_cloud_base::protocol::share_links::{ShareLinkViewRequest, ShareLinkVisitorInfo, link_id};
+use serde::{Deserialize, Serialize};
 
+use self::document::DOCUMENT;
 use super::blobs::stream_file;
 use super::error::ApiError;
 use super::{body_limits, server};
 use crate::services::Node;
 
-const PAGE: &str = include_str!("page.html");
-const STYLE: &str = include_str!("style.css");
-const SCRIPT: &str = include_str!("script.js");
-
 /// The `Authorization` scheme for share link tokens.
 const AUTH_SCHEME: &str = "Image-Cloud-Link ";
-
-/// Allows only the page's own resources and the images that it decrypts, and forbids framing.
-const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src blob: data:; base-uri \
-     'none'; form-action 'none'; frame-ancestors 'none'";
 
 const MAX_CONNECTIONS: u32 = 1024;
 const CONNECTION_TTL: Duration = Duration::from_secs(600);
@@ -43,7 +39,7 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
     let node_data = web::Data::from(node);
     let app = move || {
         let headers = DefaultHeaders::new()
-            .add((CONTENT_SECURITY_POLICY, CSP))
+            .add((CONTENT_SECURITY_POLICY, DOCUMENT.content_security_policy.as_str()))
             .add((REFERRER_POLICY, "no-referrer"))
             .add((CACHE_CONTROL, "no-store"))
             .add(("x-robots-tag", "noindex"))
@@ -51,21 +47,30 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
         App::new()
             .app_data(node_data.clone())
             .wrap(headers)
-            .route("/look", web::get().to(get_status))
-            .route("/kept/{hash}", web::get().to(get_blob))
             .route("/readyz", web::get().to(super::share_link_health::readyz))
-            .route("/view", web::post().to(record_view))
-            .route("/style.css", web::get().to(async || static_response("text/css; charset=utf-8", STYLE)))
-            .route("/script.js", web::get().to(async || static_response("text/javascript; charset=utf-8", SCRIPT)))
+            .configure(|config| register_routes(config, ""))
+            // A proxy that serves links under a path may forward that path.
+            .configure(|config| register_routes(config, "/{prefix:.*}"))
             // Serve the page on all other paths: if a link's `#` was encoded as %23, its secret is in the path.
-            .default_service(web::get().to(async || static_response("text/html; charset=utf-8", PAGE)))
+            .service(web::resource("/{path:.*}").route(get_or_head().to(get_page)))
     };
     let limits = server::HttpServerLimits { threads: 1, connections: MAX_CONNECTIONS, connection_time: CONNECTION_TTL };
     server::RunningHttpServer::start(listener, None, &limits, app)
 }
 
-fn static_response(content_type: &'static str, body: &'static str) -> HttpResponse {
-    HttpResponse::Ok().content_type(content_type).body(body)
+fn register_routes(config: &mut web::ServiceConfig, prefix: &str) {
+    config
+        .service(web::resource(format!("{prefix}/look")).route(get_or_head().to(get_status)))
+        .service(web::resource(format!("{prefix}/kept/{{hash}}")).route(get_or_head().to(get_blob)))
+        .service(web::resource(format!("{prefix}/view")).route(web::post().to(record_view)));
+}
+
+fn get_or_head() -> Route {
+    web::route().guard(guard::Any(guard::Get()).or(guard::Head()))
+}
+
+async fn get_page() -> HttpResponse {
+    HttpResponse::Ok().content_type("text/html; charset=utf-8").body(DOCUMENT.html.as_str())
 }
 
 /// Derives the share link ID from the request's token. During a simulated failure, waits until the node recovers.
@@ -80,20 +85,39 @@ async fn authenticate_link(node: &Node, request: &HttpRequest) -> Result<UserId,
     Ok(link_id(&token))
 }
 
+#[derive(Serialize)]
+struct LinkStatusResponse {
+    #[serde(flatten)]
+    info: ShareLinkVisitorInfo,
+    /// The images that the page hides, because the owner revoked access to them.
+    revoked: Vec<ImageId>,
+}
+
 async fn get_status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let link = authenticate_link(&node, &request).await?;
-    Ok(HttpResponse::Ok().json(node.rights.link_status(link).await?))
+    let info = node.rights.link_status(link).await?;
+    Ok(HttpResponse::Ok().json(LinkStatusResponse { info, revoked: node.rights.revoked_link_images(link) }))
+}
+
+#[derive(Deserialize)]
+struct BlobQuery {
+    /// The byte offset at which to start. Thumbnails are at the end of their image's blob.
+    #[serde(default)]
+    from: u64,
 }
 
 async fn get_blob(
     node: web::Data<Node>,
     request: HttpRequest,
-    hash: web::Path<String>,
+    query: web::Query<BlobQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let link = authenticate_link(&node, &request).await?;
+    let hash = request.match_info().query("hash");
     let hash: FileHash = hash.parse().map_err(|error: String| ApiError::new(ProblemCode::BadRequest, error))?;
-    let (file, blob, permit) = node.rights.open_link_blob(link, hash).await?;
-    let body = SizedStream::new(blob.bytes, stream_file(file, node.into_inner(), permit));
+    let (mut file, blob, permit) = node.rights.open_link_blob(link, hash).await?;
+    let offset = query.from.min(blob.bytes);
+    file.seek(SeekFrom::Start(offset)).map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string()))?;
+    let body = SizedStream::new(blob.bytes - offset, stream_file(file, node.into_inner(), permit));
     Ok(HttpResponse::Ok().content_type("application/octet-stream").body(body))
 }
 

@@ -1,0 +1,50 @@
+//! Assembles the share page into one HTML document. Without subresources, the page loads in one round trip, works under
+//! any path, and cannot mix the files of two releases during an upgrade.
+
+use std::sync::LazyLock;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+
+const TEMPLATE: &str = include_str!("page.html");
+const STYLES: [&str; 2] = [include_str!("style.css"), include_str!("../../../../base/assets/viewer.css")];
+
+/// Each module follows the modules that it imports. They become one module, so their top-level names must be distinct,
+/// and each import must fit on one line.
+const MODULES: [&str; 9] = [
+    include_str!("../../../../base/assets/viewer.js"),
+    include_str!("link.js"),
+    include_str!("views.js"),
+    include_str!("formats.js"),
+    include_str!("elements.js"),
+    include_str!("single.js"),
+    include_str!("thumbnails.js"),
+    include_str!("album.js"),
+    include_str!("script.js"),
+];
+
+pub(super) struct SharePageDocument {
+    pub html: String,
+    /// Allows only the page's own code and the images that it decrypts, and forbids framing.
+    pub content_security_policy: String,
+}
+
+pub(super) static DOCUMENT: LazyLock<SharePageDocument> = LazyLock::new(|| {
+    let (style, script) = (concatenate(&STYLES), concatenate(&MODULES));
+    let [style_hash, script_hash] =
+        [&style, &script].map(|text| BASE64_STANDARD.encode(digest(&SHA256, text.as_bytes())));
+    SharePageDocument {
+        html: TEMPLATE.replacen("{style}", &style, 1).replacen("{script}", &script, 1),
+        content_security_policy: format!(
+            "default-src 'none'; script-src 'sha256-{script_hash}'; style-src 'sha256-{style_hash}'; connect-src \
+             'self'; img-src blob: data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+        ),
+    }
+});
+
+/// Joins files, without their import statements.
+fn concatenate(files: &[&str]) -> String {
+    let lines = files.iter().flat_map(|file| file.lines());
+    lines.filter(|line| !line.starts_with("import ")).collect::<Vec<_>>().join("\n")
+}

@@ -1,0 +1,72 @@
+//! A share link's thumbnails, expiry and views follow its edits.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use image_cloud_base::identity::BlobKey;
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::rights::MAX_VIEWS;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_client::sharing::{ShareLinkImageCopy, ShareLinkOptions};
+use image_cloud_image::{ImageSizeLimits, PreviewKind};
+use testkit::p2p::open_session;
+use testkit::share_link::{ShareLinkClient, remaining_views};
+use testkit::{SharingFixture, test_png};
+
+/// Returns every thumbnail of the link's first image that the link's holder can decrypt.
+async fn disclosed_thumbnails(link: &ShareLinkClient) -> Vec<Vec<u8>> {
+    let key = |key: &serde_json::Value| Some(BlobKey(BASE64_STANDARD.decode(key.as_str()?).ok()?.try_into().ok()?));
+    let entry = link.list().await["pictures"][0].clone();
+    let blob = link.fetch_blob(entry["file"].as_str().unwrap()).await;
+    let contents = key(&entry["key"]).unwrap().open(blob).unwrap();
+    let decrypt = |thumbnail: &serde_json::Value| {
+        let [offset, size] = ["offset", "size"].map(|field| thumbnail[field].as_u64().unwrap() as usize);
+        key(&thumbnail["key"])?.open_with_nonce(&contents[offset..offset + size])
+    };
+    entry["thumbnails"].as_array().unwrap().iter().filter_map(decrypt).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edits_change_thumbnails_views_and_expiry() {
+    let fixture = SharingFixture::start(&["alice"]).await;
+    let (alice, limits) = (open_session(&fixture, "alice").await, ImageSizeLimits::default());
+    let copies =
+        [1, 2].map(|seed| ShareLinkImageCopy::from_original("a.png", test_png(seed).into(), false, &limits).unwrap());
+    let thumbnail = |kind| copies[0].thumbnail(kind).unwrap().to_vec();
+    let until = UnixMillis(alice.about.now.0 + 3_600_000);
+    let options = ShareLinkOptions { name: "Grandma".to_owned(), views: None, until };
+    let visitor =
+        ShareLinkClient::new(&fixture, &alice.create_share_link(&options, &copies, &limits).await.unwrap().url);
+    let link = alice.share_links().await.unwrap().remove(0);
+    assert_eq!(disclosed_thumbnails(&visitor).await, [thumbnail(PreviewKind::Sharp)]);
+
+    let blurred = Some(PreviewKind::Blurred);
+    for (views, preview, shown) in
+        [(Some(3), None, None), (Some(5), blurred, blurred), (None, blurred, Some(PreviewKind::Sharp))]
+    {
+        let mut editor = alice.edit_share_link(&link, None).await.unwrap();
+        editor.set_views(views).unwrap();
+        editor.set_preview(preview);
+        editor.commit().await.unwrap();
+        assert_eq!(disclosed_thumbnails(&visitor).await, Vec::from_iter(shown.map(thumbnail)));
+        assert_eq!(remaining_views(&visitor.status().await.unwrap()), [views.unwrap_or(MAX_VIEWS); 2]);
+    }
+
+    let mut overtaken = alice.edit_share_link(&link, None).await.unwrap();
+    let mut editor = alice.edit_share_link(&link, None).await.unwrap();
+    let [(removed, _), (kept, _)] = editor.images().try_into().unwrap();
+    let removed_blob = visitor.list().await["pictures"][0]["file"].as_str().unwrap().to_owned();
+    editor.remove(removed);
+    editor.set_expiry(UnixMillis(until.0 + 1)).unwrap();
+    editor.commit().await.unwrap();
+    let status = visitor.status().await.unwrap();
+    assert_eq!((status.until.0, Vec::from_iter(status.left.into_keys())), (until.0 + 1, vec![kept]));
+    assert!(String::from_utf8(visitor.fetch_blob(&removed_blob).await).unwrap().contains("not_found"));
+    overtaken.set_title(Some("Seaside"));
+    assert_eq!(overtaken.commit().await.unwrap_err().problem_code(), Some(ProblemCode::Conflict));
+    // The audit log of an image verifies after all these changes.
+    fixture.run_ok(&format!("views {kept} --user alice")).await;
+
+    let kept_blob = visitor.list().await["pictures"][0]["file"].as_str().unwrap().to_owned();
+    fixture.run_ok(&format!("revoke {kept} Grandma --user alice")).await;
+    assert!(String::from_utf8(visitor.fetch_blob(&kept_blob).await).unwrap().contains("denied"));
+}
