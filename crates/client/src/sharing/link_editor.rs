@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
-use super::link_manifest::{ManifestImageEntry, ShareLinkManifest, ThumbnailSecret};
+use super::link_manifest::{ManifestImageEntry, ShareLinkManifest, ThumbnailSeed};
 use super::{
     CreatedShareLink, DecryptedShareLink, PreviewMetadata, SealedImageFile, ShareLinkImageCopy, ShareLinkOptions,
     ShareOptions, SharingError, UserSession,
@@ -74,7 +74,7 @@ pub struct ShareLinkEditor<'a> {
     session: &'a UserSession,
     limits: ShareLinkLimits,
     secret: ShareLinkSecret,
-    thumbnail_secret: ThumbnailSecret,
+    thumbnail_seed: ThumbnailSeed,
     /// The link before the edit, or `None` for a new link.
     published: Option<PublishedLink>,
     /// The edited manifest, without the added images. Removed images are erased.
@@ -117,7 +117,7 @@ impl UserSession {
             session: self,
             limits: self.share_link_limits().await?,
             secret: ShareLinkSecret(random_bytes()?),
-            thumbnail_secret: ThumbnailSecret(Zeroizing::new(random_bytes()?)),
+            thumbnail_seed: ThumbnailSeed(Zeroizing::new(random_bytes()?)),
             published: None,
             manifest: ShareLinkManifest { sender, recipient, ..ShareLinkManifest::default() },
             added: Mutex::default(),
@@ -143,8 +143,8 @@ impl UserSession {
             self.fetch_manifest(&link, &secret, listing.lists.get(&link.number).copied()).await?;
 
         let mut manifest = published.clone();
-        let thumbnail_secret = manifest.thumbnail_secret.as_deref().and_then(|sealed| self.open_own_secret(sealed));
-        let thumbnail_secret = match thumbnail_secret.and_then(|secret| <[u8; 32]>::try_from(secret).ok()) {
+        let thumbnail_seed = manifest.thumbnail_seed.as_deref().and_then(|sealed| self.open_own_secret(sealed));
+        let thumbnail_seed = match thumbnail_seed.and_then(|secret| <[u8; 32]>::try_from(secret).ok()) {
             Some(secret) => secret,
             None => {
                 // Without the secret, no thumbnail's key can be derived.
@@ -156,7 +156,7 @@ impl UserSession {
             session: self,
             limits: ShareLinkLimits::new(listing.is_editable),
             secret,
-            thumbnail_secret: ThumbnailSecret(Zeroizing::new(thumbnail_secret)),
+            thumbnail_seed: ThumbnailSeed(Zeroizing::new(thumbnail_seed)),
             until: link.until,
             published: Some(PublishedLink { link, manifest: published, manifest_hash, base_url: listing.address }),
             manifest,
@@ -273,7 +273,7 @@ impl ShareLinkEditor<'_> {
         let (header, data_key) = session.request_header("", copy.bytes(), &BTreeMap::new(), &terms, limits).await?;
         let image = header.image_id();
         let mut contents = image_cloud_image::seal::seal_without_cover(copy.bytes(), &header, &data_key);
-        let append = |kind| Some(self.thumbnail_secret.append(&mut contents, image, kind, copy.thumbnail(kind)?));
+        let append = |kind| Some(self.thumbnail_seed.append(&mut contents, image, kind, copy.thumbnail(kind)?));
         let thumbnails = [PreviewKind::Sharp, PreviewKind::Blurred].into_iter().filter_map(append).collect();
         let key = BlobKey::derive(session.signer().secret(), &FileHash(*blake3::hash(&contents).as_bytes()));
         let blob = session.cluster.upload_blob(session.signer(), key.seal(contents).into()).await?;
@@ -318,7 +318,7 @@ impl ShareLinkEditor<'_> {
             uploads.push(upload);
             records.push(record);
         }
-        self.manifest.disclose_thumbnails(&self.thumbnail_secret);
+        self.manifest.disclose_thumbnails(&self.thumbnail_seed);
 
         if let Some(published) = &self.published {
             let has_new_terms =
@@ -354,8 +354,8 @@ impl ShareLinkEditor<'_> {
         removed: Vec<ImageId>,
     ) -> Result<CreateShareLinkResponse, SharingError> {
         let (session, signer) = (self.session, self.session.signer());
-        let thumbnail_secret = Some(session.seal_own_secret(&self.thumbnail_secret.0[..])?);
-        let manifest = ShareLinkManifest { thumbnail_secret, ..self.manifest.clone() };
+        let thumbnail_seed = Some(session.seal_own_secret(&self.thumbnail_seed.0[..])?);
+        let manifest = ShareLinkManifest { thumbnail_seed, ..self.manifest.clone() };
         let json = serde_json::to_vec(&manifest).expect("manifest should serialize to JSON");
         let link = CreateShareLinkRequest {
             id: self.id(),

@@ -35,9 +35,9 @@ pub(super) struct ShareLinkManifest {
     /// The kind of thumbnail that images with limited views show.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preview: Option<PreviewKind>,
-    /// The [`ThumbnailSecret`], sealed to the owner.
+    /// The [`ThumbnailSeed`], sealed to the owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub thumbnail_secret: Option<String>,
+    pub thumbnail_seed: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,9 +73,9 @@ pub(super) struct ManifestThumbnail {
 }
 
 /// The secret from which the keys of a link's thumbnails derive.
-pub(super) struct ThumbnailSecret(pub Zeroizing<[u8; 32]>);
+pub(super) struct ThumbnailSeed(pub Zeroizing<[u8; 32]>);
 
-impl ThumbnailSecret {
+impl ThumbnailSeed {
     fn key(&self, image: ImageId, kind: PreviewKind) -> BlobKey {
         let context = match kind {
             PreviewKind::Blurred => "image-cloud 2026 blurred link thumbnail v1",
@@ -100,7 +100,7 @@ impl ShareLinkManifest {
     }
 
     /// Discloses the key of the one thumbnail that each image may show, and withholds the other keys.
-    pub fn disclose_thumbnails(&mut self, secret: &ThumbnailSecret) {
+    pub fn disclose_thumbnails(&mut self, secret: &ThumbnailSeed) {
         for entry in &mut self.images {
             let allowed = if entry.is_counted { self.preview } else { Some(PreviewKind::Sharp) };
             for thumbnail in &mut entry.thumbnails {
