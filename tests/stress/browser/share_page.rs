@@ -77,7 +77,7 @@ async fn swiping_through_ten_images_and_reloading_spends_ten_views() {
     browser.goto(&url).await.unwrap();
     browser.wait_for_text("h1", "<Seaside>").await;
     browser.tab_to("IMG_1.png").await;
-    wait_until(&browser, "document.images.length === 0").await;
+    wait_until(&browser, "!document.querySelector('canvas')").await;
     browser.press(Key::Enter).await;
     browser.wait_for_text(".viewer", "Each photo you open uses one view").await;
     assert_eq!(spent_views(&alice).await, 0);
@@ -111,7 +111,7 @@ async fn thumbnails_load_near_the_viewport_and_spend_no_view() {
     let fixture = SharingFixture::start(&["alice"]).await;
     let alice = open_session(&fixture, "alice").await;
     browser.goto(&publish_album(&alice, None, numbered_images(45)).await).await.unwrap();
-    let thumbnail = |position: &str| format!("document.querySelector('li:{position}-child img')?.naturalWidth");
+    let thumbnail = |position: &str| format!("document.querySelector('li:{position}-child canvas')?.width");
     let (first, last) = (thumbnail("first"), thumbnail("last"));
     wait_until(&browser, &format!("{first} && !{last}")).await;
     browser.save_screenshot("link-album").await;

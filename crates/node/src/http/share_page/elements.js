@@ -28,7 +28,7 @@ export const moreTimes = (count) => (count === 1 ? 'once more' : `${count} more 
 /** @param {Date} date */
 export function formatDate(date) {
   const year = date.getFullYear() === new Date().getFullYear() ? undefined : 'numeric';
-  return date.toLocaleDateString('en', { month: 'long', day: 'numeric', year });
+  return date.toLocaleDateString('en', { month: 'long', day: 'numeric', year }).replace(/ /g, '\u00a0');
 }
 
 /** @type {(photo: import('./link.js').Photo, bytes: number) => string} */

@@ -1,13 +1,39 @@
 // @ts-check
 // Loads the thumbnails near the viewport and releases the others, so that time and memory do not grow with the album.
 
-import { element, imageUrl } from './elements.js';
+import { element } from './elements.js';
 import { errorCode } from './link.js';
 
 /** A node serves four downloads per link at a time. One is left for the photo in the viewer. */
 const MAX_THUMBNAIL_DOWNLOADS = 3;
-/** About 10 MB of JPEG data. */
-const MAX_CACHED_THUMBNAILS = 300;
+/** About 5 MB of JPEG data. */
+const MAX_CACHED_THUMBNAILS = 150;
+
+/**
+ * Draws the central square of a thumbnail. An image element would be simpler, but Chromium caches its decoded pixels long
+ * after it is removed, which adds up to 500 MB for 1,000 thumbnails.
+ * @param {Uint8Array} jpeg
+ * @param {number} maxSide
+ */
+async function drawThumbnail(jpeg, maxSide) {
+  const bitmap = await createImageBitmap(new Blob([jpeg], { type: 'image/jpeg' }));
+  const crop = Math.min(bitmap.width, bitmap.height);
+  const side = Math.min(crop, Math.ceil(maxSide));
+  const canvas = element('canvas', { width: side, height: side });
+  const context = /** @type {CanvasRenderingContext2D} */ (canvas.getContext('2d'));
+  context.imageSmoothingQuality = 'high';
+  context.drawImage(bitmap, (bitmap.width - crop) / 2, (bitmap.height - crop) / 2, crop, crop, 0, 0, side, side);
+  bitmap.close();
+  return canvas;
+}
+
+/**
+ * Frees a canvas without waiting for garbage collection.
+ * @param {HTMLCanvasElement | null} canvas
+ */
+function releaseCanvas(canvas) {
+  if (canvas) Object.assign(canvas, { width: 0, height: 0 }).remove();
+}
 
 export class ThumbnailLoader {
   /**
@@ -26,7 +52,7 @@ export class ThumbnailLoader {
     this.waiting = new Set();
     /** @type {Map<import('./link.js').Photo, Uint8Array>} Oldest first. */
     this.cache = new Map();
-    this.observer = new IntersectionObserver((entries) => this.update(entries), { rootMargin: '75% 0px' });
+    this.observer = new IntersectionObserver((entries) => this.update(entries), { rootMargin: '50% 0px' });
   }
 
   /**
@@ -54,9 +80,7 @@ export class ThumbnailLoader {
   update(entries) {
     for (const { target, isIntersecting } of entries) {
       for (const tiles of [this.nearby, this.waiting]) tiles[isIntersecting ? 'add' : 'delete'](target);
-      const image = isIntersecting ? null : target.querySelector('img');
-      if (image) URL.revokeObjectURL(image.src);
-      image?.remove();
+      if (!isIntersecting) releaseCanvas(target.querySelector('canvas'));
     }
     this.startDownloads();
   }
@@ -83,8 +107,11 @@ export class ThumbnailLoader {
     const photo = this.photos.get(tile);
     try {
       const jpeg = photo && (await this.get(photo));
-      if (!jpeg || !this.nearby.has(tile) || tile.querySelector('img')) return;
-      tile.prepend(element('img', { src: imageUrl(jpeg), alt: '', className: photo.thumbnail?.kind, decoding: 'async', draggable: false }));
+      if (!jpeg) return;
+      const canvas = await drawThumbnail(jpeg, tile.clientWidth * devicePixelRatio);
+      canvas.classList.toggle('blurred', photo.thumbnail?.kind === 'blurred');
+      if (this.nearby.has(tile) && !tile.querySelector('canvas')) tile.prepend(canvas);
+      else releaseCanvas(canvas);
     } catch (error) {
       if (errorCode(error) !== 'unreachable') this.onFailure(tile);
       else if (this.nearby.has(tile)) this.waiting.add(tile);
