@@ -60,6 +60,12 @@ impl<'a> HeifFile<'a> {
     pub fn isolate_primary_image(&self) -> Vec<u8> {
         const HIDDEN_FLAG: u8 = 1;
         let mut copy = self.file.to_vec();
+        // Older versions reject a file whose major brand is that of a sequence, even if it has a still image.
+        match self.file.get(4..12) {
+            Some(b"ftypavis") => copy[8..12].copy_from_slice(b"avif"),
+            Some(b"ftypmsf1" | b"ftyphevc") => copy[8..12].copy_from_slice(b"heic"),
+            _ => {}
+        }
         for item in self.meta.items.iter().filter(|item| Some(item.id) != self.meta.primary_item) {
             copy[item.flags_offset] |= HIDDEN_FLAG;
         }
