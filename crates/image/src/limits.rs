@@ -46,16 +46,11 @@ impl ImageSizeLimits {
         }
     }
 
-    /// Raises the limits to cover any phone photo, for making a downscaled copy on the user's own machine. The largest
+    /// Raises the pixel limits to cover any phone photo, for downscaling on the user's own machine. The largest
     /// "200 MP" sensors write 16,384 x 12,288 pixels, and 65,500 pixels is the longest side that JPEG libraries accept.
     #[must_use]
     pub fn for_photos(&self) -> ImageSizeLimits {
-        ImageSizeLimits {
-            original_bytes: self.original_bytes.max(256 << 20),
-            pixels: self.pixels.max(202_000_000),
-            side: self.side.max(65_500),
-            ..self.clone()
-        }
+        ImageSizeLimits { pixels: self.pixels.max(202_000_000), side: self.side.max(65_500), ..self.clone() }
     }
 
     /// Returns the maximum size of any input or output file. A labeled photo can be nearly as large as its raw samples,
