@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::sharing_api::route;
+use image_cloud_base::protocol::sharing_api::{UserList, route};
 use image_cloud_base::time::unix_millis;
 use testkit::users::{TestUser, unique_request_id};
-use testkit::{TestCluster, test_png, wait_for};
+use testkit::{SharingFixture, TestCluster, test_png, wait_for};
 
 const DAY_S: u64 = 24 * 3600;
 const MONTH_S: u64 = 30 * DAY_S;
@@ -86,4 +86,30 @@ async fn skewed_clock_is_reported_and_does_not_affect_rights() {
     wait_for_skew_warnings(&cluster, &[]).await;
     assert_rights_unaffected(&cluster, &alice, &bob, &sealed).await;
     cluster.assert_replicas_converge(&[1, 2, 3]).await;
+}
+
+/// No request is sent while the clock is ahead, so the node expires the offer on its own.
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_cluster_expires_offers_and_recovers_from_a_clock_jump() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let mut cluster = TestCluster::configure(1, "");
+    spawn(&mut cluster, 1);
+    let fixture = SharingFixture::with_cluster(cluster, &["alice", "bob"]).await;
+    let cluster = &fixture.cluster;
+    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
+    // The commit index in a node's status lags, so take it from a linearizable read.
+    let read_commit = async || {
+        let response = reqwest::get(cluster.url(1) + route::USERS).await.unwrap();
+        serde_json::from_slice::<UserList>(&response.bytes().await.unwrap()).unwrap().commit
+    };
+    let commit = read_commit().await;
+    set_clock_offset(cluster, 1, 40 * DAY_S);
+    wait_for("the expiry is logged", async || (read_commit().await > commit).then_some(())).await;
+    set_clock_offset(cluster, 1, 0);
+    assert!(fixture.run_ok("inbox --user bob").await.contains("No pending requests or offers"));
+
+    fs::write(fixture.path("new.png"), test_png(2)).unwrap();
+    fixture.run_ok("share @new.png --to bob=1 --link Grandma --expires 5d --user alice").await;
+    fixture.run_ok("view @locked_new.png --user bob -o @seen.png").await;
+    assert!(!cluster.run_client("status").await.1.contains("moved back"));
 }

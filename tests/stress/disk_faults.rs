@@ -3,13 +3,14 @@
 //! interposer (`crates/testkit/src/ld_preload/`). A disk that is only slow stops nothing.
 
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_client::{ClientSettings, Cluster, ReadConsistency};
 use rustix::io::Errno;
-use testkit::{TestCluster, nemesis, wait_for};
+use testkit::{TestCluster, namespaces, nemesis, wait_for};
 
 /// Writes sequential keys through the current leader.
 struct SequentialKvWriter {
@@ -166,4 +167,33 @@ async fn cluster_keeps_working_if_all_disks_are_slow() {
     wait_for("the warning clears", async || (!status_text(&cluster).await.contains("disk is slow")).then_some(()))
         .await;
     writer.assert_all_present().await;
+}
+
+/// The leader has a large disk, and both followers have small ones.
+#[test]
+fn full_follower_disks_reject_writes_but_allow_deletions() {
+    namespaces::run_test(module_path!(), "full_follower_disks_reject_writes_but_allow_deletions", async || {
+        assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
+        let mut cluster = TestCluster::configure(3, &format!("{}prefer = [1]\n", testkit::RELAXED_TIMINGS));
+        let disks = [2, 3].map(|node| cluster.directory().join(format!("data/node-{node}")));
+        for disk in &disks {
+            fs::create_dir_all(disk).unwrap();
+            let mount =
+                Command::new("mount").args(["-t", "tmpfs", "-o", "size=8m,mode=700", "none"]).arg(disk).status();
+            assert!(mount.unwrap().success());
+        }
+        (1..=3).for_each(|node| cluster.spawn(node));
+        wait_for("node 1 leads", async || (cluster.wait_until_stable().await.node.0 == 1).then_some(())).await;
+        let value = "v".repeat(100_000);
+        for key in 0.. {
+            let (code, _, stderr) = cluster.run_client(&format!("set key-{key} {value}")).await;
+            if code != 0 {
+                assert!(key > 10 && stderr.contains("not enough disk space"), "write {key}: {stderr}");
+                break;
+            }
+        }
+        cluster.run_client_ok("delete key-0").await;
+        cluster.assert_replicas_converge(&[1, 2, 3]).await;
+        disks.iter().for_each(|disk| assert!(Command::new("umount").arg("-l").arg(disk).status().unwrap().success()));
+    });
 }
