@@ -27,3 +27,13 @@ groups:
         for: 10m
         annotations:
           summary: p95 write latency is above 250 ms. Compare image_cloud_log_sync_seconds_total across nodes.
+      - alert: ImageCloudLacksImageCopies
+        expr: image_cloud_blobs{state="missing"} > 0
+        for: 15m
+        annotations:
+          summary: "{{ $labels.instance }} is missing {{ $value }} stored images. Run `client status`, and do not replace another node yet."
+      - alert: ImageCloudLostImages
+        expr: max(image_cloud_blobs{state="lost"}) > 0
+        for: 1m
+        annotations:
+          summary: No node has an intact copy of {{ $value }} stored images. See docs/storage.md for how to recover them.

@@ -145,7 +145,7 @@ pub mod config {
 pub mod core {
 
     pub mod blob_gc {
-        pub use image_cloud_core::blob_gc::{
+        pub use image_cloud_core::blob_lifecycle::{
             BlobGcAction as Action, BlobQuarantineTracker as Collector, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD,
             UnreferencedBlob,
         };

@@ -8,7 +8,7 @@ use std::process::Command;
 use image_cloud_base::identity::UserPrivateKeys;
 use image_cloud_base::protocol::backup::route::BACKUP;
 use image_cloud_base::protocol::backup_archive::route::BLOB as BACKUP_BLOB;
-use image_cloud_base::protocol::blobs::route::BLOBS;
+use image_cloud_base::protocol::blobs::route::{self as blobs, BLOBS};
 use image_cloud_base::protocol::inbox::route::{INBOX, RELAY};
 use image_cloud_base::protocol::job::route as job;
 use image_cloud_base::protocol::kv::route as kv;
@@ -352,6 +352,8 @@ async fn check_sharing_routes(cluster: &TestCluster, base_url: &str, contract: &
     assert_eq!(contract.check(BACKUP_BLOB, backup_blob(hash).bearer_auth(admin), 200).await.body, vec![7; 60]);
     contract.check(BACKUP_BLOB, backup_blob(hash), 401).await;
     contract.check(BACKUP_BLOB, backup_blob(&"0".repeat(64)).bearer_auth(admin), 404).await;
+    assert_eq!(contract.check(blobs::STATUS, unsigned("GET", blobs::STATUS), 200).await.json()["missing"], 0);
+    contract.check(blobs::LOST, signed(&alice, "GET", blobs::LOST, Vec::new()), 200).await;
     let link = json!({"id": "1".repeat(64), "until": 1, "list": blob, "pictures": [], "views": 1, "note": ""});
     let edit = json!({"link": link, "change": {"previous_list": null, "removed": [], "resets_views": false}});
     contract.check(SHARE_LINKS, signed(&alice, "PUT", SHARE_LINKS, json(edit)), 400).await;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
+use image_cloud_base::protocol::blobs::{BlobStatus, route};
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, TestCluster, test_png, wait_for};
 
@@ -73,7 +74,8 @@ async fn recipient_fetches_images_while_owner_is_offline() {
     let output = fixture.run_expecting(4, "fetch all --user carol -o @carol/").await;
     assert!(output.contains("alice is offline") && output.contains("try again later"), "{output}");
     assert_eq!(fs::read_dir(fixture.path("carol")).unwrap().count(), 0, "no partial downloads should remain");
-    assert!(list_blobs(&directory).is_empty(), "corrupt blobs should be deleted");
+    assert!(list_blobs(&directory).is_empty(), "corrupt blobs should be set aside");
+    assert_eq!(fs::read_dir(directory.join("quarantine")).unwrap().count(), 2, "and retained until they are replaced");
     fixture.run_ok("share @photo.png @hill.png --to carol=1 --user alice").await;
     fixture.run_ok("fetch all --user carol -o @carol/").await;
 }
@@ -129,6 +131,61 @@ async fn node_replicates_missing_blobs() {
     fs::remove_dir_all(fixture.cluster.directory().join("data/kept")).unwrap();
     fixture.run_ok("fetch all --user bob -o @bob/").await;
     assert!(fixture.read("bob/locked_photo.png") == fixture.read("locked_photo.png"));
+}
+
+/// Waits for a current status of node 1 that satisfies `condition`.
+async fn wait_for_blob_status(fixture: &SharingFixture, condition: impl Fn(&BlobStatus) -> bool) -> BlobStatus {
+    let url = format!("{}{}", fixture.cluster.url(1), route::STATUS);
+    wait_for("the blob status", async || {
+        let status: BlobStatus = serde_json::from_slice(&reqwest::get(&url).await.ok()?.bytes().await.ok()?).ok()?;
+        (status.is_current && condition(&status)).then_some(status)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_blob_is_reported_to_its_owner_until_it_reappears() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
+    assert_eq!(wait_for_blob_status(&fixture, |_| true).await.stored, 1, "a new share counts immediately");
+    let blob = list_blobs(&fixture.cluster.directory().join("data/kept")).pop().unwrap();
+    fs::rename(&blob, fixture.path("blob")).unwrap();
+    assert_eq!(wait_for_blob_status(&fixture, |_| true).await.stored, 0, "so does a deletion");
+
+    assert!(wait_for_blob_status(&fixture, |status| status.lost == 1).await.is_complete());
+    let warnings = fixture.cluster.wait_for_status(1).await.warnings;
+    assert!(warnings.iter().any(|warning| warning.text.contains("lost 1 stored image")), "{warnings:?}");
+    let metrics = reqwest::get(format!("{}/metrics", fixture.cluster.url(1))).await.unwrap().text().await.unwrap();
+    assert!(metrics.contains("image_cloud_blobs{state=\"lost\"} 1"), "{metrics}");
+    for (user, is_warned) in [("alice", true), ("bob", false)] {
+        let (_, _, stderr) = fixture.run_client(&format!("inbox --user {user}")).await;
+        assert_eq!(stderr.contains("lost photo.png of offer 1"), is_warned, "{user}: {stderr}");
+    }
+
+    fs::rename(fixture.path("blob"), &blob).unwrap();
+    wait_for_blob_status(&fixture, |status| (status.stored, status.lost) == (1, 0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unmounted_blob_disk_is_neither_refilled_nor_taken_for_loss() {
+    let mut cluster = TestCluster::configure(1, "");
+    let (config, disk) = (cluster.directory().join("cluster.toml"), cluster.directory().join("photos"));
+    fs::write(&config, format!("kept = {disk:?}\n{}", fs::read_to_string(&config).unwrap())).unwrap();
+    cluster.spawn(1);
+    let fixture = SharingFixture::with_cluster(cluster, &["alice", "bob"]).await;
+    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
+    wait_for_blob_status(&fixture, |status| status.stored == 1).await;
+
+    fs::remove_dir_all(&disk).unwrap();
+    let output = fixture.run_expecting(1, "share @photo.png --link Grandma --user alice").await;
+    assert!(output.contains("not to be mounted"), "{output}");
+    let status = wait_for_blob_status(&fixture, |_| true).await;
+    assert!(status.missing == 1 && status.problem.is_some() && !disk.exists(), "{status:?}");
+
+    fs::create_dir_all(disk.join("kept")).unwrap();
+    fs::write(disk.join("kept/cluster.id"), "").unwrap();
+    wait_for_blob_status(&fixture, |status| status.lost == 1 && status.problem.is_none()).await;
+    fixture.run_ok("share @photo.png --link Grandma --user alice").await;
 }
 
 /// Backdates the blobs so that the upload grace period no longer protects them.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
 use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_base::protocol::blobs::{BlobChunk, BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ProbeVerdict};
 use image_cloud_base::protocol::election_cause::ElectionCause;
@@ -167,6 +167,7 @@ fn released_serde_formats_are_unchanged() {
         CampaignKind,
         ProbeVerdict,
         ElectionMessage,
+        BlobChunk,
         BlobRequest,
         BlobResponse,
         PeerHandshakeRequest,

@@ -10,6 +10,7 @@ mod alone;
 mod backup;
 mod blob_nemesis;
 mod blob_operations;
+mod blob_repair;
 mod browser;
 mod client_timeouts;
 mod clock_skew;

@@ -2,12 +2,12 @@
 //! generator, and no core imports another.
 //!
 //! Time-driven cores expose `step(now, input) -> effects`: `election`, `failure_detector`, `member_presence`,
-//! `node_lifecycle`, `failure_injection`, `job_placement`, `log_compaction` and `blob_gc`. The others use plain method
+//! `node_lifecycle`, `failure_injection`, `job_placement`, `log_compaction` and `blob_lifecycle`. The others use plain method
 //! calls: the replicated state (`ledger`), job admission (`job_admission`), network fault injection (`network_faults`),
 //! membership changes (`membership`), write batching (`group_commit`), leader redirects (`leader_redirect`), disk
 //! reserves (`disk_headroom`) and load measurement (`service_time`, `external_load`).
 
-pub mod blob_gc;
+pub mod blob_lifecycle;
 mod deprecated;
 pub mod disk_headroom;
 pub mod election;

@@ -370,6 +370,20 @@ impl BlobService {
         self.start_upload(file).await
     }
 
+    #[deprecated(note = "nodes stream blobs, which need not be local files")]
+    pub async fn open(&self, user: UserId, offer: u64) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
+        self.download_to_file(self.open_offer(user, offer).await?).await
+    }
+
+    #[deprecated(note = "nodes stream blobs, which need not be local files")]
+    pub async fn open_for_link(
+        &self,
+        link: UserId,
+        file: BlobRef,
+    ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
+        self.download_to_file(self.open_linked(link, file).await?).await
+    }
+
     #[deprecated(note = "renamed to `replicate`")]
     pub async fn spread(&self, file: BlobRef) -> Result<(), ProblemDetails> {
         self.replicate(file).await
@@ -472,13 +486,22 @@ impl RightsService {
         self.link_status(id).await
     }
 
-    #[deprecated(note = "renamed to `open_link_blob`")]
+    #[deprecated(note = "nodes stream blobs, which need not be local files")]
+    pub async fn open_link_blob(
+        &self,
+        id: UserId,
+        hash: FileHash,
+    ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
+        self.kept.download_to_file(self.download_link_blob(id, hash).await?).await
+    }
+
+    #[deprecated(note = "nodes stream blobs, which need not be local files")]
     pub async fn file_of_link(
         &self,
         id: UserId,
         hash: FileHash,
     ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
-        self.open_link_blob(id, hash).await
+        self.kept.download_to_file(self.download_link_blob(id, hash).await?).await
     }
 
     #[deprecated(note = "renamed to `record_link_view`")]

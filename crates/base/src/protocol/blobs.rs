@@ -13,6 +13,9 @@ use crate::id::{ImageId, KeyId, hexadecimal_id};
 /// Chunk size for blob transfers between nodes, in bytes.
 pub const CHUNK_BYTES: u64 = 128 << 10;
 
+/// Maximum number of blobs in one [`BlobRequest::Pieces`].
+pub const MAX_BATCH_BLOBS: usize = 64;
+
 hexadecimal_id!(
     /// The BLAKE3-256 hash of an encrypted file.
     FileHash, 32, "a file hash", "^[0-9A-Fa-f]{64}$"
@@ -104,6 +107,9 @@ pub enum BlobRequest {
     },
     /// Requests the receiver's cluster keys, if `current` has been rotated out there.
     Keys { current: KeyId },
+    /// Like `Piece`, for up to [`MAX_BATCH_BLOBS`] blobs and offsets whose chunks total at most [`CHUNK_BYTES`].
+    /// Requires [`ClusterVersion::BLOB_BATCHES`](super::cluster_version::ClusterVersion::BLOB_BATCHES).
+    Pieces(Vec<(BlobRef, u64)>),
 }
 
 /// The response to a [`BlobRequest`].
@@ -115,13 +121,25 @@ pub enum BlobResponse {
     Piece(Bytes),
     /// The node does not have the blob, or could not fetch it.
     Missing,
-    /// The node has insufficient disk space.
+    /// The node has insufficient disk space. In response to `Piece`, the node cannot read its disk.
     Full,
     /// The contents of the current and old cluster key files.
     Keys {
         current: String,
         old: String,
     },
+    /// One result for each requested blob, in order.
+    Pieces(Vec<BlobChunk>),
+}
+
+/// The result of a request for one chunk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BlobChunk {
+    Data(Bytes),
+    /// The node confirms that it has no intact copy.
+    Absent,
+    /// The node may have a copy, e.g. on a disk that is not mounted.
+    Unknown,
 }
 
 /// HTTP routes for blobs, shared by the client and the server.

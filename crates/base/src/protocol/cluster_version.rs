@@ -53,6 +53,8 @@ impl ClusterVersion {
     pub const IMAGE_TOMBSTONES: ClusterVersion = ClusterVersion(9);
     /// The first version in which a key reset revokes the user's keys immediately.
     pub const KEY_REVOCATION: ClusterVersion = ClusterVersion(9);
+    /// The first version in which one request can fetch several blobs.
+    pub const BLOB_BATCHES: ClusterVersion = ClusterVersion(9);
     /// The first version whose heartbeats include a [`LoadReport`](super::load::LoadReport).
     pub const LOAD_REPORTS: ClusterVersion = ClusterVersion(9);
 }

@@ -3,6 +3,7 @@
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use super::snapshot_serde;
@@ -59,6 +60,14 @@ impl BlobRefCounts {
 
     pub fn iter(&self) -> impl Iterator<Item = (UserId, BlobRef)> {
         self.ref_counts.keys().copied()
+    }
+
+    /// Returns the entries that `earlier` lacks. Skips the parts that both maps share.
+    pub fn added_since<'a>(&'a self, earlier: &'a BlobRefCounts) -> impl Iterator<Item = (UserId, BlobRef)> {
+        earlier.ref_counts.diff(&self.ref_counts).filter_map(|change| match change {
+            DiffItem::Add(key, _) => Some(*key),
+            _ => None,
+        })
     }
 }
 

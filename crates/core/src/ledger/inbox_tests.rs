@@ -294,6 +294,34 @@ fn uploads_count_until_withdrawn_and_only_unshared_ones_are_discarded() {
 }
 
 #[test]
+fn blob_reference_changes_add_up_to_the_referenced_blobs() {
+    let mut harness = InboxTestHarness::new();
+    let (mut earlier, mut references) = (Ledger::default(), Vec::new());
+    let mut check = |ledger: &Ledger| {
+        references.extend(ledger.blob_references_not_in(&earlier));
+        for removed in earlier.blob_references_not_in(ledger) {
+            references.swap_remove(references.iter().position(|blob| *blob == removed).unwrap());
+        }
+        earlier = ledger.clone();
+        assert_eq!(references.iter().copied().collect::<BTreeSet<_>>(), ledger.referenced_blobs());
+    };
+    for image in 1..=200_u8 {
+        let blob = BlobRef { hash: FileHash([image.wrapping_mul(37); 32]), bytes: 1 };
+        harness.submit(ALICE, offer_with_blob(BOB, image, blob, 1000)).unwrap();
+        if image % 3 == 0 {
+            harness.submit(ALICE, InboxAction::Close { number: u64::from(image / 3) }).unwrap();
+        }
+        if image % 7 < 2 {
+            check(&harness.ledger);
+        }
+    }
+    let expel = LedgerRequest::User { signed: None, command: UserAccountCommand::Expel { user: user(ALICE) } };
+    let write = LedgerWriteCommand { caller: CommandCaller::Administrator, id: RequestId([9; 16]), request: expel };
+    harness.ledger.apply(999, &write).outcome.unwrap();
+    check(&harness.ledger);
+}
+
+#[test]
 fn only_closing_the_last_offer_of_a_blob_records_a_withdrawal() {
     let mut harness = InboxTestHarness::new();
     let blob = BlobRef { hash: FileHash([1; 32]), bytes: 40 };

@@ -7,6 +7,7 @@
 //! Users, images, inbox items and keys have separate tables and commands, so key-value commands cannot modify users or
 //! images.
 
+mod blob_changes;
 mod blobs;
 mod dedup;
 mod image_rights;

@@ -271,6 +271,13 @@ impl UserTable {
         self.users.get(&user).is_some_and(|record| !record.is_expelled)
     }
 
+    /// Whether a user of both tables is expelled in only one of them.
+    pub fn differs_in_bans(&self, other: &UserTable) -> bool {
+        self.users.diff(&other.users).any(
+            |change| matches!(change, imbl::ordmap::DiffItem::Update { old, new } if old.1.is_expelled != new.1.is_expelled),
+        )
+    }
+
     pub fn get(&self, user: UserId) -> Option<User> {
         self.users.get(&user).map(|record| record.to_user(user, &self.resets))
     }

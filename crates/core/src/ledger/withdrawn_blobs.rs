@@ -1,6 +1,6 @@
 //! The blobs whose last offer or share link was explicitly withdrawn or declined, and the unshared uploads that were
 //! discarded over their owner's quota. Nodes delete these promptly, and quarantine every other unreferenced blob
-//! (`core::blob_gc`). Losing an entry is therefore safe: it only delays a deletion.
+//! (`core::blob_lifecycle`). Losing an entry is therefore safe: it only delays a deletion.
 //!
 //! No command reads this table. Snapshots include it from cluster version 9; before that, each node knows only the
 //! withdrawals in its own log.

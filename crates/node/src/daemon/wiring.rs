@@ -38,7 +38,8 @@ use crate::http::{self, HttpListener, StandbyState};
 use crate::jobs::{JobQueue, WorkerContext, start_workers};
 use crate::raft::{RaftError, RaftNode};
 use crate::services::{
-    BlobService, BlobStore, HELD_REQUEST_PERMITS, LedgerService, MembershipService, Node, RequestLimits, RightsService,
+    BlobDiskGuard, BlobService, BlobStore, HELD_REQUEST_PERMITS, LedgerService, MembershipService, Node, RequestLimits,
+    RightsService,
 };
 use crate::state::SharedNodeState;
 use crate::state::quorum::NO_QUORUM_TIMEOUT;
@@ -191,14 +192,17 @@ fn start_node(
         first_nodes: configured.iter().map(|node| node.id).collect(),
         lost_after: NO_QUORUM_TIMEOUT.max(Duration::from_millis(config.election.suspicion_ms)),
     };
-    let blobs = Arc::new(BlobService::new(
+    let blobs = BlobService::new(
         BlobStore { directory: config.blob_directory(), reserved: config.limits.kept_free_mib * MIB },
         peers.clone(),
         ledger.clone(),
         worker_context.keys.clone(),
         config.limits.sealed_mib * MIB + MIB,
         config.limits.kept_user_mib * MIB,
-    ));
+    );
+    // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
+    let guard = BlobDiskGuard { data: config.data.clone(), marker: process.directory.raft().join("kept.path") };
+    let blobs = Arc::new(blobs.with_disk_guard(guard));
     Ok(Node {
         membership: MembershipService {
             node: actor.clone(),

@@ -1,9 +1,7 @@
 //! The backup endpoints, which stream the replicated state as a single file, and each blob that it references.
 
-use std::io::{Seek, SeekFrom};
 use std::sync::Arc;
 
-use actix_web::body::SizedStream;
 use actix_web::http::header::{HeaderName, HeaderValue};
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
@@ -102,14 +100,8 @@ pub struct BackupBlobQuery {
         content_type = "application/octet-stream"), BackupBlobErrors))]
 pub async fn blob(node: web::Data<Node>, query: web::Query<BackupBlobQuery>) -> Result<HttpResponse, ApiError> {
     let BackupBlobQuery { hash, bytes, from } = query.into_inner();
-    let (mut file, _, permit) = node.kept.open_for_backup(BlobRef { hash, bytes }).await?;
-    let Some(remaining) = bytes.checked_sub(from) else {
-        return Err(ApiError::new(ProblemCode::BadRequest, format!("from={from} is beyond the end of the file")));
-    };
-    let seek_result = file.seek(SeekFrom::Start(from));
-    seek_result.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the image: {error}")))?;
-    let body = SizedStream::new(remaining, blobs::stream_file(file, node.into_inner(), permit));
-    let mut response = HttpResponse::Ok().content_type("application/octet-stream").body(body);
+    let download = node.kept.open_referenced(BlobRef { hash, bytes }).await?;
+    let mut response = blobs::download_response(download, from, node.into_inner())?;
     response.extensions_mut().insert(UnloggedAdminRequest);
     Ok(response)
 }

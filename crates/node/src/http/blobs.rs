@@ -1,33 +1,28 @@
 //! Endpoints for blobs: the encrypted images that the cluster stores for their recipients.
 
-use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::body::SizedStream;
 use actix_web::http::header::CONTENT_LENGTH;
 use actix_web::{HttpRequest, HttpResponse, web};
-use bytes::Bytes;
-use futures::{Stream, StreamExt, stream};
+use futures::StreamExt;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash, route};
+use image_cloud_base::protocol::blobs::{BlobRef, BlobStatus, FileHash, LostShareList, route};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use serde::Deserialize;
 use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use super::error::ApiError;
-use super::openapi_errors::{BlobReadErrors, BlobWriteErrors};
+use super::openapi_errors::{BlobReadErrors, BlobWriteErrors, CommonErrors, SignedReadErrors};
 use super::signature_auth;
-use crate::services::{BlobTransferPermit, BlobWriter, Node, store_problem};
+use crate::services::{BlobDownload, BlobWriter, Node, store_problem};
 
 /// Idle timeout for uploads. A photo can take a long time on a slow network, so the total time is limited only by the
 /// connection age (`http.connection_s`).
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Read size when streaming a blob.
-const CHUNK_SIZE: usize = 256 << 10;
 
 /// Store an image in the cluster
 ///
@@ -103,33 +98,50 @@ pub async fn get(
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
     let BlobDownloadQuery { offer: letter, offset: from } = query.into_inner();
-    let (mut file, blob, permit) = node.kept.open(signer.user, letter).await?;
-    let Some(remaining) = blob.bytes.checked_sub(from) else {
-        return Err(ApiError::new(
-            ProblemCode::BadRequest,
-            format!("from={from} is beyond the end of the file ({} bytes)", blob.bytes),
-        ));
-    };
-    let seek_result = file.seek(SeekFrom::Start(from));
-    seek_result.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the image: {error}")))?;
-    let body = SizedStream::new(remaining, stream_file(file, node.into_inner(), permit));
-    Ok(HttpResponse::Ok().content_type("application/octet-stream").body(body))
+    let download = node.kept.open_offer(signer.user, letter).await?;
+    download_response(download, from, node.into_inner())
 }
 
-/// Streams a file, aborting if the node fails. The file was just verified, so it is in the page cache and reads do not
-/// block this thread.
-pub fn stream_file(file: File, node: Arc<Node>, permit: BlobTransferPermit) -> impl Stream<Item = io::Result<Bytes>> {
+/// Streams a blob from `offset`, aborting if the node fails.
+pub(super) fn download_response(
+    download: BlobDownload,
+    offset: u64,
+    node: Arc<Node>,
+) -> Result<HttpResponse, ApiError> {
+    let bytes = download.blob.bytes;
+    let Some(remaining) = bytes.checked_sub(offset) else {
+        let detail = format!("from={offset} is beyond the end of the file ({bytes} bytes)");
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
+    };
+    let chunks = download.into_stream(offset);
+    let chunks =
+        chunks.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the image: {error}")))?;
     let failures = node.shared.failures();
-    stream::try_unfold((file, permit), move |(mut file, permit)| {
-        let has_failed = node.shared.failures() != failures;
-        async move {
-            if has_failed {
-                return Err(io::Error::other("the node failed during the download"));
-            }
-            let mut chunk = vec![0; CHUNK_SIZE];
-            let length = file.read(&mut chunk)?;
-            chunk.truncate(length);
-            Ok((length > 0).then(|| (Bytes::from(chunk), (file, permit))))
-        }
-    })
+    let chunks = chunks.map(move |chunk| match node.shared.failures() == failures {
+        true => chunk,
+        false => Err(io::Error::other("the node failed during the download")),
+    });
+    Ok(HttpResponse::Ok().content_type("application/octet-stream").body(SizedStream::new(remaining, chunks)))
+}
+
+/// Count the stored, missing and lost images of this node
+///
+/// The node first catches up with the ledger and checks its disk. If that takes more than two seconds, `is_current` is
+/// false.
+#[utoipa::path(get, path = route::STATUS, operation_id = "kept_status", tag = "node",
+    responses((status = 200, description = "The counts for this node", body = BlobStatus), CommonErrors))]
+pub async fn status(node: web::Data<Node>) -> HttpResponse {
+    HttpResponse::Ok().json(node.kept.status().await)
+}
+
+/// List the caller's offers and share links whose stored images are lost
+///
+/// An image is lost if every member has confirmed that it has no intact copy.
+#[utoipa::path(get, path = route::LOST, operation_id = "kept_lost", tag = "letters",
+    params(("idempotency-key" = RequestId, Header, description = "Unique ID of this request")),
+    security(("signature" = [])),
+    responses((status = 200, description = "The affected offers and share links", body = LostShareList), SignedReadErrors))]
+pub async fn lost(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
+    let signer = signature_auth::authenticate_read(&node, &request).await?;
+    Ok(HttpResponse::Ok().json(node.kept.lost_shares(signer.user).await?))
 }

@@ -1,7 +1,5 @@
 //! The Prometheus endpoint. Metrics never identify users, images or keys.
 
-use std::time::Duration;
-
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::load::LoadParts;
@@ -13,7 +11,7 @@ use prometheus::{Counter, Gauge, GaugeVec, Opts, Registry, TEXT_FORMAT, TextEnco
 use super::error::ApiError;
 use super::openapi_errors::CommonErrors;
 use super::request_metrics::RequestMetrics;
-use crate::services::Node;
+use crate::services::{BlobCounters, BlobReport, Node};
 
 /// Get the node's Prometheus metrics
 #[utoipa::path(get, path = route::METRICS, operation_id = "metrics", tag = "health",
@@ -22,17 +20,13 @@ pub async fn metrics(
     node: web::Data<Node>,
     request_metrics: web::Data<RequestMetrics>,
 ) -> Result<HttpResponse, ApiError> {
-    let text = encode_metrics(&node.status().await?, &request_metrics, node.ledger.raft.sync_stats());
+    let text = encode_metrics(&node.status().await?, &request_metrics, &node);
     let text =
         text.map_err(|error| ProblemDetails::new(ProblemCode::Internal, format!("cannot encode metrics: {error}")))?;
     Ok(HttpResponse::Ok().content_type(TEXT_FORMAT).body(text))
 }
 
-fn encode_metrics(
-    status: &NodeStatus,
-    request_metrics: &RequestMetrics,
-    syncs: (u64, Duration),
-) -> prometheus::Result<String> {
+fn encode_metrics(status: &NodeStatus, request_metrics: &RequestMetrics, node: &Node) -> prometheus::Result<String> {
     let registry = Registry::new();
     request_metrics.collectors().into_iter().try_for_each(|collector| registry.register(collector))?;
     let register = |collector: Box<dyn Collector>| registry.register(collector);
@@ -118,6 +112,24 @@ fn encode_metrics(
         warnings.with_label_values(&[name]).set(f64::from(is_active));
     }
     register(Box::new(warnings))?;
+    let BlobReport { status: blobs, disk_free_bytes, .. } = node.kept.report();
+    let blob_counts = GaugeVec::new(Opts::new("image_cloud_blobs", "Referenced blobs on this node."), &["state"])?;
+    for (state, count) in [("stored", blobs.stored), ("missing", blobs.missing), ("lost", blobs.lost)] {
+        blob_counts.with_label_values(&[state]).set(count as f64);
+    }
+    register(Box::new(blob_counts))?;
+    gauge("image_cloud_blob_referenced_bytes", "Total size of the referenced blobs.", blobs.referenced_bytes as f64)?;
+    gauge("image_cloud_blob_missing_bytes", "Total size of the missing blobs.", blobs.missing_bytes as f64)?;
+    if let Some(bytes) = disk_free_bytes {
+        gauge("image_cloud_blob_disk_free_bytes", "Free space on the blob disk in bytes.", bytes as f64)?;
+    }
+    let BlobCounters { repaired, corrupt, scrubbed_bytes, scrub_passes } = node.kept.counters();
+    counter("image_cloud_blobs_repaired_total", "Missing blobs fetched from other nodes.", repaired as f64)?;
+    counter("image_cloud_blobs_corrupt_total", "Corrupt or unreadable blobs found.", corrupt as f64)?;
+    counter("image_cloud_blob_scrubbed_bytes_total", "Bytes verified by the scrub.", scrubbed_bytes as f64)?;
+    counter("image_cloud_blob_scrubs_total", "Scrub passes that this node finished.", scrub_passes as f64)?;
+    counter("image_cloud_link_views_total", "Share link views served.", node.shared.link_views() as f64)?;
+    let syncs = node.ledger.raft.sync_stats();
     counter("image_cloud_log_syncs_total", "Number of log fsyncs.", syncs.0 as f64)?;
     counter("image_cloud_log_sync_seconds_total", "Total time spent in log fsyncs.", syncs.1.as_secs_f64())?;
     gauge("image_cloud_uptime_seconds", "Time since the node started.", seconds(status.uptime_ms))?;

@@ -32,6 +32,7 @@ use super::{
         users::identity, users::list, users::register, users::rotate, users::invite, users::expel, users::reset,
         rights::rights, rights::look, rights::images, rights::header,
         inbox::list, inbox::write, share_links::list, share_links::make, share_links::put, share_links::close, blobs::put, blobs::get, relay::joint,
+        blobs::status, blobs::lost,
         log_tail::log, members::members, members::change, backup::backup, backup::blob, upgrade::finish,
         node_control::elections, node_control::status, node_control::events, node_control::faults, node_control::set_faults, node_control::fail,
         node_control::add_load, node_control::shutdown, node_control::restart, document, metrics::metrics, node_control::livez, node_control::readyz,

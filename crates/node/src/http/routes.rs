@@ -58,6 +58,8 @@ pub fn all() -> Vec<ApiRoute> {
         signed(endpoint::<share_links::__path_close, _, _>(share_links::close)),
         signed(endpoint::<blobs::__path_put, _, _>(blobs::put)),
         signed(endpoint::<blobs::__path_get, _, _>(blobs::get)),
+        signed(endpoint::<blobs::__path_lost, _, _>(blobs::lost)),
+        read_only(endpoint::<blobs::__path_status, _, _>(blobs::status)),
         signed(endpoint::<relay::__path_joint, _, _>(relay::joint)),
         user_or_admin(endpoint::<image_jobs::__path_seal, _, _>(image_jobs::seal)),
         user_or_admin(endpoint::<image_jobs::__path_label, _, _>(image_jobs::label)),

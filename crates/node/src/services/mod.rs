@@ -13,7 +13,7 @@ mod share_links;
 mod signature;
 mod users;
 
-pub(crate) use blobs::BlobStoreError;
+pub(crate) use blobs::{BlobCounters, BlobDiskGuard, BlobDownload, BlobReport, BlobStoreError};
 pub use blobs::{BlobService, BlobStore, BlobTransferPermit, BlobWriter, store_problem};
 pub(crate) use blobs::{blob_search_path, claim_blob_directory};
 pub use health_warnings::health_warnings;

@@ -164,7 +164,9 @@ impl Node {
     /// # Errors
     /// Fails if the node is stopping.
     pub async fn status(&self) -> Result<NodeStatus, ProblemDetails> {
-        self.actor.send(GetStatus).await.map(|status| *status).map_err(stopping_error)
+        let mut status = *self.actor.send(GetStatus).await.map_err(stopping_error)?;
+        status.warnings.extend(self.kept.report().warnings);
+        Ok(status)
     }
 
     /// Simulates a failure of this node.

@@ -3,13 +3,12 @@
 //! Recipients authenticate with the link's token instead of a signature. An invalid token never creates a log entry.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures::{StreamExt, TryStreamExt, stream};
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
+use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::ledger::{
@@ -24,7 +23,7 @@ use image_cloud_base::protocol::share_links::{
 };
 use image_cloud_core::ledger::{Ledger, ShareLinkRecord};
 
-use super::blobs::BlobTransferPermit;
+use super::blobs::BlobDownload;
 use super::rights::{DecryptedImageHeader, RightsService};
 use super::signature::AuthenticatedUser;
 
@@ -190,11 +189,7 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link is invalid or does not reference the blob, or if access to the blob's image was revoked.
-    pub async fn open_link_blob(
-        &self,
-        id: UserId,
-        hash: FileHash,
-    ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
+    pub(crate) async fn download_link_blob(&self, id: UserId, hash: FileHash) -> Result<BlobDownload, ProblemDetails> {
         let ledger = self.ledger_with_link(id).await?;
         let link = ledger.active_link(id).ok_or_else(link_not_found)?;
         // The blob contains the image's thumbnails, which need no view.
@@ -202,7 +197,7 @@ impl RightsService {
             return Err(ProblemDetails::new(ProblemCode::Denied, LedgerError::RightRevoked.to_string()));
         }
         let file = link.file(hash).ok_or_else(link_not_found)?;
-        self.kept.open_for_link(id, file).await
+        self.kept.open_linked(id, file).await
     }
 
     /// Uses one view of a share link and returns the image's data key. The key is useless without the outer key from

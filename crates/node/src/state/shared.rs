@@ -41,6 +41,7 @@ pub struct SharedNodeState {
     pub events: EventLog,
     view: watch::Sender<NodeLeadershipView>,
     failures: AtomicU64,
+    link_views: AtomicU64,
     /// Time at which the coordinator was lost, in microseconds plus one. Zero while a coordinator is known.
     leaderless_since: AtomicU64,
     /// Arrival time of each peer's last heartbeat.
@@ -71,6 +72,7 @@ impl SharedNodeState {
             events,
             view: watch::Sender::new(view),
             failures: AtomicU64::new(0),
+            link_views: AtomicU64::new(0),
             leaderless_since,
             last_heartbeats: Mutex::default(),
             last_auth_failure: Mutex::default(),
@@ -148,6 +150,15 @@ impl SharedNodeState {
     /// Returns the number of simulated failures so far.
     pub fn failures(&self) -> u64 {
         self.failures.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn record_link_view(&self) {
+        self.link_views.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of share link views that this node has served.
+    pub(crate) fn link_views(&self) -> u64 {
+        self.link_views.load(Ordering::Relaxed)
     }
 
     /// If the node is Failed, returns a future that resolves when the failure ends.

@@ -5,12 +5,11 @@
 
 mod document;
 
-use std::io::{self, Seek, SeekFrom};
+use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_web::body::SizedStream;
 use actix_web::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, REFERRER_POLICY};
 use actix_web::middleware::DefaultHeaders;
 use actix_web::{App, HttpRequest, HttpResponse, Route, guard, web};
@@ -23,7 +22,7 @@ use image_cloud_base::protocol::share_links::{ShareLinkViewRequest, ShareLinkVis
 use serde::{Deserialize, Serialize};
 
 use self::document::DOCUMENT;
-use super::blobs::stream_file;
+use super::blobs::download_response;
 use super::error::ApiError;
 use super::{body_limits, server};
 use crate::services::Node;
@@ -114,11 +113,9 @@ async fn get_blob(
     let link = authenticate_link(&node, &request).await?;
     let hash = request.match_info().query("hash");
     let hash: FileHash = hash.parse().map_err(|error: String| ApiError::new(ProblemCode::BadRequest, error))?;
-    let (mut file, blob, permit) = node.rights.open_link_blob(link, hash).await?;
-    let offset = query.from.min(blob.bytes);
-    file.seek(SeekFrom::Start(offset)).map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string()))?;
-    let body = SizedStream::new(blob.bytes - offset, stream_file(file, node.into_inner(), permit));
-    Ok(HttpResponse::Ok().content_type("application/octet-stream").body(body))
+    let download = node.rights.download_link_blob(link, hash).await?;
+    let offset = query.from.min(download.blob.bytes);
+    download_response(download, offset, node.into_inner())
 }
 
 async fn record_view(
@@ -127,5 +124,7 @@ async fn record_view(
     view_request: body_limits::SmallJsonBody<ShareLinkViewRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let link = authenticate_link(&node, &request).await?;
-    Ok(HttpResponse::Ok().json(node.rights.record_link_view(link, view_request.0).await?))
+    let view = node.rights.record_link_view(link, view_request.0).await?;
+    node.shared.record_link_view();
+    Ok(HttpResponse::Ok().json(view))
 }

@@ -1,7 +1,6 @@
-//! Access to blobs for backups, and to the blob directory for restores.
+//! Access to the blob directory for restores.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -9,21 +8,9 @@ use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::problem_details::ProblemDetails;
 
-use super::directory::{BlobDirectory, QUARANTINE_DIR};
-use super::store::BlobStore;
-use super::{BlobService, BlobTransferPermit};
-
-impl BlobService {
-    pub(crate) async fn open_for_backup(
-        &self,
-        blob: BlobRef,
-    ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
-        let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
-        self.open_file(permit, blob).await
-    }
-}
+use super::directory::BlobDirectory;
+use super::store::{BlobStore, QUARANTINE_DIR};
 
 fn store_at(root: &Path) -> BlobStore {
     BlobStore { directory: root.to_owned(), reserved: 0 }

@@ -1,4 +1,4 @@
-//! Runs the blob garbage collector ([`blob_gc`](image_cloud_core::blob_gc)) on a directory, and logs every change.
+//! Executes the core's garbage collection decisions (`blob_lifecycle/gc.rs`) on a directory, and logs every change.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,63 +11,42 @@ use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::pluralize;
-use image_cloud_core::blob_gc::{
-    BlobGcAction, BlobQuarantineTracker, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD, UnreferencedBlob,
+use image_cloud_core::blob_lifecycle::{
+    BlobCopy, BlobGcAction, BlobQuarantineTracker, CopyLocation, QUARANTINE_PERIOD, UnreferencedBlob,
 };
 use image_cloud_core::ledger::WithdrawnBlobTable;
 
-use super::directory::{BlobDirectory, BlobFile, QUARANTINE_DIR, ignore_not_found, list, write_atomically};
+use super::directory::{BlobDirectory, ignore_not_found, modified, write_atomically};
 use super::store::BlobStore;
 
 const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
 
-/// One node's garbage collector.
-#[derive(Clone, Debug)]
-pub struct BlobGarbageCollector {
-    node: NodeId,
-    /// `None` until the timers are loaded.
-    timers: Option<BlobQuarantineTracker>,
-}
-
-impl BlobGarbageCollector {
-    pub fn new(node: NodeId) -> BlobGarbageCollector {
-        BlobGarbageCollector { node, timers: None }
-    }
-
-    /// Runs one collection. `elapsed` is the node's running time since the previous one.
-    pub fn run(
-        &mut self,
-        directory: &BlobDirectory,
-        referenced: &BTreeSet<BlobRef>,
+impl BlobDirectory {
+    /// Deletes this cluster's withdrawn blobs from a root directory that it does not own.
+    pub(super) fn delete_withdrawn_from_root(
+        &self,
+        is_referenced: impl Fn(FileHash) -> bool,
         withdrawals: &WithdrawnBlobTable,
-        elapsed: Duration,
     ) -> io::Result<()> {
-        if !directory.is_owned || directory.store.directory != directory.root {
-            let root = BlobStore { directory: directory.root.clone(), ..directory.store.clone() };
-            let mut actions =
-                root.plan(&mut BlobQuarantineTracker::default(), referenced, withdrawals, Duration::ZERO)?;
-            actions.retain(|(_, action)| *action == BlobGcAction::DeleteWithdrawn);
-            root.apply_all(actions);
-        }
-        if !directory.is_owned {
-            return Ok(());
-        }
-        let store = &directory.store;
-        // Each node has its own timers: nodes that share a directory would otherwise count the same time several times.
-        let timers_file = store.quarantine_dir().join(format!("timers-{}.json", self.node));
-        // Lost timers restart the quarantine period, which is safe.
-        let load = || fs::read(&timers_file).ok().and_then(|json| serde_json::from_slice(&json).ok());
-        let timers = self.timers.get_or_insert_with(|| load().unwrap_or_default());
-        let before = timers.clone();
-        store.apply_all(store.plan(timers, referenced, withdrawals, elapsed)?);
-        store.delete_abandoned_transfers()?;
-        if *timers != before
-            && let Err(error) = write_atomically(&timers_file, &serde_json::to_vec(timers)?)
-        {
-            log::warn!("cannot save the quarantine timers to {}: {error}", timers_file.display());
-        }
+        let root = BlobStore { directory: self.root.clone(), ..self.store.clone() };
+        let mut actions = plan_without_timers(&root.list(|_, _| ())?, is_referenced, withdrawals);
+        actions.retain(|(_, action)| *action == BlobGcAction::DeleteWithdrawn);
+        root.apply_all(actions);
         Ok(())
     }
+}
+
+fn plan_without_timers(
+    copies: &[BlobCopy],
+    is_referenced: impl Fn(FileHash) -> bool,
+    withdrawals: &WithdrawnBlobTable,
+) -> Vec<(UnreferencedBlob, BlobGcAction)> {
+    let candidate = |&BlobCopy { blob: BlobRef { hash, .. }, modified, location }| {
+        let (withdrawn, is_quarantined) = (withdrawals.withdrawn_at(hash), location != CopyLocation::Live);
+        (!is_referenced(hash)).then_some(UnreferencedBlob { hash, modified, withdrawn, is_quarantined })
+    };
+    let candidates: Vec<UnreferencedBlob> = copies.iter().filter_map(candidate).collect();
+    BlobQuarantineTracker::default().step(UnixMillis(unix_millis()), Duration::ZERO, &candidates)
 }
 
 impl BlobStore {
@@ -77,55 +56,36 @@ impl BlobStore {
     /// Fails if the directory cannot be read.
     #[deprecated = "nodes collect garbage automatically"]
     pub fn tidy(&self, referenced: &BTreeSet<BlobRef>) -> io::Result<BTreeSet<BlobRef>> {
-        self.apply_all(self.plan(
-            &mut BlobQuarantineTracker::default(),
-            referenced,
-            &WithdrawnBlobTable::default(),
-            Duration::ZERO,
-        )?);
-        self.delete_abandoned_transfers()?;
+        let hashes: BTreeSet<FileHash> = referenced.iter().map(|file| file.hash).collect();
+        let withdrawals = WithdrawnBlobTable::default();
+        self.apply_all(plan_without_timers(&self.scan()?, |hash| hashes.contains(&hash), &withdrawals));
         Ok(referenced.iter().copied().filter(|file| !self.has(*file)).collect())
     }
 
-    fn quarantine_dir(&self) -> PathBuf {
-        self.directory.join(QUARANTINE_DIR)
+    /// Each node has its own timers: nodes that share a directory would otherwise count the same time several times.
+    fn timers_path(&self, node: NodeId) -> PathBuf {
+        self.quarantine_dir().join(format!("timers-{node}.json"))
     }
 
-    fn delete_abandoned_transfers(&self) -> io::Result<()> {
-        let cutoff = UnixMillis(unix_millis().saturating_sub(UPLOAD_GRACE_PERIOD.as_millis() as u64));
-        for file in list(&self.directory)?.iter().filter(|file| file.is_partial && file.modified < cutoff) {
-            // Best effort: the next collection retries.
-            let _ = fs::remove_file(&file.path);
+    /// Lost timers restart the quarantine period, which is safe.
+    pub(super) fn load_timers(&self, node: NodeId) -> BlobQuarantineTracker {
+        fs::read(self.timers_path(node)).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    }
+
+    pub(super) fn save_timers(&self, node: NodeId, timers: &BlobQuarantineTracker) {
+        let path = self.timers_path(node);
+        let json = serde_json::to_vec(timers).map_err(io::Error::from);
+        if let Err(error) = json.and_then(|json| write_atomically(&path, &json)) {
+            log::warn!("cannot save the quarantine timers to {}: {error}", path.display());
         }
-        Ok(())
     }
 
-    fn plan(
-        &self,
-        collector: &mut BlobQuarantineTracker,
-        referenced: &BTreeSet<BlobRef>,
-        withdrawals: &WithdrawnBlobTable,
-        elapsed: Duration,
-    ) -> io::Result<Vec<(UnreferencedBlob, BlobGcAction)>> {
-        let referenced: BTreeSet<FileHash> = referenced.iter().map(|file| file.hash).collect();
-        let mut unreferenced = Vec::new();
-        for (directory, is_quarantined) in [(self.directory.clone(), false), (self.quarantine_dir(), true)] {
-            for BlobFile { hash, modified, is_partial, .. } in list(&directory)? {
-                if !is_partial && !referenced.contains(&hash) {
-                    let withdrawn = withdrawals.withdrawn_at(hash);
-                    unreferenced.push(UnreferencedBlob { hash, modified, withdrawn, is_quarantined });
-                }
-            }
-        }
-        Ok(collector.step(UnixMillis(unix_millis()), elapsed, &unreferenced))
-    }
-
-    fn apply_all(&self, actions: Vec<(UnreferencedBlob, BlobGcAction)>) {
+    pub(super) fn apply_all(&self, actions: Vec<(UnreferencedBlob, BlobGcAction)>) {
         let mut quarantined = 0;
         for (blob, action) in actions {
             match ignore_not_found(self.apply(&blob, action)) {
                 Ok(Some(())) => quarantined += u64::from(action == BlobGcAction::Quarantine),
-                // Another node that shares the directory got there first.
+                // The file was used after the scan, or another node that shares the directory got there first.
                 Ok(None) => {}
                 Err(error) => log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.directory.display()),
             }
@@ -142,15 +102,21 @@ impl BlobStore {
 
     fn apply(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<()> {
         let (live, quarantined) = (self.path(blob.hash), self.quarantine_dir().join(blob.hash.to_string()));
+        let paths = match blob.is_quarantined {
+            true => vec![quarantined.clone(), self.corrupt_path(blob.hash)],
+            false => vec![live],
+        };
+        let is_unchanged =
+            |path: &PathBuf| path.metadata().and_then(|file| modified(&file)).is_ok_and(|at| at == blob.modified);
+        let path = paths.into_iter().find(is_unchanged).ok_or(io::ErrorKind::NotFound)?;
         let reason = match action {
             BlobGcAction::Quarantine => {
                 create_private_directory(&self.quarantine_dir())?;
-                return fs::rename(live, quarantined);
+                return fs::rename(path, quarantined);
             }
             BlobGcAction::DeleteWithdrawn => "withdrawn",
             BlobGcAction::DeleteAfterQuarantine => "quarantine expired",
         };
-        let path = if blob.is_quarantined { quarantined } else { live };
         fs::remove_file(&path)?;
         log::info!("deleted blob {} ({reason})", path.display());
         Ok(())
@@ -195,9 +161,17 @@ mod tests {
     ) -> BlobDirectory {
         let referenced: BTreeSet<BlobRef> = referenced.iter().copied().collect();
         let directory = BlobDirectory::resolve(root, cluster, || referenced.clone()).unwrap();
-        BlobGarbageCollector::new(NodeId(node))
-            .run(&directory, &referenced, &WithdrawnBlobTable::default(), elapsed)
-            .unwrap();
+        if directory.is_owned {
+            let (store, node) = (&directory.store, NodeId(node));
+            let unreferenced = store.scan().unwrap().into_iter().filter(|copy| !referenced.contains(&copy.blob));
+            let candidate = |BlobCopy { blob, modified, location }| {
+                let is_quarantined = location != CopyLocation::Live;
+                UnreferencedBlob { hash: blob.hash, modified, withdrawn: None, is_quarantined }
+            };
+            let (mut timers, candidates) = (store.load_timers(node), unreferenced.map(candidate).collect::<Vec<_>>());
+            store.apply_all(timers.step(UnixMillis(unix_millis()), elapsed, &candidates));
+            store.save_timers(node, &timers);
+        }
         directory
     }
 
@@ -212,7 +186,7 @@ mod tests {
         let other_blob = put(&other.store, "new");
         collect(&root, OLD, 1, &[blob], 30 * DAY);
         assert!(root.has(blob) && other.store.has(other_blob));
-        assert!(other.restore(blob) && root.has(blob), "a referenced blob is linked, not moved");
+        assert!(other.restore(blob).unwrap() && root.has(blob), "a referenced blob is linked, not moved");
     }
 
     #[test]
@@ -228,6 +202,16 @@ mod tests {
     }
 
     #[test]
+    fn blob_that_was_used_after_the_scan_is_not_collected() {
+        let (_temporary, root) = temp_store();
+        let blob = put(&root, "uploaded again");
+        let actions = plan_without_timers(&root.scan().unwrap(), |_| false, &WithdrawnBlobTable::default());
+        assert!(actions.len() == 1 && root.renew(blob));
+        root.apply_all(actions);
+        assert!(root.has(blob));
+    }
+
+    #[test]
     fn quarantine_lasts_seven_days_in_shared_directory() {
         let (_temporary, root) = temp_store();
         let directory = collect(&root, OLD, 1, &[], DAY);
@@ -236,9 +220,9 @@ mod tests {
         fs::write(&unrelated, "not a blob").unwrap();
         let run_all = |elapsed| (1..=3).for_each(|node| _ = collect(&root, OLD, node, &[], elapsed));
         [Duration::ZERO, Duration::ZERO, 3 * DAY, 3 * DAY].into_iter().for_each(run_all);
-        assert!(!root.has(wanted) && directory.restore(wanted));
+        assert!(!root.has(wanted) && directory.restore(wanted).unwrap());
 
         run_all(DAY);
-        assert!(!directory.restore(garbage) && root.has(wanted) && unrelated.exists());
+        assert!(!directory.restore(garbage).unwrap() && root.has(wanted) && unrelated.exists());
     }
 }

@@ -4,12 +4,18 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
 use image_cloud_base::protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash};
 use image_cloud_base::units::format::format_size;
-use rustix::fs::{FallocateFlags, Timespec, Timestamps, UTIME_NOW, fallocate, futimens, statvfs};
+use rustix::fs::{Advice, FallocateFlags, Timespec, Timestamps, UTIME_NOW, fadvise, fallocate, futimens, statvfs};
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
+
+pub const QUARANTINE_DIR: &str = "quarantine";
+
+/// The extension of a corrupt copy in the quarantine directory.
+pub const CORRUPT_EXTENSION: &str = "corrupt";
 
 /// Failure to store a blob.
 #[derive(Debug, Error)]
@@ -19,8 +25,30 @@ pub enum BlobStoreError {
     Full { free: u64, reserved: u64 },
     #[error("the file does not match its declared size and hash")]
     OtherFile,
-    #[error("cannot write to {path}: {source}")]
+    #[error("cannot access {path}: {source}")]
     Disk { path: PathBuf, source: io::Error },
+    #[error(
+        "the disk of {path} seems not to be mounted, because cluster.id is gone; hint: mount it, or refill a new, \
+         empty disk with `mkdir -p {path} && touch {path}/cluster.id`"
+    )]
+    Unmounted { path: PathBuf },
+}
+
+/// The reason why the store has no intact copy of a blob.
+#[derive(Debug, Error)]
+pub(super) enum CopyError {
+    #[error("does not exist")]
+    Absent,
+    #[error("is corrupt")]
+    Corrupt { is_set_aside: bool },
+    #[error("is unreadable: {0}")]
+    Unreadable(io::Error),
+}
+
+impl From<io::Error> for CopyError {
+    fn from(error: io::Error) -> Self {
+        if error.kind() == io::ErrorKind::NotFound { CopyError::Absent } else { CopyError::Unreadable(error) }
+    }
 }
 
 /// A directory of blobs, each named by its hash.
@@ -36,6 +64,18 @@ impl BlobStore {
         self.directory.join(hash.to_string())
     }
 
+    pub(super) fn quarantine_dir(&self) -> PathBuf {
+        self.directory.join(QUARANTINE_DIR)
+    }
+
+    pub(super) fn corrupt_path(&self, hash: FileHash) -> PathBuf {
+        self.quarantine_dir().join(format!("{hash}.{CORRUPT_EXTENSION}"))
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.directory.exists()
+    }
+
     /// Whether the blob exists with the expected size.
     pub fn has(&self, file: BlobRef) -> bool {
         self.path(file.hash).metadata().is_ok_and(|metadata| metadata.len() == file.bytes)
@@ -48,19 +88,34 @@ impl BlobStore {
         self.has(file) && File::open(self.path(file.hash)).is_ok_and(|handle| futimens(handle, &times).is_ok())
     }
 
-    /// Opens a blob and verifies its hash. A corrupt blob is deleted, so that it is fetched again from a peer.
+    /// Opens a blob and verifies its hash. A corrupt blob is set aside, so that it is fetched again from a peer.
     pub fn open(&self, file: BlobRef) -> Option<File> {
-        let path = self.path(file.hash);
-        let mut handle = File::open(&path).ok()?;
-        let mut hasher = blake3::Hasher::new();
-        hasher.update_reader(&mut handle).ok()?;
-        if hasher.finalize() != file.hash.0 {
-            log::warn!("deleting corrupt blob {}", path.display());
-            let _ = fs::remove_file(&path);
-            return None;
+        self.verify(file).ok()
+    }
+
+    /// Like [`open`](Self::open), but returns the reason for a failure.
+    pub(super) fn verify(&self, file: BlobRef) -> Result<File, CopyError> {
+        let (path, corrupt_path) = (self.path(file.hash), || self.corrupt_path(file.hash));
+        let handle = match open_if_intact(&path, file.hash)? {
+            Some(handle) => handle,
+            None => {
+                let set_aside =
+                    create_private_directory(&self.quarantine_dir()).and_then(|_| fs::rename(&path, corrupt_path()));
+                // Read it again: an intact copy may have replaced it in the meantime, or the fault was transient.
+                let handle = set_aside.as_ref().ok().and_then(|()| open_if_intact(&corrupt_path(), file.hash).ok()?);
+                let handle = handle.ok_or(CopyError::Corrupt { is_set_aside: set_aside.is_ok() })?;
+                fs::rename(corrupt_path(), &path)?;
+                handle
+            }
+        };
+        if handle.metadata()?.len() == file.bytes { Ok(handle) } else { Err(CopyError::Absent) }
+    }
+
+    /// Deletes the corrupt copy of a blob, if there is one. The caller has verified its replacement.
+    pub(super) fn discard_corrupt(&self, hash: FileHash) {
+        if fs::remove_file(self.corrupt_path(hash)).is_ok() {
+            log::info!("replaced corrupt blob {}", self.path(hash).display());
         }
-        handle.rewind().ok()?;
-        self.has(file).then_some(handle)
     }
 
     /// Reads the chunk at offset `offset`. The chunk is empty at the end of the blob.
@@ -69,11 +124,52 @@ impl BlobStore {
             return None;
         }
         // A transfer starts at offset 0, so verify the whole blob at that point.
-        let mut handle = if offset == 0 { self.open(file)? } else { File::open(self.path(file.hash)).ok()? };
-        handle.seek(SeekFrom::Start(offset)).ok()?;
-        let mut chunk = Vec::new();
-        handle.take(CHUNK_BYTES).read_to_end(&mut chunk).ok()?;
-        Some(chunk)
+        let handle = if offset == 0 { self.open(file)? } else { File::open(self.path(file.hash)).ok()? };
+        read_chunk_at(handle, offset).ok()
+    }
+
+    /// The free space on the disk that has or will have the directory.
+    pub(super) fn free_bytes(&self) -> io::Result<u64> {
+        let disk = statvfs(self.directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")))?;
+        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    pub(super) fn check_space(&self, bytes: u64) -> Result<(), BlobStoreError> {
+        let free = self.free_bytes().map_err(|source| self.disk_error(source))?;
+        if free < self.reserved.saturating_add(bytes) {
+            return Err(BlobStoreError::Full { free, reserved: self.reserved });
+        }
+        Ok(())
+    }
+
+    /// Durably stores those of the small blobs that match their hash, and returns them. All are written before the
+    /// first sync, so that they share one journal commit.
+    pub(super) fn write_batch(&self, blobs: &[(BlobRef, Bytes)]) -> io::Result<Vec<BlobRef>> {
+        let mut written = Vec::new();
+        for (blob, content) in blobs {
+            if content.len() as u64 != blob.bytes || blake3::hash(content) != blob.hash.0 {
+                continue;
+            }
+            if written.is_empty() && !self.exists() {
+                create_private_directory(&self.directory)?;
+            }
+            let temp_path = TempFileGuard(self.temp_path(blob.hash));
+            let mut file = File::create_new(&temp_path.0)?;
+            io::Write::write_all(&mut file, content)?;
+            // This starts the writeback.
+            evict_from_cache(&file);
+            written.push((*blob, temp_path));
+        }
+        written.iter().try_for_each(|(_, temp_path)| File::open(&temp_path.0)?.sync_all())?;
+        written.iter().try_for_each(|(blob, temp_path)| fs::rename(&temp_path.0, self.path(blob.hash)))?;
+        if let Some((_, temp_path)) = written.first() {
+            sync_parent_directory(&temp_path.0)?;
+        }
+        Ok(written.iter().map(|(blob, _)| *blob).collect())
+    }
+
+    fn temp_path(&self, hash: FileHash) -> PathBuf {
+        self.directory.join(format!("{hash}.{:016x}.part", rand::random::<u64>()))
     }
 
     /// Starts writing a new blob to a temporary file.
@@ -94,12 +190,8 @@ impl BlobStore {
     fn create_temp_file(&self, file: BlobRef) -> Result<(PathBuf, File), BlobStoreError> {
         let disk_error = |source| self.disk_error(source);
         create_private_directory(&self.directory).map_err(disk_error)?;
-        let disk = statvfs(&self.directory).map_err(|errno| disk_error(errno.into()))?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        if free < self.reserved.saturating_add(file.bytes) {
-            return Err(BlobStoreError::Full { free, reserved: self.reserved });
-        }
-        let path = self.directory.join(format!("{}.{:016x}.part", file.hash, rand::random::<u64>()));
+        self.check_space(file.bytes)?;
+        let path = self.temp_path(file.hash);
         let temp_file = File::create_new(&path).map_err(disk_error)?;
         // Preallocate, so that concurrent uploads see this space as used. Not all file systems support it.
         let _ = fallocate(&temp_file, FallocateFlags::KEEP_SIZE, 0, file.bytes.max(1));
@@ -109,6 +201,26 @@ impl BlobStore {
     pub(super) fn disk_error(&self, source: io::Error) -> BlobStoreError {
         BlobStoreError::Disk { path: self.directory.clone(), source }
     }
+}
+
+fn open_if_intact(path: &Path, hash: FileHash) -> io::Result<Option<File>> {
+    let mut file = File::open(path)?;
+    let is_intact = blake3::Hasher::new().update_reader(&mut file)?.finalize() == hash.0;
+    file.rewind()?;
+    Ok(is_intact.then_some(file))
+}
+
+pub(super) fn read_chunk_at(mut file: File, offset: u64) -> io::Result<Vec<u8>> {
+    let length = file.metadata()?.len().saturating_sub(offset).min(CHUNK_BYTES);
+    let mut chunk = vec![0; length as usize];
+    file.seek(SeekFrom::Start(offset))?;
+    file.read_exact(&mut chunk)?;
+    Ok(chunk)
+}
+
+/// Drops a file from the page cache, so that background work does not displace what clients read. Best effort.
+pub(super) fn evict_from_cache(file: &File) {
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
 }
 
 /// Writes an incoming blob and verifies its size and hash.
@@ -205,12 +317,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn corrupt_blob_is_deleted_on_read() {
+    async fn corrupt_blob_is_set_aside_on_read() {
         let (_directory, store) = temp_store();
         let blob = blob_ref(b"picture");
         put(&store, blob, b"picture").await.unwrap();
         fs::write(store.path(blob.hash), b"picturE").unwrap();
         assert!(store.read_chunk(blob, 0).is_none());
         assert!(!store.has(blob));
+        assert_eq!(fs::read(store.corrupt_path(blob.hash)).unwrap(), b"picturE");
+    }
+
+    #[test]
+    fn batch_stores_only_intact_blobs() {
+        let (_directory, store) = temp_store();
+        let [good, bad] = [blob_ref(b"good"), blob_ref(b"bad")];
+        assert_eq!(store.write_batch(&[(bad, "BAD".into()), (good, "good".into())]).unwrap(), [good]);
+        assert!(store.open(good).is_some() && file_count(&store) == 1);
+    }
+
+    #[test]
+    fn read_error_is_not_absence() {
+        let (_directory, store) = temp_store();
+        let blob = blob_ref(b"picture");
+        assert!(matches!(store.verify(blob), Err(CopyError::Absent)));
+        fs::create_dir_all(store.path(blob.hash)).unwrap();
+        assert!(matches!(store.verify(blob), Err(CopyError::Unreadable(_))));
     }
 }

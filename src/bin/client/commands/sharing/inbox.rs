@@ -9,6 +9,7 @@ use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::sharing::{DecryptedInboxItem, SharingError};
 
 use crate::commands::sharing::inbox_selection::{InboxItemsArgument, describe_item, image_name};
+use crate::commands::sharing::lost_images::warn_about_lost_images;
 use crate::support::batch::{run_and_print, run_batch};
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
@@ -258,6 +259,7 @@ pub async fn inbox(
 ) -> Result<(), CommandError> {
     let session = common.user.open(target).await?;
     let mut items = session.inbox().await?;
+    warn_about_lost_images(&session).await;
     let user_id = session.identity.user();
     // Without `--all`, hide closed items except for responses to the user's own requests, which users expect to find
     // here.

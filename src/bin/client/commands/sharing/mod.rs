@@ -5,6 +5,7 @@ pub mod fetch;
 pub mod inbox;
 pub mod inbox_selection;
 pub mod lease;
+pub mod lost_images;
 pub mod resolve_grantee;
 pub mod rights;
 pub mod seal_and_offer;

@@ -13,6 +13,7 @@ use image_cloud_client::sharing::{
 use image_cloud_image::ImageSizeLimits;
 use serde_json::json;
 
+use crate::commands::sharing::lost_images::warn_about_lost_images;
 use crate::commands::sharing::rights::timestamp_after;
 use crate::support::batch::run_batch;
 use crate::support::cluster_selection::ClusterConnectionArguments;
@@ -142,6 +143,7 @@ pub struct ShareLinksArguments {
 pub async fn run(arguments: &ShareLinksArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let session = arguments.user.open(target).await?;
     let links = session.share_links().await?;
+    warn_about_lost_images(&session).await;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&links)?);
     }

@@ -12,6 +12,7 @@ use image_cloud_client::sharing::audit::{ImageAuditReport, verify};
 use image_cloud_client::sharing::{UserNames, UserSession};
 use serde_json::json;
 
+use crate::commands::sharing::lost_images::warn_about_lost_images;
 use crate::commands::sharing::resolve_grantee::expand_originals;
 use crate::support::batch::run_per_image;
 use crate::support::cluster_selection::ClusterConnectionArguments;
@@ -163,6 +164,7 @@ fn describe_action(entry: &ImageAuditEntry, names: &UserNames) -> String {
 pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let session = arguments.user.open(target).await?;
     let images = session.images(&target.limits()).await?;
+    warn_about_lost_images(&session).await;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&images)?);
     }

@@ -1,0 +1,257 @@
+//! One node's decisions about its blobs: what to repair, scrub, quarantine and delete, and when a blob is lost.
+//!
+//! ```text
+//!                      absent or corrupt            every member confirms its absence
+//! referenced:   stored ─────────────────▶ missing ───────────────────────────────────▶ lost
+//!                  ▲◀──────── repair ────────┘◀────── a copy or a new member appears ────┘
+//!                  │ referenced again
+//! unreferenced: on disk ── 1 hour ──▶ quarantined ── 7 days, or withdrawn ──▶ deleted
+//! ```
+//!
+//! Every member stores every referenced blob. The node reports the ledger's references, the membership and what it
+//! finds on its disk, and executes the effects. `repair.rs` schedules the transfers, `scrub.rs` paces the search for
+//! bit rot, and `gc.rs` handles unreferenced blobs. `tests/` checks the whole against random faults.
+
+mod gc;
+mod repair;
+mod scrub;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::time::Duration;
+
+use image_cloud_base::id::MemberId;
+use image_cloud_base::protocol::blobs::{BlobRef, BlobStatus, FileHash};
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::MonotonicTime;
+
+pub use self::gc::{BlobGcAction, BlobQuarantineTracker, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD, UnreferencedBlob};
+pub use self::repair::RepairOutcome;
+use self::repair::RepairQueue;
+use self::scrub::ScrubSchedule;
+pub use self::scrub::{ScrubBatch, ScrubProgress};
+
+/// Interval between garbage collections.
+pub const COLLECTION_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Interval between saves of the quarantine timers. Unsaved time only lengthens the quarantine.
+const TIMER_SAVE_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// A complete file in the blob directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlobCopy {
+    /// The hash in the file's name, and the file's actual size.
+    pub blob: BlobRef,
+    pub modified: UnixMillis,
+    pub location: CopyLocation,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CopyLocation {
+    /// Served to clients and peers.
+    Live,
+    Quarantined,
+    /// Found to be corrupt, and retained until an intact copy replaces it.
+    SetAside,
+}
+
+#[derive(Clone, Debug)]
+pub enum BlobInput {
+    /// All members, including this node and the learners.
+    Members(BTreeSet<MemberId>),
+    /// Changes to the ledger's references. A blob can have several. New blobs are missing until they are found.
+    References { added: Vec<BlobRef>, removed: Vec<BlobRef> },
+    /// These blobs are on disk.
+    Found(Vec<BlobRef>),
+    /// The complete contents of the directory.
+    Scanned(Vec<BlobCopy>),
+    /// The local copy is corrupt or unreadable.
+    Damaged(BlobRef),
+    /// The result of one [`BlobEffect::Repair`].
+    Repaired(Vec<(BlobRef, RepairOutcome)>),
+    /// The quarantine timers that an earlier run saved.
+    TimersLoaded(BlobQuarantineTracker),
+    /// Collects garbage. Valid only if the references are current and the cluster owns the directory.
+    Collect { wall_time: UnixMillis, withdrawn: BTreeMap<FileHash, UnixMillis> },
+    /// Starts the repairs that are due.
+    Tick,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BlobEffect {
+    /// Obtain intact copies from this disk or from any member, and respond with [`BlobInput::Repaired`]. The batch is
+    /// either one blob, or small blobs that together fit in one chunk.
+    Repair(Vec<BlobRef>),
+    /// Quarantine or delete files, skipping those that were modified after the scan.
+    Collect(Vec<(UnreferencedBlob, BlobGcAction)>),
+    SaveTimers(BlobQuarantineTracker),
+}
+
+/// The state of one node's blobs.
+#[derive(Clone, Debug, Default)]
+pub struct BlobLifecycle {
+    members: BTreeSet<MemberId>,
+    /// The number of references to each blob.
+    referenced: BTreeMap<BlobRef, u32>,
+    referenced_bytes: u64,
+    repairs: RepairQueue,
+    scrub: ScrubSchedule,
+    /// The files that had no reference during the last scan.
+    unreferenced: Vec<BlobCopy>,
+    timers: BlobQuarantineTracker,
+    last_collection: Option<MonotonicTime>,
+    unsaved_time: Duration,
+}
+
+impl BlobLifecycle {
+    /// Creates the state of a node that started at `wall_time`.
+    pub fn new(wall_time: UnixMillis) -> BlobLifecycle {
+        BlobLifecycle { scrub: ScrubSchedule::new(wall_time), ..BlobLifecycle::default() }
+    }
+
+    /// Handles one input. Only `Tick`, `Repaired` and `Collect` have effects.
+    pub fn step(&mut self, now: MonotonicTime, input: BlobInput) -> Vec<BlobEffect> {
+        let repair = |batches: Vec<Vec<BlobRef>>| batches.into_iter().map(BlobEffect::Repair).collect();
+        match input {
+            BlobInput::Tick => return repair(self.repairs.tick(now)),
+            BlobInput::Repaired(outcomes) => return repair(self.repairs.finish(now, outcomes, &self.members)),
+            BlobInput::Collect { wall_time, withdrawn } => return self.collect(now, wall_time, &withdrawn),
+            BlobInput::Members(members) => {
+                if members != self.members {
+                    self.repairs.restart(!members.is_subset(&self.members));
+                    self.members = members;
+                }
+            }
+            BlobInput::References { added, removed } => {
+                added.into_iter().for_each(|blob| self.add_reference(blob));
+                removed.into_iter().for_each(|blob| self.remove_reference(blob));
+            }
+            BlobInput::Found(blobs) => blobs.into_iter().for_each(|blob| self.repairs.record_found(blob)),
+            BlobInput::Scanned(copies) => self.record_scan(copies),
+            BlobInput::Damaged(blob) => {
+                if self.referenced.contains_key(&blob) {
+                    if self.is_stored(blob) {
+                        self.scrub.record_damage(blob);
+                    }
+                    self.repairs.record_damaged(blob);
+                }
+            }
+            BlobInput::TimersLoaded(timers) => self.timers = timers,
+        }
+        Vec::new()
+    }
+
+    /// Returns the next blobs to verify, if the scrub is due. `progress` is shared by the nodes of one directory.
+    pub fn next_scrub(&mut self, wall_time: UnixMillis, progress: ScrubProgress) -> Option<ScrubBatch> {
+        let start = progress.cursor().map_or(Bound::Unbounded, Bound::Excluded);
+        let remaining = self.referenced.range((start, Bound::Unbounded)).map(|(blob, _)| *blob);
+        self.scrub.next_batch(wall_time, progress, remaining.filter(|blob| !self.repairs.contains(*blob)))
+    }
+
+    /// Returns the counts. Only the caller can tell whether they are current.
+    pub fn status(&self) -> BlobStatus {
+        let mut status = BlobStatus::default();
+        (status.referenced, status.referenced_bytes) = (self.referenced.len() as u64, self.referenced_bytes);
+        (status.missing, status.missing_bytes) = self.repairs.missing();
+        status.lost = self.repairs.lost().len() as u64;
+        status.stored = status.referenced - status.missing - status.lost;
+        status
+    }
+
+    pub fn lost(&self) -> &BTreeSet<BlobRef> {
+        self.repairs.lost()
+    }
+
+    /// Whether the blob is referenced and believed to be intact on this node.
+    pub fn is_stored(&self, blob: BlobRef) -> bool {
+        self.referenced.contains_key(&blob) && !self.repairs.contains(blob)
+    }
+
+    pub fn is_referenced(&self, hash: FileHash) -> bool {
+        self.referenced.range(BlobRef { hash, bytes: 0 }..=BlobRef { hash, bytes: u64::MAX }).next().is_some()
+    }
+
+    /// Returns the stored blobs among the `count` referenced ones that follow `start`, wrapping around at the end.
+    pub fn sample_stored(&self, start: FileHash, count: usize) -> impl Iterator<Item = BlobRef> {
+        let start = BlobRef { hash: start, bytes: 0 };
+        let blobs = self.referenced.range(start..).chain(self.referenced.range(..start));
+        blobs.map(|(blob, _)| *blob).take(count).filter(|blob| !self.repairs.contains(*blob))
+    }
+
+    /// The candidates for garbage collection.
+    pub fn unreferenced(&self) -> impl Iterator<Item = FileHash> {
+        self.unreferenced.iter().map(|copy| copy.blob.hash)
+    }
+
+    fn add_reference(&mut self, blob: BlobRef) {
+        let count = self.referenced.entry(blob).or_default();
+        *count += 1;
+        if *count == 1 {
+            self.referenced_bytes = self.referenced_bytes.wrapping_add(blob.bytes);
+            self.repairs.record_absent(blob);
+        }
+    }
+
+    fn remove_reference(&mut self, blob: BlobRef) {
+        let Some(count) = self.referenced.get_mut(&blob) else { return };
+        *count -= 1;
+        if *count == 0 {
+            self.referenced.remove(&blob);
+            self.referenced_bytes = self.referenced_bytes.wrapping_sub(blob.bytes);
+            self.repairs.remove(blob);
+        }
+    }
+
+    fn record_scan(&mut self, copies: Vec<BlobCopy>) {
+        let (mut live, mut set_aside, mut unreferenced) = (Vec::new(), BTreeSet::new(), Vec::new());
+        for copy in copies {
+            match copy.location {
+                _ if !self.is_referenced(copy.blob.hash) => unreferenced.push(copy),
+                CopyLocation::Live => live.push(copy.blob),
+                CopyLocation::SetAside => _ = set_aside.insert(copy.blob.hash),
+                // The repair moves it back.
+                CopyLocation::Quarantined => {}
+            }
+        }
+        live.sort_unstable();
+        self.unreferenced = unreferenced;
+        for &blob in self.referenced.keys() {
+            if set_aside.contains(&blob.hash) {
+                self.repairs.record_damaged(blob);
+            } else if live.binary_search(&blob).is_ok() {
+                self.repairs.record_found(blob);
+            } else {
+                self.repairs.record_absent(blob);
+            }
+        }
+    }
+
+    fn collect(
+        &mut self,
+        now: MonotonicTime,
+        wall_time: UnixMillis,
+        withdrawn: &BTreeMap<FileHash, UnixMillis>,
+    ) -> Vec<BlobEffect> {
+        // A longer gap means that the process was suspended or partitioned, which is not running time.
+        let elapsed = now.since(self.last_collection.replace(now).unwrap_or(now)).min(2 * COLLECTION_INTERVAL);
+        let candidate = |copy: &BlobCopy| UnreferencedBlob {
+            hash: copy.blob.hash,
+            modified: copy.modified,
+            withdrawn: withdrawn.get(&copy.blob.hash).copied(),
+            is_quarantined: copy.location != CopyLocation::Live,
+        };
+        let candidates: Vec<UnreferencedBlob> =
+            self.unreferenced.iter().filter(|copy| !self.is_referenced(copy.blob.hash)).map(candidate).collect();
+        let mut effects = vec![BlobEffect::Collect(self.timers.step(wall_time, elapsed, &candidates))];
+        if candidates.iter().any(|blob| blob.is_quarantined) {
+            self.unsaved_time += elapsed;
+        }
+        if self.unsaved_time >= TIMER_SAVE_INTERVAL {
+            self.unsaved_time = Duration::ZERO;
+            effects.push(BlobEffect::SaveTimers(self.timers.clone()));
+        }
+        effects
+    }
+}

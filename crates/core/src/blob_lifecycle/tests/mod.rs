@@ -1,0 +1,172 @@
+//! Tests of single rules. `simulation.rs` checks the durability invariant on a cluster.
+
+mod simulation;
+
+use image_cloud_base::protocol::blobs::{CHUNK_BYTES, MAX_BATCH_BLOBS};
+
+use super::repair::MAX_REPAIRS;
+use super::*;
+
+const DAY_MS: u64 = 24 * 3_600_000;
+
+fn blob(number: u16, bytes: u64) -> BlobRef {
+    let mut hash = [0; 32];
+    hash[..2].copy_from_slice(&number.to_be_bytes());
+    BlobRef { hash: FileHash(hash), bytes }
+}
+
+fn members(nodes: &[u64]) -> BTreeSet<MemberId> {
+    nodes.iter().map(|node| MemberId::from(*node)).collect()
+}
+
+fn seconds(seconds: u64) -> MonotonicTime {
+    MonotonicTime::from_millis(seconds * 1000)
+}
+
+/// A member of a cluster of three that started on day 1 and has none of the blobs.
+fn node_without(blobs: &[BlobRef]) -> BlobLifecycle {
+    let mut core = BlobLifecycle::new(UnixMillis(DAY_MS));
+    core.step(seconds(0), BlobInput::Members(members(&[1, 2, 3])));
+    core.step(seconds(0), BlobInput::References { added: blobs.to_vec(), removed: Vec::new() });
+    core
+}
+
+fn node_with(blobs: &[BlobRef]) -> BlobLifecycle {
+    let mut core = node_without(blobs);
+    core.step(seconds(0), BlobInput::Found(blobs.to_vec()));
+    core
+}
+
+fn batches(effects: Vec<BlobEffect>) -> Vec<Vec<BlobRef>> {
+    let batch = |effect| if let BlobEffect::Repair(blobs) = effect { Some(blobs) } else { None };
+    effects.into_iter().filter_map(batch).collect()
+}
+
+/// Ticks, and finishes every repair that starts. Returns the number of batches.
+fn run_repairs(core: &mut BlobLifecycle, second: u64, outcome: impl Fn(BlobRef) -> RepairOutcome) -> usize {
+    let (mut running, mut count) = (batches(core.step(seconds(second), BlobInput::Tick)), 0);
+    while let Some(batch) = running.pop() {
+        count += 1;
+        let outcomes = batch.into_iter().map(|blob| (blob, outcome(blob))).collect();
+        running.extend(batches(core.step(seconds(second), BlobInput::Repaired(outcomes))));
+        assert!(running.len() <= MAX_REPAIRS);
+    }
+    count
+}
+
+fn absent_on(nodes: &[u64]) -> impl Fn(BlobRef) -> RepairOutcome {
+    move |_| RepairOutcome::AbsentOn(members(nodes))
+}
+
+fn missing_and_lost(core: &BlobLifecycle) -> (u64, u64) {
+    (core.status().missing, core.status().lost)
+}
+
+#[test]
+fn repairs_run_concurrently_and_small_blobs_are_batched() {
+    for (bytes, batch_length) in [(10, MAX_BATCH_BLOBS), (CHUNK_BYTES / 4, 4), (CHUNK_BYTES + 1, 1)] {
+        let blobs: Vec<BlobRef> = (0..2000).map(|number| blob(number, bytes)).collect();
+        let started = batches(node_without(&blobs).step(seconds(0), BlobInput::Tick));
+        assert_eq!(started.iter().map(Vec::len).collect::<Vec<_>>(), [batch_length; MAX_REPAIRS]);
+    }
+}
+
+#[test]
+fn retries_are_slow_during_an_outage_and_a_bad_blob_delays_no_other() {
+    let blobs: Vec<BlobRef> = (0..100).map(|number| blob(number, CHUNK_BYTES)).collect();
+    let mut core = node_without(&blobs);
+    assert_eq!(run_repairs(&mut core, 0, absent_on(&[1])), 100);
+    assert_eq!([1, 1, 2].map(|second| run_repairs(&mut core, second, absent_on(&[1]))), [1, 0, 1]);
+    run_repairs(&mut core, 3, |blob| if blob == blobs[50] { RepairOutcome::Exists } else { RepairOutcome::Stored });
+    assert_eq!((core.status().stored, core.status().missing_bytes), (99, CHUNK_BYTES));
+}
+
+#[test]
+fn blob_is_lost_only_while_every_member_has_confirmed_its_absence() {
+    let mut core = node_without(&[blob(1, 10)]);
+    for (second, confirmed, expected) in
+        [(0, &[1, 2][..], (1, 0)), (10, &[2, 3], (1, 0)), (20, &[1, 2, 3], (0, 1)), (30, &[1], (0, 1))]
+    {
+        run_repairs(&mut core, second, absent_on(confirmed));
+        assert_eq!(missing_and_lost(&core), expected, "second {second}");
+    }
+    core.step(seconds(40), BlobInput::Members(members(&[1, 2, 3, 4])));
+    run_repairs(&mut core, 40, absent_on(&[1, 2, 3]));
+    assert_eq!(missing_and_lost(&core), (1, 0), "the new member may have a copy");
+    run_repairs(&mut core, 50, absent_on(&[1, 2, 3, 4]));
+    assert_eq!(missing_and_lost(&core), (0, 1));
+    run_repairs(&mut core, 60, |_| RepairOutcome::Exists);
+    assert_eq!(missing_and_lost(&core), (1, 0), "a copy has reappeared");
+}
+
+#[test]
+fn damaged_copy_counts_as_missing_until_it_is_verified() {
+    let damaged = blob(1, 10);
+    let mut core = node_with(&[damaged]);
+    core.step(seconds(0), BlobInput::Damaged(damaged));
+    let copy = BlobCopy { blob: damaged, modified: UnixMillis(0), location: CopyLocation::Live };
+    core.step(seconds(0), BlobInput::Scanned(vec![copy]));
+    assert!(!core.is_stored(damaged));
+    run_repairs(&mut core, 0, |_| RepairOutcome::Stored);
+    assert!(core.is_stored(damaged));
+}
+
+#[test]
+fn blob_is_referenced_until_its_last_owner_releases_it() {
+    let shared = blob(1, 10);
+    let mut core = node_with(&[shared, shared]);
+    for expected in [(1, 10), (0, 0)] {
+        core.step(seconds(0), BlobInput::References { added: Vec::new(), removed: vec![shared] });
+        assert_eq!((core.status().stored, core.status().referenced_bytes), expected);
+    }
+}
+
+#[test]
+fn quarantine_counts_running_time_and_its_timers_are_saved_hourly() {
+    let copy = BlobCopy { blob: blob(1, 10), modified: UnixMillis(0), location: CopyLocation::Quarantined };
+    let mut core = node_with(&[]);
+    core.step(seconds(0), BlobInput::Scanned(vec![copy]));
+    let (mut saves, mut collections) = (0, 0);
+    loop {
+        // Each gap of a day counts as two minutes.
+        let input = BlobInput::Collect { wall_time: UnixMillis(u64::MAX), withdrawn: BTreeMap::new() };
+        let effects = core.step(seconds(collections * 24 * 3600), input);
+        saves += effects.len() - 1;
+        if effects[0] != BlobEffect::Collect(Vec::new()) {
+            break;
+        }
+        collections += 1;
+    }
+    assert_eq!((collections, saves), (7 * 24 * 30, 7 * 24));
+}
+
+/// Gives each node a turn every second for a minute. Returns the verified blobs.
+fn scrub_for_a_minute(nodes: &mut [BlobLifecycle], progress: &mut ScrubProgress, start_ms: u64) -> Vec<BlobRef> {
+    let mut verified = Vec::new();
+    for wall_time in (0..60).map(|second| UnixMillis(start_ms + second * 1000)) {
+        for node in &mut *nodes {
+            if let Some(batch) = node.next_scrub(wall_time, *progress) {
+                *progress = batch.finish(wall_time, Duration::from_millis(100));
+                verified.extend(batch.blobs);
+            }
+        }
+    }
+    verified
+}
+
+#[test]
+fn scrub_is_paced_resumes_after_a_restart_and_is_shared() {
+    let blobs: Vec<BlobRef> = (0..20).map(|number| blob(number, 4 << 20)).collect();
+    let start_nodes = || [(); 3].map(|()| node_with(&blobs));
+    let mut progress = ScrubProgress::default();
+    assert_eq!(scrub_for_a_minute(&mut start_nodes(), &mut progress, DAY_MS), blobs[..12], "a batch every 10 s");
+    let mut nodes = start_nodes();
+    let mut scrub = |nodes: &mut [BlobLifecycle], start_ms| scrub_for_a_minute(nodes, &mut progress, start_ms);
+    assert_eq!(scrub(&mut nodes, DAY_MS + 60_000), blobs[12..]);
+    assert_eq!(scrub(&mut nodes, 2 * DAY_MS - 60_000), []);
+
+    nodes[1].step(seconds(0), BlobInput::Damaged(blobs[0]));
+    assert_eq!(scrub(&mut nodes[1..2], 2 * DAY_MS), blobs[1..13], "damage starts a pass");
+    assert_eq!(scrub(&mut nodes, 0), blobs[13..], "a clock that went back does not stop it");
+    assert_eq!(scrub(&mut nodes, 2 * DAY_MS), blobs[..12]);
+}

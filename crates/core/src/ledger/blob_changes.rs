@@ -1,0 +1,20 @@
+//! The difference between the blob references of two ledgers, so that nodes follow the ledger without walking it.
+
+use image_cloud_base::protocol::blobs::BlobRef;
+
+use super::Ledger;
+
+impl Ledger {
+    /// Returns the blob references of this ledger that `other` lacks. A blob has one reference for each owner who
+    /// offers it, and one for each owner who links it. If one ledger is an earlier state of the other, the cost is
+    /// proportional to the difference.
+    ///
+    /// After a ban, the result is all references, in both directions.
+    pub fn blob_references_not_in(&self, other: &Ledger) -> Vec<BlobRef> {
+        let empty = Ledger::default();
+        let other = if self.users.differs_in_bans(&other.users) { &empty } else { other };
+        let offers = self.inbox.offer_blobs().blobs().added_since(other.inbox.offer_blobs().blobs());
+        let links = self.share_links.blobs().added_since(other.share_links.blobs());
+        offers.chain(links).filter(|(owner, _)| self.users.can_hold_rights(*owner)).map(|(_, blob)| blob).collect()
+    }
+}

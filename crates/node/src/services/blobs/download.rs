@@ -1,0 +1,177 @@
+//! Downloads by clients. A node that has no intact copy streams the blob from a peer, and leaves storing it to the
+//! repair.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use image_cloud_base::id::UserId;
+use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use tokio::sync::Semaphore;
+
+use super::peers::{BlobSource, FetchError};
+use super::{BlobService, BlobTransferPermit, store_problem};
+
+/// Maximum number of concurrent downloads per share link. Further requests wait.
+const MAX_TRANSFERS_PER_LINK: usize = 4;
+
+/// Read size when streaming a local blob.
+const READ_BYTES: usize = 256 << 10;
+
+/// A blob that is ready to be sent.
+pub(crate) struct BlobDownload {
+    pub blob: BlobRef,
+    origin: Origin,
+    permit: BlobTransferPermit,
+}
+
+enum Origin {
+    /// A file that has just been verified.
+    Local(File),
+    /// A peer, and the first chunk of its copy.
+    Peer(BlobSource, Bytes),
+}
+
+impl BlobDownload {
+    /// Streams the bytes from `offset`. The stream completes only if the blob is intact.
+    pub fn into_stream(self, offset: u64) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
+        let BlobDownload { blob, origin, permit } = self;
+        let chunks = match origin {
+            Origin::Local(mut file) => {
+                file.seek(SeekFrom::Start(offset))?;
+                // The file is in the page cache, so reads do not block this thread.
+                let read = move || {
+                    let mut chunk = vec![0; READ_BYTES];
+                    let result = file.read(&mut chunk).map(|length| chunk.truncate(length));
+                    result.map(|()| (!chunk.is_empty()).then(|| Bytes::from(chunk))).transpose()
+                };
+                stream::iter(std::iter::from_fn(read)).boxed()
+            }
+            Origin::Peer(source, first_chunk) => verify_stream(source.stream(blob, Some(first_chunk)), blob, offset),
+        };
+        // The closure owns the permit for as long as the stream lives.
+        Ok(chunks.inspect(move |_| _ = &permit).boxed())
+    }
+}
+
+/// Hashes all of `chunks` and passes on the bytes from `offset`. A mismatch replaces the last chunk with an error.
+fn verify_stream(
+    chunks: BoxStream<'static, io::Result<Bytes>>,
+    blob: BlobRef,
+    offset: u64,
+) -> BoxStream<'static, io::Result<Bytes>> {
+    let mut hasher = blake3::Hasher::new();
+    let verify = move |chunk: io::Result<Bytes>| {
+        let chunk = chunk?;
+        let skipped = offset.saturating_sub(hasher.count()).min(chunk.len() as u64);
+        hasher.update(&chunk);
+        if hasher.count() >= blob.bytes && hasher.finalize() != blob.hash.0 {
+            return Err(io::Error::other("the copy on another node is corrupt"));
+        }
+        Ok(chunk.slice(skipped as usize..))
+    };
+    chunks.map(verify).try_filter(|chunk| std::future::ready(!chunk.is_empty())).boxed()
+}
+
+impl BlobService {
+    /// Opens the blob of an offer that `user` sent or received.
+    pub(crate) async fn open_offer(&self, user: UserId, offer: u64) -> Result<BlobDownload, ProblemDetails> {
+        // An offer's blob never changes, but a share link's list does, and a stale list may include images that have
+        // since been removed.
+        if self.ledger.raft.read(|ledger| ledger.inbox().offer_blobs().offer(offer).is_none()).1 {
+            self.ledger.read_barrier().await?;
+        }
+        let blob = self.ledger.raft.read(|ledger| ledger.find_blob(user, offer)).1;
+        let not_found = || ProblemDetails::new(ProblemCode::NotFound, format!("no image is stored for offer {offer}"));
+        self.open_referenced(blob.ok_or_else(not_found)?).await
+    }
+
+    /// Opens a blob that the ledger references. The caller has checked the permission to read it.
+    pub(crate) async fn open_referenced(&self, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
+        let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
+        self.open_download(permit, blob).await
+    }
+
+    /// Opens a blob of a share link.
+    pub(crate) async fn open_linked(&self, link: UserId, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
+        // Acquire the per-link permit first, so that waiting requests hold no permits that other links need.
+        let link_permit = Self::acquire(&self.link_semaphore(link)).await?;
+        let permit = BlobTransferPermit {
+            _global: Self::acquire(&self.link_download_permits).await?,
+            _per_link: Some(link_permit),
+        };
+        self.open_download(permit, blob).await
+    }
+
+    fn link_semaphore(&self, link: UserId) -> Arc<Semaphore> {
+        let mut semaphores = self.per_link_permits.lock();
+        if let Some(semaphore) = semaphores.get(&link).and_then(Weak::upgrade) {
+            return semaphore;
+        }
+        semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(MAX_TRANSFERS_PER_LINK));
+        semaphores.insert(link, Arc::downgrade(&semaphore));
+        semaphore
+    }
+
+    async fn open_download(&self, permit: BlobTransferPermit, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
+        if let Some(file) = self.open_local(blob).await {
+            return Ok(BlobDownload { blob, origin: Origin::Local(file), permit });
+        }
+        for source in self.sources(blob) {
+            if let Some(BlobChunk::Data(first_chunk)) = source.request_chunks(vec![(blob, 0)]).await.pop() {
+                return Ok(BlobDownload { blob, origin: Origin::Peer(source, first_chunk), permit });
+            }
+        }
+        Err(unavailable())
+    }
+
+    async fn open_local(&self, blob: BlobRef) -> Option<File> {
+        self.with_directory(move |monitor, directory| monitor.open(directory, blob).ok()).await.ok()?
+    }
+
+    /// Converts a download to a local file, storing the blob first if necessary.
+    pub(crate) async fn download_to_file(
+        &self,
+        download: BlobDownload,
+    ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
+        let BlobDownload { blob, origin, permit } = download;
+        let file = match origin {
+            Origin::Local(file) => file,
+            Origin::Peer(source, first_chunk) => {
+                let directory = self.directory().await.map_err(store_problem)?;
+                if let Err(FetchError::Store(error)) = source.fetch(&directory.store, blob, Some(first_chunk)).await {
+                    return Err(store_problem(error));
+                }
+                self.open_local(blob).await.ok_or_else(unavailable)?
+            }
+        };
+        Ok((file, blob, permit))
+    }
+}
+
+fn unavailable() -> ProblemDetails {
+    ProblemDetails::new(ProblemCode::NotFound, "no reachable node has an intact copy of this image")
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::blobs::FileHash;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn stream_from_a_peer_completes_only_if_it_is_intact() {
+        let blob = BlobRef { hash: FileHash(*blake3::hash(b"abcdef").as_bytes()), bytes: 6 };
+        let receive = async |chunks: [&'static str; 3], offset| {
+            let chunks = stream::iter(chunks.map(|chunk| Ok(Bytes::from(chunk)))).boxed();
+            verify_stream(chunks, blob, offset).map(Result::ok).collect::<Vec<_>>().await
+        };
+        assert_eq!(receive(["ab", "cd", "ef"], 3).await, [Some(Bytes::from("d")), Some(Bytes::from("ef"))]);
+        assert_eq!(receive(["aX", "cd", "ef"], 3).await, [Some(Bytes::from("d")), None]);
+    }
+}

@@ -1,0 +1,189 @@
+//! Both sides of blob transfers between nodes.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use image_cloud_base::id::MemberId;
+use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES, MAX_BATCH_BLOBS};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+
+use super::BlobService;
+use super::store::{BlobStore, BlobStoreError};
+use crate::transport::{PeerPool, RpcError};
+
+/// Timeout for fetching one chunk from a peer.
+pub(super) const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A peer without a heartbeat for this long is asked last, and has this long to respond.
+const SILENT_PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Number of chunk requests that are pipelined to hide the round-trip time.
+const MAX_INFLIGHT_CHUNKS: usize = 4;
+
+/// A member to fetch blobs from.
+#[derive(Clone)]
+pub(super) struct BlobSource {
+    pub member: MemberId,
+    peers: PeerPool,
+    timeout: Duration,
+    has_batches: bool,
+    /// Limits the requests in flight, across all transfers that share it.
+    pub window: Option<Arc<Semaphore>>,
+}
+
+impl BlobSource {
+    async fn request(&self, request: BlobRequest) -> Result<BlobResponse, RpcError> {
+        let _permit = match &self.window {
+            Some(window) => window.acquire().await.ok(),
+            None => None,
+        };
+        self.peers.blob_request(self.member, request, self.timeout).await
+    }
+
+    async fn request_chunk(&self, blob: BlobRef, offset: u64) -> Result<BlobChunk, RpcError> {
+        Ok(match self.request(BlobRequest::Piece { file: blob, from: offset }).await? {
+            BlobResponse::Piece(chunk) => BlobChunk::Data(chunk),
+            BlobResponse::Missing => BlobChunk::Absent,
+            _ => BlobChunk::Unknown,
+        })
+    }
+
+    /// Requests one chunk of each blob. The result ends early if the peer does not respond.
+    pub async fn request_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
+        if self.has_batches {
+            return match self.request(BlobRequest::Pieces(requests)).await {
+                Ok(BlobResponse::Pieces(chunks)) => chunks,
+                _ => Vec::new(),
+            };
+        }
+        let mut chunks = Vec::new();
+        for (blob, offset) in requests {
+            let Ok(chunk) = self.request_chunk(blob, offset).await else { break };
+            chunks.push(chunk);
+        }
+        chunks
+    }
+
+    /// Streams a blob without verifying it. `first_chunk` is passed if it has already been fetched.
+    pub fn stream(&self, blob: BlobRef, first_chunk: Option<Bytes>) -> BoxStream<'static, io::Result<Bytes>> {
+        let source = BlobSource { timeout: CHUNK_TIMEOUT, ..self.clone() };
+        let request = move |offset| {
+            let source = source.clone();
+            async move {
+                match source.request_chunk(blob, offset).await.map_err(io::Error::other)? {
+                    BlobChunk::Data(chunk) => Ok(chunk),
+                    _ => Err(io::Error::other(format!("node {} cannot read the image", source.member.node))),
+                }
+            }
+        };
+        let start = if first_chunk.is_some() { CHUNK_BYTES } else { 0 };
+        let offsets = stream::iter((start..blob.bytes).step_by(CHUNK_BYTES as usize));
+        stream::iter(first_chunk.map(Ok)).chain(offsets.map(request).buffered(MAX_INFLIGHT_CHUNKS)).boxed()
+    }
+
+    /// Downloads a blob into `store`.
+    pub async fn fetch(&self, store: &BlobStore, blob: BlobRef, first_chunk: Option<Bytes>) -> Result<(), FetchError> {
+        let mut writer = store.start_write(blob).await?;
+        let mut chunks = self.stream(blob, first_chunk);
+        while let Some(chunk) = chunks.try_next().await.map_err(|_| FetchError::Peer)? {
+            writer.write_chunk(&chunk).await?;
+        }
+        Ok(writer.finish().await?)
+    }
+}
+
+/// Failure to fetch a blob from a peer.
+pub(super) enum FetchError {
+    /// This node cannot store the blob.
+    Store(BlobStoreError),
+    /// The peer did not send an intact copy.
+    Peer,
+}
+
+impl From<BlobStoreError> for FetchError {
+    fn from(error: BlobStoreError) -> Self {
+        match error {
+            BlobStoreError::OtherFile => FetchError::Peer,
+            error => FetchError::Store(error),
+        }
+    }
+}
+
+impl BlobService {
+    pub(super) fn source(&self, member: MemberId) -> BlobSource {
+        let has_batches = self.ledger.raft.cluster_version() >= ClusterVersion::BLOB_BATCHES;
+        BlobSource { member, peers: self.links.clone(), timeout: CHUNK_TIMEOUT, has_batches, window: None }
+    }
+
+    /// Returns all other members, including learners, in the order in which to ask them for `blob`. The order depends
+    /// on the hash, which spreads the load.
+    pub(super) fn sources(&self, blob: BlobRef) -> Vec<BlobSource> {
+        let shared = &self.ledger.shared;
+        let mut members: Vec<MemberId> = self.members().into_iter().filter(|member| *member != shared.member).collect();
+        let first = usize::from(blob.hash.0[31]) % members.len().max(1);
+        members.rotate_left(first);
+        let reachable = shared.reachable_members(SILENT_PEER_TIMEOUT);
+        members.sort_by_key(|member| !reachable.contains(member));
+        let timeout = |member| if reachable.contains(&member) { CHUNK_TIMEOUT } else { SILENT_PEER_TIMEOUT };
+        members.into_iter().map(|member| BlobSource { timeout: timeout(member), ..self.source(member) }).collect()
+    }
+
+    /// Handles a blob request from a peer.
+    pub async fn handle_request(&self, caller: MemberId, request: BlobRequest) -> BlobResponse {
+        match request {
+            BlobRequest::Take(file) if file.bytes > self.most_bytes => BlobResponse::Full,
+            BlobRequest::Take(file) if self.touch(file).await => BlobResponse::Taken,
+            BlobRequest::Take(file) => match self.take(caller, file).await {
+                Ok(()) => BlobResponse::Taken,
+                Err(FetchError::Store(BlobStoreError::Full { .. })) => BlobResponse::Full,
+                Err(_) => BlobResponse::Missing,
+            },
+            // A non-member must never receive a rotated key, even if its certificate is valid.
+            BlobRequest::Keys { .. } if !self.members().contains(&caller) => BlobResponse::Missing,
+            BlobRequest::Keys { current } => {
+                let keys = self.keys.clone();
+                let newer = spawn_blocking(move || keys.newer_than(current)).await.ok().flatten();
+                newer.map_or(BlobResponse::Missing, |(current, old)| BlobResponse::Keys { current, old })
+            }
+            BlobRequest::Piece { file, from } => match self.read_chunks(vec![(file, from)]).await.pop() {
+                Some(BlobChunk::Data(chunk)) => BlobResponse::Piece(chunk),
+                Some(BlobChunk::Absent) => BlobResponse::Missing,
+                Some(BlobChunk::Unknown) | None => BlobResponse::Full,
+            },
+            BlobRequest::Pieces(requests) => BlobResponse::Pieces(self.read_chunks(requests).await),
+        }
+    }
+
+    /// Fetches a new upload from the node that received it.
+    async fn take(&self, caller: MemberId, blob: BlobRef) -> Result<(), FetchError> {
+        /// Unregisters the transfer on drop, because a closed connection cancels it.
+        struct Arrival<'a>(&'a BlobService, BlobRef);
+        impl Drop for Arrival<'_> {
+            fn drop(&mut self) {
+                self.0.arriving.lock().remove(&self.1);
+            }
+        }
+        self.arriving.lock().insert(blob);
+        let _arrival = Arrival(self, blob);
+        let directory = self.directory().await?;
+        self.source(caller).fetch(&directory.store, blob, None).await
+    }
+
+    /// Returns nothing if the directory is unavailable or the batch exceeds its limits.
+    async fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
+        let chunk_bytes = |(blob, offset): &(BlobRef, u64)| blob.bytes.saturating_sub(*offset).min(CHUNK_BYTES);
+        if requests.len() > MAX_BATCH_BLOBS || requests.iter().map(chunk_bytes).sum::<u64>() > CHUNK_BYTES {
+            return Vec::new();
+        }
+        let chunks = self.with_directory(move |monitor, directory| {
+            requests.into_iter().map(|(blob, offset)| monitor.read_chunk(directory, blob, offset)).collect::<Vec<_>>()
+        });
+        chunks.await.unwrap_or_default()
+    }
+}
