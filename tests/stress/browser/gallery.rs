@@ -4,7 +4,7 @@
 use std::fs;
 
 use futures::join;
-use serde_json::Value;
+use serde_json::{Value, json};
 use testkit::local_pages::PageServerProcess;
 use testkit::{SharingFixture, test_png, wait_for};
 use thirtyfour::prelude::*;
@@ -17,7 +17,7 @@ async fn gallery_never_spends_unconfirmed_views_or_loses_views() {
     let _shared = testkit::HOST_LOCK.read().await;
     let (browser, fixture) = join!(WebDriverBrowser::start(), SharingFixture::start(&["alice", "bob", "carol"]));
 
-    for directory in ["calls", "alice", "row", "bob", "hands", "unseen", "album"] {
+    for directory in ["calls", "alice", "row", "bob", "hands", "unseen", "album", "many"] {
         fs::create_dir(fixture.path(directory)).unwrap();
     }
     view_is_reusable_until_image_is_displayed(&fixture).await;
@@ -27,6 +27,8 @@ async fn gallery_never_spends_unconfirmed_views_or_loses_views() {
     spending_view_requires_separate_confirmation(&browser, &fixture).await;
     previews_do_not_spend_views(&browser, &fixture).await;
     share_link_is_managed_from_gallery(&browser, &fixture).await;
+    album_link_is_labeled_with_its_scope(&browser, &fixture).await;
+    only_visible_thumbnails_are_loaded(&browser, &fixture).await;
     undisplayed_image_reopens_for_free(browser, &fixture).await;
 }
 
@@ -41,12 +43,49 @@ async fn run_script(browser: &WebDriverBrowser, script: &str) -> Value {
     browser.execute(script, Vec::new()).await.unwrap().json().clone()
 }
 
-/// Presses an image's Open button and waits for the confirmation dialog.
-async fn press_open(browser: &WebDriverBrowser, name: &str, prompt: &str) {
-    browser.wait_for_text("#pictures", name).await;
-    run_script(browser, &format!("document.querySelector('[aria-label=\"Open {name}\"]').focus()")).await;
+/// Waits until a JavaScript expression is true.
+async fn wait_until(browser: &WebDriverBrowser, expression: &str) {
+    let script = format!("return Boolean({expression})");
+    wait_for(expression, async || (run_script(browser, &script).await == true).then_some(())).await;
+}
+
+/// Waits for an element, focuses it and presses Enter.
+async fn activate(browser: &WebDriverBrowser, selector: &str) {
+    wait_until(browser, &format!("document.querySelector(`{selector}`)")).await;
+    run_script(browser, &format!("document.querySelector(`{selector}`).focus()")).await;
     browser.press(Key::Enter).await;
-    browser.wait_for_text("dialog", prompt).await;
+}
+
+/// Opens the viewer at a received image, and waits for the prompt.
+async fn press_open(browser: &WebDriverBrowser, name: &str, prompt: &str) {
+    activate(browser, &format!("#received [aria-label^='Open {name}']")).await;
+    browser.wait_for_text(".viewer-message", prompt).await;
+}
+
+/// Opens the viewer at one of the user's own images, with the details panel.
+async fn open_details(browser: &WebDriverBrowser, name: &str) {
+    activate(browser, &format!("#owned [aria-label='Open {name}']")).await;
+    wait_until(browser, "document.querySelector('.viewer-image')").await;
+    if run_script(browser, "return document.getElementById('details') === null").await == true {
+        browser.tab_to("Details").await;
+        browser.press(Key::Enter).await;
+    }
+    browser.wait_for_text("#details h2", name).await;
+}
+
+async fn close_viewer(browser: &WebDriverBrowser) {
+    browser.press(Key::Escape).await;
+    wait_until(browser, "!document.querySelector('.viewer-open')").await;
+}
+
+/// Swipes horizontally with a finger, below the viewer's message.
+async fn swipe(browser: &WebDriverBrowser, from_x: u32, to_x: u32) {
+    let touch = |x: u32| json!([{"x": x, "y": 530}]);
+    let path = [("touchStart", touch(from_x)), ("touchMove", touch(to_x)), ("touchEnd", json!([]))];
+    for (kind, points) in path {
+        let event = json!({"type": kind, "touchPoints": points});
+        browser.cdp().send_raw("Input.dispatchTouchEvent", event).await.unwrap();
+    }
 }
 
 /// Confirms the dialog with Enter, after its accidental-input guard has expired.
@@ -94,33 +133,33 @@ async fn owner_approves_request_and_seals_images(browser: &WebDriverBrowser, fix
     fixture.run_ok("request @asked.png --views 5 --user carol").await;
     let gallery = serve_gallery(fixture, "alice", "alice").await;
     browser.goto(&gallery.address).await.unwrap();
-    browser.wait_for_text("#letters", "carol requested 5 views of photo.png").await;
-    browser.wait_for_text("#own", "bob: 2 of 3 views left").await;
-    browser.wait_for_text("#own ol", "bob, ").await;
-    browser.save_screenshot("gallery-alice").await;
+    browser.wait_for_text("#inbox", "carol requested 5 views of photo.png").await;
     browser.tab_to("Views").await;
     browser.press("3" + Key::Tab + Key::Enter).await;
-    browser.wait_for_text("#news", "You gave carol 3 views of photo.png").await;
-    browser.wait_for_text("#letters", "No pending requests or offers").await;
+    browser.wait_for_text("#notice", "You gave carol 3 views of photo.png").await;
+    wait_until(browser, "document.getElementById('inbox').hidden").await;
+    open_details(browser, "photo.png").await;
+    browser.wait_for_text("#details", "bob: 2 of 3 views left").await;
+    browser.wait_for_text("#details ol", "bob, ").await;
+    browser.save_screenshot("gallery-alice").await;
+    close_viewer(browser).await;
     let output = fixture.run_ok("view --input @asked.png --user carol -o @carol.png").await;
     assert!(output.contains("2 of 3 views left"), "{output}");
 
-    select_files(browser, fixture, &["photo.png"]).await;
-    browser.tab_to("Recipients").await;
-    browser.press("bob" + Key::Tab + "2" + Key::Enter).await;
-    browser.wait_for_text("#news", "photo.png was encrypted as locked_photo.png and offered to bob").await;
-    browser.wait_for_text("#own", "bob: 2 of 2 views left").await;
-    browser.save_screenshot("gallery-locked").await;
-    for (name, seed) in [("one.png", 8), ("two.png", 9)] {
+    for (name, seed) in [("dune.png", 7), ("one.png", 8), ("two.png", 9)] {
         fs::write(fixture.path(name), test_png(seed)).unwrap();
     }
+    select_files(browser, fixture, &["dune.png"]).await;
+    browser.press("bob" + Key::Tab + "2" + Key::Enter).await;
+    browser.wait_for_text("#notice", "dune.png was encrypted as locked_dune.png and offered to bob").await;
+    browser.save_screenshot("gallery-encrypted").await;
     select_files(browser, fixture, &["one.png", "two.png"]).await;
-    browser.tab_to("Recipients").await;
-    browser.press("bob; carol=4" + Key::Tab + Key::Tab + Key::Enter).await;
-    browser.wait_for_text("#news", "2 photos were encrypted and offered to bob and carol.").await;
-    browser.wait_for_text("#own", "carol: 4 of 4 views left").await;
-    let output = fixture.run_ok("view --input @alice/locked_photo.png --user bob -o @b.png").await;
-    assert!(output.contains("1 of 2 views left") && fixture.read("b.png") == fixture.read("photo.png"), "{output}");
+    browser.press("bob; carol=4" + Key::Enter).await;
+    browser.wait_for_text("#notice", "2 photos were encrypted and offered to bob and carol.").await;
+    open_details(browser, "two.png").await;
+    browser.wait_for_text("#details", "carol: 4 of 4 views left").await;
+    let output = fixture.run_ok("view --input @alice/locked_dune.png --user bob -o @b.png").await;
+    assert!(output.contains("1 of 2 views left") && fixture.read("b.png") == fixture.read("dune.png"), "{output}");
     assert_eq!(browser.external_requests(&gallery.address).await, [""; 0]);
     fixture.run_ok("decline all --yes --user bob").await;
 }
@@ -129,20 +168,23 @@ async fn owner_approves_request_and_seals_images(browser: &WebDriverBrowser, fix
 async fn select_files(browser: &WebDriverBrowser, fixture: &SharingFixture, names: &[&str]) {
     let paths: Vec<String> = names.iter().map(|name| fixture.path(name).display().to_string()).collect();
     browser.find(By::Id("files")).await.unwrap().send_keys(paths.join("\n")).await.unwrap();
+    browser.wait_for_text("#upload-dialog", "Recipients").await;
 }
 
-/// Navigating to the next image asks for confirmation before spending a view. Navigating back spends none.
+/// Moving to the next image asks before spending a view, until the user opts out. Moving back spends none.
 async fn offers_are_fetched_in_bulk_and_viewed_in_sequence(browser: &WebDriverBrowser, fixture: &SharingFixture) {
     const HEBREW_NAME: &str = "תמונה";
-    for (name, seed) in [(HEBREW_NAME, 10), ("hill.png", 11), ("lake.png", 12)] {
+    for (name, seed) in [(HEBREW_NAME, 10), ("hill.png", 11), ("lake.png", 12), ("moor.png", 13)] {
         fs::write(fixture.path(name), test_png(seed)).unwrap();
     }
-    fixture.run_ok(&format!("share @{HEBREW_NAME} @hill.png @lake.png --to bob=1 --user alice")).await;
+    fixture.run_ok(&format!("share @{HEBREW_NAME} @hill.png @lake.png @moor.png --to bob=1 --user alice")).await;
     let gallery = serve_gallery(fixture, "bob", "row").await;
     browser.goto(&gallery.address).await.unwrap();
-    browser.wait_for_text("#letters", "You have been offered 3 photos").await;
+    browser.wait_for_text("#inbox", "You have been offered 4 photos").await;
+    activate(browser, "#inbox summary").await;
+    browser.wait_for_text("#inbox", HEBREW_NAME).await;
     // The view count appears to the right of the name, even for a right-to-left name.
-    let script = "const p = [...document.querySelectorAll('#letters p')].find((p) => p.textContent.includes('תמונה'));
+    let script = "const p = [...document.querySelectorAll('#inbox p')].find((p) => p.textContent.includes('תמונה'));
         const number = document.createRange();
         number.setStart(p.lastChild, 2);
         number.setEnd(p.lastChild, 3);
@@ -150,27 +192,33 @@ async fn offers_are_fetched_in_bulk_and_viewed_in_sequence(browser: &WebDriverBr
     let x_positions: [f64; 2] = serde_json::from_value(run_script(browser, script).await).unwrap();
     assert!(x_positions[0] < x_positions[1], "{x_positions:?}");
     browser.save_screenshot("gallery-offers").await;
-    run_script(browser, "document.querySelector('#letters .main').click()").await;
-    browser.wait_for_text("#news", "3 photos downloaded. No views were used.").await;
-    browser.wait_for_text("#letters", "No pending requests or offers").await;
+    run_script(browser, "document.querySelector('#inbox .main').click()").await;
+    browser.wait_for_text("#notice", "4 photos downloaded. No views were used.").await;
+    wait_until(browser, "document.getElementById('inbox').hidden").await;
 
-    let first_name =
-        run_script(browser, "return document.querySelector('[data-image]').ariaLabel.replace('Open ', '')").await;
-    press_open(browser, first_name.as_str().unwrap(), "will use your last view").await;
+    press_open(browser, "hill.png", "will use your last view").await;
     confirm(browser).await;
-    browser.wait_for_text("dialog", "0 views left").await;
+    browser.wait_for_text(".viewer-caption", "0 views left").await;
     browser.save_screenshot("gallery-open").await;
-    let title = run_script(browser, "return document.querySelector('dialog h2').textContent").await;
-    browser.press(Key::Right).await;
-    browser.wait_for_text("dialog", "will use your last view").await;
+    swipe(browser, 280, 80).await;
+    browser.wait_for_text(".viewer-message", "Opening lake.png will use your last view").await;
     browser.save_screenshot("gallery-asks").await;
     browser.press(Key::Left).await;
-    browser.wait_for_text("dialog h2", title.as_str().unwrap()).await;
+    wait_until(browser, "document.querySelector('.viewer-image[alt^=hill]')").await;
     assert_eq!(spent_views(fixture, "row").await, 1);
+
     browser.press(Key::Right).await;
-    confirm(browser).await;
-    browser.wait_for_text("dialog", "0 views left").await;
-    assert_eq!(spent_views(fixture, "row").await, 2);
+    browser.advance_clock().await;
+    browser.tab_to("Also open each photo").await;
+    browser.press(Key::Space).await;
+    activate(browser, ".viewer-message .main").await;
+    wait_until(browser, "document.querySelector('.viewer-image[alt^=lake]')").await;
+    browser.press(Key::Right).await;
+    wait_until(browser, "document.querySelector('.viewer-image[alt^=moor]')").await;
+    // Closing the viewer ends the consent.
+    close_viewer(browser).await;
+    press_open(browser, HEBREW_NAME, "will use your last view").await;
+    assert_eq!(spent_views(fixture, "row").await, 3);
 }
 
 /// A notification about many images does not cover the gallery, and its hint matches the error.
@@ -184,28 +232,27 @@ async fn notifications_are_concise_and_actionable(browser: &WebDriverBrowser, fi
     fixture.run_ok("encrypt @photo.png --owner alice --to bob=1 -o @received.png").await;
     let gallery = serve_gallery(fixture, "bob", "bob").await;
     browser.goto(&gallery.address).await.unwrap();
-    browser.wait_for_text("#own", "You have not encrypted any photos yet").await;
+    browser.wait_for_text("#empty", "No photos yet").await;
+    let headings = "return [...document.querySelectorAll('h2')].filter((h2) => h2.offsetHeight).length";
+    assert_eq!(run_script(browser, headings).await, 1, "empty sections should be hidden");
     select_files(browser, fixture, &names.iter().map(String::as_str).collect::<Vec<_>>()).await;
-    run_script(browser, "document.querySelector('#lock button').click(); scrollTo(0, document.body.scrollHeight)")
-        .await;
-    browser
-        .wait_for_text("#news", "6 photos were encrypted. notes-of-the-trip-0.txt and 5 more were not encrypted: ")
-        .await;
-    browser.save_screenshot("gallery-news").await;
-    let script = "return document.getElementById('news').offsetHeight / innerHeight";
+    browser.press(Key::Enter).await;
+    browser.wait_for_text("#upload-dialog", "notes-of-the-trip-0.txt and 5 more were not encrypted: ").await;
+    browser.wait_for_text("#upload-dialog", "6 photos were encrypted.").await;
+    browser.save_screenshot("gallery-failures").await;
+    let script = "return document.querySelector('#upload-dialog .status').offsetHeight / innerHeight";
     let height_ratio = run_script(browser, script).await.as_f64().unwrap();
     assert!(height_ratio < 0.4, "the notification covers {height_ratio} of the window");
 
     browser.refresh().await.unwrap();
-    browser.wait_for_text("#own", "trip-0.png").await;
+    browser.wait_for_text("#owned", "Your photos").await;
     select_files(browser, fixture, &["received.png"]).await;
-    run_script(browser, "document.querySelector('#lock button').click()").await;
-    browser
-        .wait_for_text("#news", "received.png was not encrypted: this image is already encrypted; hint: move it to")
-        .await;
+    browser.press(Key::Enter).await;
+    browser.wait_for_text("#upload-dialog", "received.png was not encrypted: this image is already encrypted").await;
+    browser.wait_for_text("#upload-dialog .hint", "move it to").await;
 }
 
-/// Double-clicking "Open" or holding Enter only opens the dialog, even if the confirm button appears under the pointer
+/// Double-clicking a tile or holding Enter only opens the prompt, even if the confirm button appears under the pointer
 /// or takes focus.
 async fn spending_view_requires_separate_confirmation(browser: &WebDriverBrowser, fixture: &SharingFixture) {
     // The gallery detects sealed images by content, not by file name.
@@ -216,35 +263,35 @@ async fn spending_view_requires_separate_confirmation(browser: &WebDriverBrowser
     browser.goto("about:blank").await.unwrap();
     browser.external_requests(&gallery.address).await;
     browser.goto(&gallery.address).await.unwrap();
-    browser.wait_for_text("#pictures", "3 views left, from alice").await;
+    browser.wait_for_text("#received", "3 views left").await;
     browser.save_screenshot("gallery-bob").await;
     browser.tab_to("Open beach.jpg").await;
     browser.press(Key::Enter).await;
-    browser.wait_for_text("dialog", "Opening beach.jpg will use 1 of your 3 views.").await;
+    browser.wait_for_text(".viewer", "Opening beach.jpg will use 1 of your 3 views.").await;
     confirm(browser).await;
-    browser.wait_for_text("dialog", "2 views left").await;
-    assert_eq!(run_script(browser, "return document.querySelector('dialog img').naturalWidth").await, 96);
-    browser.press(Key::Escape).await;
-    browser.wait_for_text("#pictures", "2 views left").await;
+    browser.wait_for_text(".viewer", "2 views left").await;
+    assert_eq!(run_script(browser, "return document.querySelector('.viewer-image').naturalWidth").await, 96);
+    close_viewer(browser).await;
+    browser.wait_for_text("#received", "2 views left").await;
 
-    run_script(browser, "document.querySelector('[data-image]').focus()").await;
+    run_script(browser, "document.querySelector('.tile').focus()").await;
     browser.hold_enter().await;
-    browser.wait_for_text("dialog", "Open this photo?").await;
-    let move_button_script = "const place = document.querySelector('dialog .main').getBoundingClientRect();
-        document.querySelector('dialog').close();
-        const { style } = document.querySelector('[data-image]');
-        [style.position, style.left, style.top] = ['fixed', `${place.x}px`, `${place.y}px`];";
+    browser.wait_for_text(".viewer", "Open this photo?").await;
+    let move_button_script = "const place = document.querySelector('.viewer-message .main').getBoundingClientRect();
+        document.querySelector('.viewer').close();
+        const { style } = document.querySelector('.tile');
+        Object.assign(style, { position: 'fixed', left: `${place.x}px`, top: `${place.y}px`, width: '40px' });";
     run_script(browser, move_button_script).await;
-    let open_button = browser.find(By::Css("[data-image]")).await.unwrap();
+    let open_button = browser.find(By::Css(".tile")).await.unwrap();
     browser.action_chain().double_click_element(&open_button).perform().await.unwrap();
-    browser.wait_for_text("dialog", "Open this photo?").await;
+    browser.wait_for_text(".viewer", "Open this photo?").await;
     assert_eq!(spent_views(fixture, "hands").await, 1);
 
     // Reloading the page, or navigating away and back, does not spend a view either.
     browser.refresh().await.unwrap();
     browser.goto("about:blank").await.unwrap();
     browser.back().await.unwrap();
-    browser.wait_for_text("#pictures", "2 views left").await;
+    browser.wait_for_text("#received", "2 views left").await;
     assert_eq!(spent_views(fixture, "hands").await, 1);
     assert_eq!(browser.external_requests(&gallery.address).await, [""; 0]);
 }
@@ -258,86 +305,133 @@ async fn previews_do_not_spend_views(browser: &WebDriverBrowser, fixture: &Shari
     fixture.run_ok("share @cake.png --to bob=1 --preview --user alice").await;
     let gallery = serve_gallery(fixture, "bob", "album").await;
     browser.goto(&gallery.address).await.unwrap();
-    browser.wait_for_text("#letters", "You have been offered 3 photos").await;
+    browser.wait_for_text("#inbox", "You have been offered 3 photos").await;
     let wait_for_previews = async |selector: &str, count: usize| {
         wait_for("the previews are rendered", async || {
             // Previews load lazily when scrolled into view.
             let script = format!(
-                "document.querySelector('{selector} .frame:not(:has(canvas))')?.scrollIntoView();
-                return document.querySelectorAll('{selector} .frame canvas').length"
+                "document.querySelector('{selector} .thumbnail:not(:has(canvas))')?.scrollIntoView();
+                return document.querySelectorAll('{selector} .thumbnail canvas').length"
             );
             let actual = run_script(browser, &script).await;
             (actual == count).then_some(())
         })
         .await;
     };
-    wait_for_previews("#letters", 3).await;
+    activate(browser, "#inbox summary").await;
+    wait_for_previews("#inbox", 3).await;
     browser.save_screenshot("gallery-previews-offered").await;
-    run_script(browser, "document.querySelector('#letters .main').click()").await;
-    browser.wait_for_text("#news", "3 photos downloaded. No views were used.").await;
-    browser.wait_for_text("#pictures .album", "Lisbon, from alice, 2 photos").await;
-    wait_for_previews("#pictures", 3).await;
+    run_script(browser, "document.querySelector('#inbox .main').click()").await;
+    browser.wait_for_text("#notice", "3 photos downloaded. No views were used.").await;
+    browser.wait_for_text("#received h3", "Lisbon 2 photos from alice").await;
+    wait_for_previews("#received", 3).await;
     browser.save_screenshot("gallery-previews").await;
-    assert_eq!(run_script(browser, "return document.querySelectorAll('#pictures .blurred').length").await, 1);
+    assert_eq!(run_script(browser, "return document.querySelectorAll('#received .blurred').length").await, 1);
     assert_eq!(spent_views(fixture, "album").await, 0);
 }
 
-/// From the image's card, Alice creates a share link, adds a view to it and revokes it.
+/// From the image's details, Alice creates a share link, adds a view to it and revokes it.
 async fn share_link_is_managed_from_gallery(browser: &WebDriverBrowser, fixture: &SharingFixture) {
     let gallery = serve_gallery(fixture, "alice", "alice").await;
     browser.goto(&gallery.address).await.unwrap();
-    browser.wait_for_text("#own", "cake.png").await;
-    run_script(browser, "document.querySelector('[aria-label=\"Create link to cake.png\"]').click()").await;
-    browser.wait_for_text("#linker", "Share this photo").await;
-    browser.press("Oma" + Key::Enter).await;
-    browser.tab_to("Create share link").await;
-    browser.save_screenshot("gallery-link").await;
+    open_details(browser, "cake.png").await;
+    browser.tab_to("Create link").await;
     browser.press(Key::Enter).await;
-    browser.wait_for_text("#linker", "Link for Oma").await;
+    browser.wait_for_text("#link-dialog", "Share this photo").await;
+    browser.save_screenshot("gallery-link").await;
+    browser.press("Oma" + Key::Enter).await;
+    browser.wait_for_text("#link-dialog", "Link for Oma").await;
+    let text = browser.wait_for_text("#link-dialog", "Warning: this link works only on").await.text().await.unwrap();
+    assert!(!text.contains("null") && !text.contains("undefined"), "{text}");
     browser.save_screenshot("gallery-link-made").await;
-    let url = run_script(browser, "return document.querySelector('#linker input').value").await;
+    let url = run_script(browser, "return document.querySelector('#link-dialog input').value").await;
     assert!(url.as_str().unwrap().contains("/#"), "{url}");
     browser.press(Key::Escape).await;
-    browser.wait_for_text("#own", "Oma (share link): 3 of 3 views left").await;
-    let click_script = "[...document.querySelectorAll('button')].find((one) => one.ariaLabel === 'LABEL').click()";
-    run_script(browser, &click_script.replace("LABEL", "Give Oma one more view of cake.png")).await;
-    browser.wait_for_text("#own", "Oma (share link): 4 of 4 views left").await;
-    browser.save_screenshot("gallery-own").await;
-    run_script(browser, &click_script.replace("LABEL", "Revoke access to cake.png for Oma")).await;
-    browser.wait_for_text("#news", "Oma can no longer open cake.png.").await;
+    browser.wait_for_text("#details", "Oma (share link): 3 of 3 views left").await;
+    browser.wait_for_text("#details", "The link opens only this photo.").await;
+    activate(browser, "[aria-label='Give Oma one more view']").await;
+    browser.wait_for_text("#details", "Oma (share link): 4 of 4 views left").await;
+    browser.save_screenshot("gallery-details").await;
+    activate(browser, "[aria-label='Revoke access for Oma']").await;
+    browser.wait_for_text("#details", "Oma can no longer open cake.png.").await;
     assert!(fixture.run_ok("links --user alice").await.contains("No share links"));
+}
+
+/// An album's link is listed under each of its images, so the page says that the URL opens the whole album.
+async fn album_link_is_labeled_with_its_scope(browser: &WebDriverBrowser, fixture: &SharingFixture) {
+    fixture.run_ok("album Lisbon --link Opa --user alice").await;
+    let gallery = serve_gallery(fixture, "alice", "alice").await;
+    browser.goto(&gallery.address).await.unwrap();
+    open_details(browser, "tower.png").await;
+    browser.wait_for_text("#details", "The link opens all 2 photos in the album Lisbon.").await;
+    let text = browser.wait_for_text("#details", "Copy album link").await.text().await.unwrap();
+    assert!(!text.contains("Copy link"), "{text}");
+}
+
+/// Of 1,000 images, only those near the viewport are requested and decoded. The list is replaced in the page, since
+/// encrypting that many images takes minutes.
+async fn only_visible_thumbnails_are_loaded(browser: &WebDriverBrowser, fixture: &SharingFixture) {
+    const MULTIPLY_SCRIPT: &str = "const realFetch = window.fetch;
+        window.previewRequests = 0;
+        window.fetch = async (url, options) => {
+          if (url.includes('/preview?')) window.previewRequests += 1;
+          const response = await realFetch(url.replace(/-copy\\d+/, ''), options);
+          if (!url.includes('/pictures')) return response;
+          const [photo] = await response.json();
+          const copy = (_, index) => ({ ...photo, image: `${photo.image}-copy${index}`, name: `${index}.png` });
+          return new Response(JSON.stringify(Array.from({ length: 1000 }, copy)));
+        };
+        document.dispatchEvent(new Event('visibilitychange'));";
+    fs::copy(fixture.path("album/locked_cake.png"), fixture.path("many/cake.png")).unwrap();
+    let gallery = serve_gallery(fixture, "bob", "many").await;
+    browser.goto(&gallery.address).await.unwrap();
+    wait_until(browser, "document.querySelector('#received canvas')").await;
+    run_script(browser, MULTIPLY_SCRIPT).await;
+    wait_until(browser, "document.querySelector('#received .tile:nth-child(2) canvas')").await;
+    run_script(browser, "document.querySelector('#received .tile:nth-child(1000)').scrollIntoView()").await;
+    wait_until(browser, "document.querySelector('#received .tile:nth-child(1000) canvas')").await;
+    wait_until(browser, "!document.querySelector('#received .tile:nth-child(2) canvas')").await;
+    let requests = run_script(browser, "return window.previewRequests").await.as_u64().unwrap();
+    assert!(requests < 100, "{requests} previews were requested");
+    assert!(browser.fits_viewport_width().await);
+
+    browser.find(By::Id("search")).await.unwrap().send_keys("999").await.unwrap();
+    wait_until(browser, "document.querySelectorAll('.tile').length === 1").await;
 }
 
 /// An opened image is never displayed because the browser cannot render it, the page is reloaded, or the browser is
 /// killed.
 async fn undisplayed_image_reopens_for_free(browser: WebDriverBrowser, fixture: &SharingFixture) {
-    const UNSEEN_NOTICE: &str = "This photo was not displayed last time. Reopening will not use a view.";
+    const UNSEEN_NOTICE: &str = "Free to reopen";
     fs::write(fixture.path("phone.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();
     fixture.run_ok("encrypt --input @phone.heic --owner alice --to bob=1 -o @unseen/phone.png").await;
     let gallery = serve_gallery(fixture, "bob", "unseen").await;
     browser.goto(&gallery.address).await.unwrap();
     press_open(&browser, "phone.png", "will use your last view").await;
     confirm(&browser).await;
-    browser.wait_for_text("dialog", "Your browser cannot display this format. Save the photo").await;
+    browser.wait_for_text(".viewer", "Your browser cannot display this format. Save the photo").await;
     browser.press(Key::Escape).await;
-    browser.wait_for_text("#pictures", UNSEEN_NOTICE).await;
+    browser.wait_for_text("#received", UNSEEN_NOTICE).await;
     fs::remove_file(fixture.path("unseen/phone.png")).unwrap();
 
     fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=1 -o @unseen/beach.png").await;
     browser.refresh().await.unwrap();
     open_and_drop_response(&browser, "Opening beach.png will use your last view.").await;
     browser.refresh().await.unwrap();
-    browser.wait_for_text("#pictures", UNSEEN_NOTICE).await;
+    browser.wait_for_text("#received", UNSEEN_NOTICE).await;
     open_and_drop_response(&browser, "Reopening it will not use a view.").await;
     browser.kill().await;
 
     let browser = WebDriverBrowser::start().await;
     browser.goto(&gallery.address).await.unwrap();
-    browser.wait_for_text("#pictures", UNSEEN_NOTICE).await;
+    browser.wait_for_text("#received", UNSEEN_NOTICE).await;
     press_open(&browser, "beach.png", "Reopening it will not use a view.").await;
     confirm(&browser).await;
-    browser.wait_for_text("dialog h2", "photo.png").await;
-    browser.wait_for_text("#pictures", "Request views").await;
+    browser.wait_for_text(".viewer-caption", "0 views left").await;
+    close_viewer(&browser).await;
+    press_open(&browser, "beach.png", "No views left").await;
+    confirm(&browser).await;
+    browser.wait_for_text(".viewer-message", "Request sent to the owner.").await;
     assert_eq!(spent_views(fixture, "unseen").await, 1);
 }
 
@@ -353,9 +447,6 @@ async fn open_and_drop_response(browser: &WebDriverBrowser, prompt: &str) {
     press_open(browser, "beach.png", prompt).await;
     run_script(browser, drop_response_script).await;
     confirm(browser).await;
-    browser.wait_for_text("dialog", "Opening…").await;
-    wait_for("the server has responded", async || {
-        (run_script(browser, "return window.isWithheld === true").await == true).then_some(())
-    })
-    .await;
+    browser.wait_for_text(".viewer", "Opening…").await;
+    wait_until(browser, "window.isWithheld").await;
 }

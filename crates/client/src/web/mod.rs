@@ -3,7 +3,7 @@
 //! The printed URL carries an access code in its fragment, which browsers never send to a server. The page's script
 //! adds the code to a header on each request (`common.js`), which prevents cross-site request forgery. Cookies are not
 //! used because other servers on this machine would receive them. Each page consists of one HTML file, one style sheet
-//! and one script, all embedded in the binary, and loads nothing from other hosts.
+//! and one script with the modules that it imports, all embedded in the binary, and loads nothing from other hosts.
 
 pub mod dashboard;
 pub mod gallery;
@@ -57,6 +57,19 @@ impl WebPageServer {
     where
         F: Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
     {
+        WebPageServer::open_with_modules(port, assets, &[], api)
+    }
+
+    /// Like [`open`](Self::open), and also serves the ES modules that the script imports, given as path and source.
+    fn open_with_modules<F>(
+        port: u16,
+        assets: PageAssets,
+        modules: &'static [(&'static str, &'static str)],
+        api: F,
+    ) -> io::Result<WebPageServer>
+    where
+        F: Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
+    {
         let listener = listen(port)?;
         let local_address = listener.local_addr()?;
         let bytes: [u8; 16] = random_bytes().map_err(|error: SecretsError| io::Error::other(error.to_string()))?;
@@ -77,7 +90,11 @@ impl WebPageServer {
                 .wrap(headers)
                 .route("/", asset_route(assets.html, "text/html; charset=utf-8"))
                 .route("/style.css", asset_route(assets.style, "text/css; charset=utf-8"))
-                .route("/script.js", asset_route(assets.script, "text/javascript; charset=utf-8"))
+                .configure(|config| {
+                    for &(path, source) in [("/script.js", assets.script)].iter().chain(modules) {
+                        config.route(path, asset_route(source, "text/javascript; charset=utf-8"));
+                    }
+                })
                 // Deny by default: this scope matches every other request, however its path is spelled.
                 .service(web::scope("").wrap(from_fn(require_code)).service(web::scope("/api").configure(api.clone())))
         };

@@ -1,9 +1,10 @@
 //! The web gallery of `client serve`. It shows pending requests and offers, received images, and the user's own images
-//! with their view history.
+//! with their view history. The browser's half is in `page/`.
 //!
 //! Opening an image spends a view. The journal retains the request ID until the page confirms that the image was
 //! displayed or saved. Until then, reopening is free, even after a reload, a closed dialog or a browser crash.
 
+mod assets;
 mod file_scanner;
 mod owned_images;
 mod previews;
@@ -41,12 +42,6 @@ use crate::SealedImageFile;
 use crate::api::new_request_id;
 use crate::p2p::{self, IncomingOffer};
 use crate::sharing::{DecryptedInboxItem, ShareLinkImageCopy, UserSession};
-
-const ASSETS: super::PageAssets = super::PageAssets {
-    html: include_str!("page.html"),
-    style: concat!(include_str!("../common.css"), include_str!("style.css")),
-    script: concat!(include_str!("../common.js"), include_str!("script.js")),
-};
 
 /// Formats that browsers can display. Others can only be downloaded.
 const BROWSER_FORMATS: [ImageFileFormat; 6] = [
@@ -100,7 +95,7 @@ impl GalleryAppState {
     pub fn open(self, port: u16) -> io::Result<WebPageServer> {
         let max_payload = usize::try_from(self.limits.original_bytes).unwrap_or(usize::MAX);
         let gallery = Data::new(self);
-        WebPageServer::open(port, ASSETS, move |api: &mut ServiceConfig| {
+        WebPageServer::open_with_modules(port, assets::PAGE, assets::MODULES, move |api: &mut ServiceConfig| {
             api.app_data(gallery.clone())
                 .app_data(PayloadConfig::new(max_payload))
                 .route("/letters", get().to(list_inbox))

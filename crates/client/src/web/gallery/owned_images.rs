@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{GalleryAppState, JsonResult, api_error, display_name, modified_at};
 use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
+use crate::sharing::albums::Album;
 use crate::sharing::{DecryptedShareLink, SharingError};
 
 /// The number of recent audit entries searched for views.
@@ -51,8 +52,31 @@ struct ImageRecipient {
     balance: ViewBalance,
     /// Whether the recipient is a share link.
     is_link: bool,
-    /// The share link's URL, if it is active.
+    /// The share link, if it is active.
+    link: Option<ActiveShareLink>,
+}
+
+/// A share link and its scope, which the page states wherever it offers the URL.
+#[derive(Clone, Serialize)]
+struct ActiveShareLink {
     url: Option<String>,
+    /// The album that the link belongs to.
+    album: Option<String>,
+    /// The number of images that the link opens.
+    images: usize,
+    until: UnixMillis,
+}
+
+impl ActiveShareLink {
+    fn new(link: &DecryptedShareLink, albums: &[Album]) -> ActiveShareLink {
+        let album = albums.iter().find(|album| album.links.contains_key(&link.number));
+        ActiveShareLink {
+            url: link.url.clone(),
+            album: album.map(|album| album.name.clone()),
+            images: link.rights.values().filter(|balance| !balance.is_revoked).count(),
+            until: link.until,
+        }
+    }
 }
 
 /// Lists the user's own images.
@@ -69,6 +93,8 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
     }
     paths.extend(gallery.sealed_files().await?.into_iter().map(|(path, header)| (header.image, path)));
     let albums = session.identity.albums().map_err(api_error)?;
+    let links: BTreeMap<UserId, ActiveShareLink> =
+        links.iter().map(|link| (link.id, ActiveShareLink::new(link, &albums))).collect();
     let album_names = |image| {
         let containing = albums.iter().filter(|album| album.pictures.contains(&image));
         containing.map(|album| album.name.clone()).collect()
@@ -76,16 +102,15 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
     let cards = images.into_iter().map(|image| {
         let (file_path, entry) = (paths.get(&image.image), catalog.get(&image.image));
         let to_recipient = |(user, right): (&UserId, &ViewBalance)| {
-            let link = links.iter().find(|link| link.id == *user);
-            let is_link = entry.is_some_and(|entry| entry.link.is_some());
-            let url = link.and_then(|link| link.url.clone());
+            let link = links.get(user).cloned();
+            let is_link = link.is_some() || entry.is_some_and(|entry| entry.link.is_some());
             ImageRecipient {
                 id: *user,
                 name: names.display_name(*user),
                 image: image.image,
                 balance: *right,
                 is_link,
-                url,
+                link,
             }
         };
         let card = OwnedImageCard {

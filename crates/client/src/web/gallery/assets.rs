@@ -1,0 +1,44 @@
+//! The gallery's static files.
+
+use crate::web::PageAssets;
+
+pub const PAGE: PageAssets = PageAssets {
+    html: include_str!("page/page.html"),
+    style: concat!(
+        include_str!("../common.css"),
+        include_str!("../../../../base/assets/viewer.css"),
+        include_str!("page/style.css")
+    ),
+    script: include_str!("page/script.js"),
+};
+
+/// The ES modules that the script imports, by path.
+pub const MODULES: &[(&str, &str)] = &[
+    ("/common.js", concat!(include_str!("../common.js"), "export { call, element };\n")),
+    ("/viewer.js", include_str!("../../../../base/assets/viewer.js")),
+    ("/api.js", include_str!("page/api.js")),
+    ("/controls.js", include_str!("page/controls.js")),
+    ("/details.js", include_str!("page/details.js")),
+    ("/grid.js", include_str!("page/grid.js")),
+    ("/inbox.js", include_str!("page/inbox.js")),
+    ("/link_dialog.js", include_str!("page/link_dialog.js")),
+    ("/photo_viewer.js", include_str!("page/photo_viewer.js")),
+    ("/store.js", include_str!("page/store.js")),
+    ("/text.js", include_str!("page/text.js")),
+    ("/thumbnails.js", include_str!("page/thumbnails.js")),
+    ("/upload.js", include_str!("page/upload.js")),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_imported_module_is_served() {
+        for source in MODULES.iter().map(|(_, source)| *source).chain([PAGE.script]) {
+            for (path, _) in source.split(" from '.").skip(1).filter_map(|rest| rest.split_once('\'')) {
+                assert!(MODULES.iter().any(|(served, _)| *served == path), "{path} is not served");
+            }
+        }
+    }
+}

@@ -1,0 +1,76 @@
+// @ts-check
+// The page's copy of the server's state.
+import { getInbox, listOwned, listReceived } from './api.js';
+
+/** The number of received photos that are displayed before the full list arrives. */
+const FIRST_SCREEN_PHOTOS = 48;
+const POLL_INTERVAL_MS = 10_000;
+
+/**
+ * A value that is loaded from the server.
+ * @template Value
+ */
+class Resource {
+  /** @param {() => Promise<Value>} load */
+  constructor(load) {
+    this.load = load;
+    /** @type {Value | null} */
+    this.value = null;
+    /** @type {unknown} The error of the last attempt, if it failed. */
+    this.error = null;
+    /** @type {(() => void)[]} */
+    this.listeners = [];
+    /** @type {Promise<void> | null} */
+    this.loading = null;
+    this.isStale = false;
+  }
+
+  /** @param {() => void} listener Called when the value or the error changes. */
+  subscribe(listener) {
+    this.listeners.push(listener);
+  }
+
+  /** @type {(value: Value | null, error?: unknown) => void} */
+  set(value, error = null) {
+    if (error === this.error && JSON.stringify(value) === JSON.stringify(this.value)) return;
+    [this.value, this.error] = [value, error];
+    for (const listener of this.listeners) listener();
+  }
+
+  /** Loads the value again. Concurrent calls share their requests, and a response from before the last call is discarded. */
+  refresh() {
+    this.isStale = true;
+    this.loading ??= this.loadUntilCurrent();
+    return this.loading;
+  }
+
+  async loadUntilCurrent() {
+    let outcome;
+    do {
+      this.isStale = false;
+      [outcome] = await Promise.allSettled([this.load()]);
+    } while (this.isStale);
+    this.loading = null;
+    if (outcome.status === 'fulfilled') this.set(outcome.value);
+    else this.set(this.value, outcome.reason);
+  }
+}
+
+export const inbox = new Resource(getInbox);
+export const received = new Resource(listReceived);
+export const owned = new Resource(listOwned);
+export const resources = [inbox, received, owned];
+
+export const refreshAll = () => Promise.all(resources.map((resource) => resource.refresh()));
+
+/** Resolves after the first load. While the page is visible, keeps polling the inbox and whatever failed to load. */
+export async function startLoading() {
+  inbox.refresh();
+  await listReceived(FIRST_SCREEN_PHOTOS).then((photos) => received.set(photos), () => {});
+  setInterval(() => {
+    const due = resources.filter((resource) => !resource.loading && (resource === inbox || resource.error));
+    if (!document.hidden) due.forEach((resource) => resource.refresh());
+  }, POLL_INTERVAL_MS);
+  document.addEventListener('visibilitychange', () => document.hidden || refreshAll());
+  await Promise.all([received.refresh(), owned.refresh()]);
+}
