@@ -317,6 +317,14 @@ async fn check_sharing_routes(cluster: &TestCluster, base_url: &str, contract: &
     contract.check(sharing::RIGHTS, signed(&bob, "POST", sharing::RIGHTS, b"{}".to_vec()), 400).await;
     let revoke = json!({"header": base64(&header), "action": {"revoke": {"user": mallory.user}}});
     contract.check(sharing::RIGHTS, signed(&alice, "POST", sharing::RIGHTS, json(revoke)), 404).await;
+    let image = blake3::hash(&header).to_string();
+    let by_id = |user: &TestUser, action: Value| {
+        signed(user, "POST", &sharing::IMAGE_RIGHTS.replace("{image}", &image), json(action))
+    };
+    let revoke_bob = json!({"revoke": {"user": bob.user}});
+    contract.check(sharing::IMAGE_RIGHTS, by_id(&alice, revoke_bob.clone()), 200).await;
+    contract.check(sharing::IMAGE_RIGHTS, by_id(&bob, revoke_bob), 404).await;
+    contract.check(sharing::IMAGE_RIGHTS, by_id(&alice, json!("view")), 400).await;
     let query = || json(json!({"header": base64(&header)}));
     contract.check(sharing::RIGHTS_INFO, signed(&alice, "POST", sharing::RIGHTS_INFO, query()), 200).await;
     contract.check(sharing::RIGHTS_INFO, signed(&bob, "POST", sharing::RIGHTS_INFO, query()), 200).await;

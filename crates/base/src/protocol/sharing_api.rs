@@ -258,6 +258,8 @@ pub mod route {
     pub const IMAGES: &str = "/api/v1/images";
     /// `POST`: an [`ImageRightsActionRequest`](super::ImageRightsActionRequest).
     pub const RIGHTS: &str = "/api/v1/images/rights";
+    /// `POST`: an owner-only [`ImageRightsAction`](super::ImageRightsAction).
+    pub const IMAGE_RIGHTS: &str = "/api/v1/images/{image}/rights";
     /// `POST`: an [`ImageRightsLookupRequest`](super::ImageRightsLookupRequest).
     pub const RIGHTS_INFO: &str = "/api/v1/images/look";
     /// `POST`: a [`SealedImageHeaderRequest`](super::SealedImageHeaderRequest).

@@ -3,6 +3,7 @@
 use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
 use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::sharing_api::{
     ClusterIdentityResponse, ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
     InvitationRequest, InvitationResponse, OwnedImage, OwnedImageList, RegisterUserRequest, RightsInfo,
@@ -148,6 +149,20 @@ impl Cluster {
         request: &ImageRightsActionRequest,
     ) -> Result<ImageRightsActionResponse, ClientError> {
         self.post_signed(signer, id, route::RIGHTS, request).await
+    }
+
+    /// Changes the permissions of one of the signer's images, identified by its ID instead of its header.
+    ///
+    /// # Errors
+    /// Fails with [`ProblemCode::NotFound`] if the cluster knows no such image of the signer, or the node is outdated.
+    pub async fn apply_owner_action(
+        &self,
+        signer: &UserRequestSigner,
+        id: RequestId,
+        image: ImageId,
+        action: ImageRightsAction,
+    ) -> Result<ImageRightsActionResponse, ClientError> {
+        self.post_signed(signer, id, &route::IMAGE_RIGHTS.replace("{image}", &image.to_string()), &action).await
     }
 
     /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried.

@@ -30,7 +30,7 @@ use super::{
         kv::list, kv::batch, kv::get, kv::put, kv::delete, kv::add, kv_bulk::bulk, kv::hash, kv_watch::watch,
         image_jobs::seal, image_jobs::label, node_control::announcements,
         users::identity, users::list, users::register, users::rotate, users::invite, users::expel, users::reset,
-        rights::rights, rights::look, rights::images, rights::header,
+        rights::rights, rights::rights_by_id, rights::look, rights::images, rights::header,
         inbox::list, inbox::write, share_links::list, share_links::make, share_links::put, share_links::close, blobs::put, blobs::get, relay::joint,
         blobs::status, blobs::lost,
         log_tail::log, members::members, members::change, backup::backup, backup::blob, upgrade::finish,

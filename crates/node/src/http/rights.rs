@@ -3,6 +3,8 @@
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::{ImageId, RequestId};
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::sharing_api::{
     ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest, OwnedImageList, RightsInfo,
     SealedImageHeaderRequest, SealedImageHeaderResponse, route,
@@ -40,6 +42,26 @@ pub async fn rights(
     let (signer, ImageRightsActionRequest { header, action }) =
         signature_auth::parse_signed_command(&node, &request, &body).await?;
     json(&node.rights.apply_action(signature_auth::decode_signed_header(signer, &header)?, action).await?, &request)
+}
+
+/// Change permissions by image ID
+///
+/// Lets the owner change permissions without the encrypted file. The cluster must know the image: it was opened, its
+/// permissions were changed, or the owner offered it in the last 30 days.
+#[utoipa::path(post, path = route::IMAGE_RIGHTS, operation_id = "images_rights_by_id", tag = "images",
+    params(("image" = ImageId, Path, description = "Image ID"),
+        ("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
+    request_body = ImageRightsAction, security(("signature" = [])),
+    responses((status = 200, description = "Committed on a majority of the nodes", body = ImageRightsActionResponse), SignedWriteErrors))]
+pub async fn rights_by_id(
+    node: web::Data<Node>,
+    request: HttpRequest,
+    body: body_limits::SmallRawBody,
+) -> Result<HttpResponse, ApiError> {
+    let (signer, action) = signature_auth::parse_signed_command(&node, &request, &body).await?;
+    let image = request.match_info().query("image").parse::<ImageId>();
+    let image = image.map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("invalid image ID: {error}")))?;
+    json(&node.rights.apply_owner_action(signer, image, action).await?, &request)
 }
 
 /// Get the permissions for an image

@@ -48,6 +48,7 @@ pub fn all() -> Vec<ApiRoute> {
         admin_only(endpoint::<users::__path_reset, _, _>(users::reset)),
         signed(endpoint::<rights::__path_images, _, _>(rights::images)),
         signed(endpoint::<rights::__path_rights, _, _>(rights::rights)).verified_by(SignatureCheckStage::Ledger),
+        signed(endpoint::<rights::__path_rights_by_id, _, _>(rights::rights_by_id)),
         signed(endpoint::<rights::__path_look, _, _>(rights::look)),
         signed(endpoint::<rights::__path_header, _, _>(rights::header)),
         signed(endpoint::<inbox::__path_list, _, _>(inbox::list)),

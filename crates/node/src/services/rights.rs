@@ -165,6 +165,45 @@ impl RightsService {
         Ok(ImageRightsActionResponse { commit, image, right: outcome.right, until: outcome.until, key })
     }
 
+    /// Applies an owner-only action to an image without its header. The terms come from the image's record or, if it
+    /// has none, from an inbox item, where a node copied them from the wrap.
+    ///
+    /// # Errors
+    /// Fails if the action is not owner-only, or the ledger has no such image of the signer.
+    pub(crate) async fn apply_owner_action(
+        &self,
+        signer: AuthenticatedUser,
+        image: ImageId,
+        action: ImageRightsAction,
+    ) -> Result<ImageRightsActionResponse, ProblemDetails> {
+        let AuthenticatedUser { user, signed, id } = signer;
+        if !action.is_owner_only() {
+            let detail = "this action requires the image's header; hint: send it to /api/v1/images/rights";
+            return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
+        }
+        self.read_barrier().await?;
+        let (_, ledger) = self.ledger.raft.ledger();
+        let from_inbox = || {
+            let mut items = ledger.inbox().list_after(user, 0).map(|(_, record)| &record.letter);
+            items.find(|item| item.image == image).map(|item| item.terms.clone())
+        };
+        let terms = ledger.image(image).map(|record| record.terms).or_else(from_inbox);
+        let Some(terms) = terms.filter(|terms| terms.owner == user) else {
+            let detail =
+                "the cluster has no record of an image of yours with this ID; hint: specify the encrypted file";
+            return Err(ProblemDetails::new(ProblemCode::NotFound, detail));
+        };
+        let terms = (!ledger.has_image(image)).then_some(terms);
+        let command = ImageRightsCommand { image, terms, node: self.ledger.shared.node(), signed, action };
+        let request = LedgerRequest::Image(Box::new(command));
+        let written = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
+        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = written.answer
+        else {
+            return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
+        };
+        Ok(ImageRightsActionResponse { commit, image, right: outcome.right, until: outcome.until, key: None })
+    }
+
     /// Returns an error if the user can no longer open the image, even by retrying an earlier view.
     fn revocation_error(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<ProblemDetails> {
         if self.user(owner).is_some_and(|owner| owner.is_expelled) {
