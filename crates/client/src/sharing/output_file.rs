@@ -1,13 +1,19 @@
 //! Safe output to files, pipes and stdout. Files are overwritten only on request and keep their type and mode. No
-//! partial file is left behind, except for a hidden temporary file after `kill -9`.
+//! partial file is left behind, except for a hidden temporary file after `kill -9`, which the next write to that
+//! directory deletes.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::fs::sync_parent_directory;
+use parking_lot::Mutex;
 use thiserror::Error;
+
+const TEMP_FILE_PREFIX: &str = ".image-cloud-";
+const TEMP_FILE_SUFFIX: &str = ".part";
 
 /// An error from writing to a destination.
 #[derive(Debug, Error)]
@@ -229,12 +235,19 @@ impl PendingOutputWriter {
 
 impl TempFile {
     fn create_next_to(path: &Path, access: OutputFilePermissions) -> Result<TempFile, OutputWriteError> {
-        // The name is random because a killed process leaves its file behind. It omits the final name, which may
-        // already be at the length limit.
-        let temp_path = path.with_file_name(format!(".image-cloud-{:016x}.part", rand::random::<u64>()));
+        remove_abandoned_temp_files(path);
         let mode = if access == OutputFilePermissions::Private { 0o600 } else { 0o666 };
-        let file = OpenOptions::new().create_new(true).write(true).mode(mode).open(&temp_path);
-        Ok(TempFile { path: temp_path, file: file.map_err(write_error(path))?, access })
+        loop {
+            // The name omits the final name, which may already be at the length limit.
+            let name = format!("{TEMP_FILE_PREFIX}{:016x}{TEMP_FILE_SUFFIX}", rand::random::<u64>());
+            let temp_path = path.with_file_name(name);
+            let file = OpenOptions::new().create_new(true).write(true).mode(mode).open(&temp_path);
+            let file = file.map_err(write_error(path))?;
+            // The lock marks the file as in use. Another process may have deleted the file just before it was locked.
+            if file.lock().is_err() || temp_path.exists() {
+                return Ok(TempFile { path: temp_path, file, access });
+            }
+        }
     }
 
     fn finish(
@@ -278,6 +291,27 @@ impl TempFile {
             ErrorKind::AlreadyExists => exists_error(requested),
             _ => write_error(requested)(error),
         })
+    }
+}
+
+/// Deletes the temporary files of killed processes from the directory of `path`. Each process scans a directory once.
+fn remove_abandoned_temp_files(path: &Path) {
+    static SCANNED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if !SCANNED.lock().insert(directory.to_owned()) {
+        return;
+    }
+    for entry in directory.read_dir().into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let id = name.strip_prefix(TEMP_FILE_PREFIX).and_then(|rest| rest.strip_suffix(TEMP_FILE_SUFFIX));
+        if id.is_some_and(|id| id.len() == 16 && u64::from_str_radix(id, 16).is_ok())
+            && entry.file_type().is_ok_and(|kind| kind.is_file())
+            && let Ok(file) = File::open(entry.path())
+            && file.try_lock().is_ok()
+        {
+            // Best effort: the file may belong to another user.
+            let _ = fs::remove_file(entry.path());
+        }
     }
 }
 

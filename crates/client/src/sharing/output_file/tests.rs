@@ -130,3 +130,15 @@ fn long_name_is_truncated_at_char_boundary() {
     assert_eq!(truncate_file_name("cat.jpg"), "cat.jpg");
     assert!(truncate_file_name(&".x".repeat(200)).len() <= 240);
 }
+
+#[test]
+fn only_abandoned_temp_files_are_removed() {
+    let directory = temp_dir();
+    let [abandoned, in_use, unrelated] =
+        [".image-cloud-00000000000000aa.part", ".image-cloud-00000000000000bb.part", ".image-cloud-notes.part"]
+            .map(|name| directory.path().join(name));
+    let files = [&abandoned, &in_use, &unrelated].map(|path| File::create(path).unwrap());
+    files[1].lock().unwrap();
+    overwriting_sink(&directory.path().join("a.png")).write(b"one").unwrap();
+    assert_eq!([abandoned, in_use, unrelated].map(|path| path.exists()), [false, true, true]);
+}
