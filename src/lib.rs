@@ -7,7 +7,8 @@
 //! | Encrypt or label an image on the cluster | [`Cluster::run`], [`Job`] |
 //! | Read and write keys | [`Cluster::get_key`], [`Cluster::write`] |
 //! | Follow elections and node states | [`ClusterObserver`] |
-//! | Share images with view quotas | [`register`], [`UserSession`], [`fetch`] |
+//! | Share images with view quotas | [`register`], [`UserSession::share`], [`fetch`] |
+//! | Edit an album | [`UserSession::edit_album`] |
 //! | Encrypt and decrypt without a cluster | [`encrypt_image`], [`decrypt_image`] |
 //!
 //! # Example
@@ -16,6 +17,27 @@
 //!
 //! ```no_run
 #![doc = include_str!("../examples/encrypt.rs")]
+//! ```
+//!
+//! # Sharing
+//!
+//! [`UserSession::share`] is the function behind `client share` and the gallery. It validates all recipients first,
+//! encrypts on this machine, reuses an image that was shared before, and returns warnings and per-image failures as
+//! values:
+//!
+//! ```no_run
+//! use image_cloud::{ImageSource, ShareRequest, UserSession};
+//!
+//! # async fn share(session: &UserSession) -> Result<(), Box<dyn std::error::Error>> {
+//! let mut request = ShareRequest::default();
+//! request.to = vec![("bob".to_owned(), 3)];
+//! request.links = vec!["Grandma=3".parse()?];
+//! let outcome = session.share(&[ImageSource::file("photo.jpg")], &request).await?;
+//! outcome.links.iter().for_each(|link| println!("{}", link.url));
+//! outcome.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+//! outcome.failures.iter().for_each(|failure| eprintln!("error: {failure}"));
+//! # Ok(())
+//! # }
 //! ```
 //!
 //! Module paths from earlier releases, such as `image_cloud::client::people`, still compile but are not documented.
@@ -46,12 +68,16 @@ pub use image_cloud_client::observe::{ClusterObserver, ClusterOverview, ClusterP
 // Sharing.
 pub use image_cloud_client::keystore::KeyStore;
 pub use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, fetch};
+pub use image_cloud_client::sharing::albums::AlbumEdit;
+pub use image_cloud_client::sharing::output_file::OutputDestination;
 pub use image_cloud_client::sharing::{
-    OpenedImage, RegistrationOptions, SealedImageFile, ShareOptions, SharingError, UserSession, register,
+    AlbumRemoval, ClusterStorage, ImageSource, LinkChange, LinkRecipient, OpenedImage, RegistrationOptions,
+    SealedImageFile, SentOffer, ShareError, ShareEvent, ShareFailure, ShareOptions, ShareOutcome, ShareRequest,
+    ShareWarning, SharedImage, SharedLink, SharingError, UserSession, register,
 };
 
 // Local image processing.
 pub use image_cloud_image::{
-    ClusterId, ClusterKey, DataKey, ImageError, ImageNonce, ImageSizeLimits, SealKeys, UnsealedImage, decrypt_image,
-    encrypt_image, read_label,
+    ClusterId, ClusterKey, DataKey, ImageError, ImageNonce, ImageSizeLimits, PreviewKind, SealKeys, UnsealedImage,
+    decrypt_image, encrypt_image, read_label,
 };

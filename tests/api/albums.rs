@@ -2,7 +2,10 @@
 //! access.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
+use serde_json::Value;
+use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,4 +62,98 @@ async fn album_access_is_granted_and_revoked_for_all_images() {
     assert!(stderr.contains("bob does not match any recipient or image in album Holiday"), "{stderr}");
     let stderr = fixture.run_expecting(3, "album Christmas --user alice").await;
     assert!(stderr.contains("album Christmas not found"), "{stderr}");
+}
+
+fn write_image(fixture: &SharingFixture, name: &str, contents: &[u8]) {
+    fs::create_dir_all(fixture.path(name).parent().unwrap()).unwrap();
+    fs::write(fixture.path(name), contents).unwrap();
+}
+
+async fn link_views(link: &ShareLinkClient) -> Vec<u64> {
+    remaining_views(&link.status().await.unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn link_edits_are_applied_or_rejected_as_a_whole() {
+    let fixture = SharingFixture::start(&["alice"]).await;
+    write_image(&fixture, "trip/one/IMG_1.png", &test_png(1));
+    write_image(&fixture, "trip/two/IMG_1.png", &test_png(2));
+    write_image(&fixture, "trip/clip.mp4", b"a video");
+    let output = fixture.run_expecting(2, "album Trip @trip --user alice").await;
+    assert!(output.contains("clip.mp4") && output.contains("--recursive"), "{output}");
+    let url = fixture.run_client("album Trip @trip --recursive --link Grandma --user alice").await.1;
+    let link = ShareLinkClient::new(&fixture, &url);
+
+    fixture.run_ok("album Trip --link Grandma=1 --user alice").await;
+    fixture.run_ok("album Trip --link Grandma=5 --expires 365d --user alice").await;
+    assert_eq!(link_views(&link).await, [5, 5]);
+    let days_left = (link.status().await.unwrap().until.0 - image_cloud_base::time::unix_millis()) / 86_400_000;
+    assert_eq!((days_left, &link.list().await["pictures"][0]["counts"]), (364, &Value::Bool(true)));
+
+    let output = fixture.run_expecting(2, "album Trip --link Grandma=9 --remove IMG_1.png --user alice").await;
+    assert!(output.contains("matches 2 images"), "{output}");
+    fixture
+        .run_expecting(1, "album Trip --link Grandma=9 --expires 2000d --remove @trip/one/IMG_1.png --user alice")
+        .await;
+    assert_eq!(link_views(&link).await, [5, 5]);
+    fixture.run_ok("album Trip --remove @trip/one/IMG_1.png --user alice").await;
+    assert_eq!(link_views(&link).await, [5]);
+
+    // A damaged image fails alone, and does not fail later edits.
+    write_image(&fixture, "damaged.png", &test_png(3)[..40]);
+    let output = fixture.run_expecting(1, "album Trip @damaged.png @photo.png --user alice").await;
+    assert!(output.contains("1 image could not be shared"), "{output}");
+    let output = fixture.run_ok("album Trip @trip/one/IMG_1.png --user alice").await;
+    assert!(output.contains("still incomplete: damaged.png"), "{output}");
+    assert_eq!(link_views(&link).await, [5, 5, 5]);
+
+    fixture.run_ok("album Trip --delete --user alice").await;
+    let images = fixture.run_ok("images --user alice -o json").await;
+    assert!(!images.contains("\"left\":5"), "{images}");
+    fixture.run_expecting(3, "share @photo.png --link Uncle --to nobody=1 --user alice").await;
+    assert!(fixture.run_ok("links --user alice").await.contains("No share links"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_files_are_reported_and_direct_shares_survive_removal() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    for (seed, name) in (1..).zip(["before", "after", "deleted"]) {
+        write_image(&fixture, &format!("trip/{name}.png"), &test_png(seed));
+    }
+    fixture.run_ok("share @trip/before.png --to bob=1 --user alice").await;
+    fixture.run_ok("album Trip @trip --user alice").await;
+    fs::rename(fixture.path("trip"), fixture.path("moved")).unwrap();
+    fs::remove_file(fixture.path("moved/locked_deleted.png")).unwrap();
+    let output = fixture.run_expecting(3, "album Trip --to bob=2 --user alice").await;
+    assert!(output.contains("deleted.png is no longer at") && output.contains("FILE --user alice`"), "{output}");
+    let output = fixture.run_ok("album Trip @moved --user alice").await;
+    assert_eq!(output.matches("offered to bob").count(), 3, "{output}");
+
+    fixture.run_ok("share @moved/after.png --to bob=4 --user alice").await;
+    let output = fixture.run_ok("album Trip --remove bob --user alice").await;
+    assert!(output.contains("bob can still view 2 images"), "{output}");
+    for (name, left) in [("before", 2), ("after", 4), ("deleted", 0)] {
+        let rights = fixture.run_ok(&format!("rights @moved/locked_{name}.png --user bob -o json")).await;
+        assert!(rights.contains(&format!("\"left\":{left}")), "{name}: {rights}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn album_without_recorded_link_copies_keeps_its_link() {
+    let fixture = SharingFixture::start(&["alice"]).await;
+    write_image(&fixture, "private.png", &test_png(1));
+    let url = fixture.run_client("album Trip @photo.png @private.png --link Grandma=3 --user alice").await.1;
+    let link = ShareLinkClient::new(&fixture, &url);
+    fixture.run_ok("quota @photo.png Grandma --views 2 --user alice").await;
+    // The listing has the format in which release 0.2.0 stores an album.
+    let listing: Value = serde_json::from_str(&fixture.run_client("album -o json --user alice").await.1).unwrap();
+    let path = find_file(&fixture.path(""), &blake3::hash(b"Trip").to_string()).unwrap();
+    fs::write(path, listing[0].to_string()).unwrap();
+    fixture.run_ok("album Trip --remove private.png --user alice").await;
+    assert_eq!(link_views(&link).await, [2]);
+}
+
+fn find_file(directory: &Path, name: &str) -> Option<PathBuf> {
+    let mut paths = fs::read_dir(directory).ok()?.map(|entry| entry.unwrap().path());
+    paths.find_map(|path| if path.ends_with(name) { Some(path) } else { find_file(&path, name) })
 }

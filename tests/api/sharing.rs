@@ -427,8 +427,8 @@ async fn holder_of_sealed_image_can_request_views() {
     );
     fixture.run_expecting(3, "approve 1 --user dave").await;
     fixture.run_expecting(3, "approve 2 --user alice").await;
-    // With the default output name, a second image does not overwrite the first.
-    for name in ["viewable_image.png", "viewable_image-2.png"] {
+    // An image keeps its name in a directory, and a second one does not overwrite the first.
+    for name in ["opened/photo.png", "opened/photo-2.png"] {
         let output = fixture.run_ok("view --input @sealed.png --user alice -o @opened/").await;
         assert!(output.contains(name), "{output}");
     }
@@ -459,4 +459,35 @@ async fn holder_of_sealed_image_can_request_views() {
     fixture.run_ok("withdraw 4 --user dave").await;
     assert!(fixture.run_ok("inbox --user alice").await.contains("No pending requests or offers"));
     fixture.run_expecting(1, "request @sealed.png --user alice").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_revokes_by_id_on_another_computer() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    let shared = fixture.run_client("share @photo.png --to bob=3 --user alice --json").await.1;
+    let image = serde_json::from_str::<serde_json::Value>(&shared).unwrap()["image"].as_str().unwrap().to_owned();
+    fixture.run_ok("keys export --user alice -o @alice.toml").await;
+    // Nobody has opened the image, so the ledger knows it only from the offer.
+    for command in ["keys import @alice.toml", &format!("revoke {} bob --user alice", &image[..12])] {
+        fixture.cluster.run_client_ok(&format!("{}-laptop", fixture.expand_args(command))).await;
+    }
+    fixture.run_expecting(5, "view @locked_photo.png --user bob -o @seen.png").await;
+    // The Access Denied image does not block the retry.
+    fixture.run_ok("grant @photo.png bob --views 1 --user alice").await;
+    fixture.run_ok("view @locked_photo.png --user bob -o @seen.png").await;
+    assert!(fixture.read("seen.png") == fixture.original);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn original_selects_its_own_copy_and_label_takes_several_images() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fs::write(fixture.path("twin.png"), &fixture.original).unwrap();
+    fixture.run_ok("share @photo.png @twin.png --to bob=1 --user alice").await;
+    fixture.run_ok("grant @photo.png bob --views 4 --user alice").await;
+    for (name, left) in [("photo", 5), ("twin", 1)] {
+        let rights = fixture.run_ok(&format!("rights @locked_{name}.png --user bob -o json")).await;
+        assert!(rights.contains(&format!("\"left\":{left}")), "{name}: {rights}");
+    }
+    fixture.run_ok("label @photo.png @twin.png --to bob --quota 3 -o @labels/").await;
+    assert!(["photo", "twin"].iter().all(|name| fixture.path(&format!("labels/labelled_{name}.png")).is_file()));
 }

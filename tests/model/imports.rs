@@ -67,6 +67,8 @@ const PURE_MODULES: &[&str] = &[
     "client/api/retry/call",
     "client/api/retry/budget",
     "client/api/retry/silence_detector",
+    "client/sharing/albums/plan",
+    "client/sharing/albums/record",
 ];
 
 /// Clocks, runtimes, I/O and unseeded randomness, which pure modules must not use.

@@ -2,7 +2,7 @@
 
 use std::any::TypeId;
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
@@ -13,7 +13,7 @@ use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 use crate::commands::cluster::{backup, dashboard, events, members, raft_log, standby, state_hash, status, upgrade};
 use crate::commands::faults::{fail, heal, load, partition, slow};
 use crate::commands::images::{decrypt, encrypt, inspect, label, label_capacity, read_label, send};
-use crate::commands::sharing::{album, fetch, inbox, lease, rights, serve, share, share_links, view, view_history};
+use crate::commands::sharing::subcommand::SharingSubcommand;
 use crate::commands::users::{join, keys, manage, register, whoami};
 use crate::commands::{kv, shell};
 use crate::support::cluster_selection::ClusterConnectionArguments;
@@ -106,30 +106,8 @@ pub struct ClientCli {
 pub enum ClientSubcommand {
     /// Encrypt an image for specific recipients
     Encrypt(encrypt::EncryptArguments),
-    /// Decrypt an image, using one of your views
-    View(view::ViewImageArguments),
-    /// Show your permissions (all recipients' if you own the image)
-    Rights(rights::ListRightsArguments),
-    /// Grant a user more views
-    Grant(rights::GrantViewsArguments),
-    /// Set a user's remaining views
-    Quota(rights::ViewQuotaArguments),
-    /// Revoke a user's remaining views
-    Revoke(rights::RevokeArguments),
-    /// Set when an image's permissions expire
-    Expire(rights::ImageExpiryArguments),
-    /// Allow or forbid returning leased views
-    Returns(rights::LeaseReturnPolicyArguments),
-    /// Discard your remaining views
-    Burn(rights::BurnViewsArguments),
-    /// Show an image's view and permission history
-    Views(view_history::ViewHistoryArguments),
-    /// List your images
-    Images(view_history::ListImagesArguments),
-    /// Verify an image's audit chain
-    Audit(view_history::AuditArguments),
-    /// Reserve views for offline use
-    Lease(lease::ViewLeaseArguments),
+    #[command(flatten)]
+    Sharing(SharingSubcommand),
     /// Show an encrypted image's public metadata
     Inspect(inspect::InspectImageArguments),
     /// Decrypt an image locally with the cluster key
@@ -142,27 +120,6 @@ pub enum ClientSubcommand {
     Capacity(label_capacity::LabelCapacityArguments),
     /// Send test images for encryption (`client 1 5`)
     Send(send::SendTestImagesArguments),
-    /// Encrypt images and offer them to recipients
-    Share(share::ShareArguments),
-    /// Create, edit and share albums
-    Album(album::AlbumArguments),
-    /// List your share links
-    Links(share_links::ShareLinksArguments),
-    /// Serve the web gallery and the images you have offered
-    Serve(serve::ServeImagesArguments),
-    /// Download images that were offered to you
-    Fetch(fetch::FetchImagesArguments),
-    /// Request views from an image's owner
-    Request(inbox::RequestViewsArguments),
-    /// List view requests and offers
-    Inbox(inbox::InboxArguments),
-    /// Approve a view request
-    Approve(inbox::ApproveViewsArguments),
-    /// Decline a request or an offer
-    #[command(alias = "decline")]
-    Refuse(inbox::CloseInboxItemArguments),
-    /// Withdraw your request, offer or share link
-    Withdraw(inbox::CloseInboxItemArguments),
     /// Join a cluster with an invitation code
     Join(join::RedeemInvitationArguments),
     /// Create keys on this machine and register a user
@@ -240,8 +197,7 @@ impl ClientSubcommand {
             ClientSubcommand::Encrypt(arguments) => arguments.output.output.as_deref(),
             ClientSubcommand::Label(arguments) => arguments.output.output.as_deref(),
             ClientSubcommand::Decrypt(arguments) => arguments.output.output.as_deref(),
-            ClientSubcommand::View(arguments) => arguments.output.as_deref(),
-            ClientSubcommand::Share(arguments) => arguments.output.as_deref(),
+            ClientSubcommand::Sharing(command) => command.raw_output(),
             ClientSubcommand::Backup(arguments) => Some(arguments.file.as_path()),
             ClientSubcommand::Get(arguments) if arguments.raw => Some(Path::new("-")),
             ClientSubcommand::Keys(keys::UserKeysArguments {
@@ -256,6 +212,10 @@ impl ClientSubcommand {
         if let Some(destination) = self.raw_output() {
             reporter.check_raw_output(destination)?;
         }
+        self.dispatch(target, reporter).await.map_err(|error| error.with_user_flag(target.user.as_deref()))
+    }
+
+    async fn dispatch(self, target: &ClusterConnectionArguments, reporter: Reporter) -> Result<(), CommandError> {
         match self {
             ClientSubcommand::Send(arguments) => send::run(arguments, target, reporter).await,
             ClientSubcommand::Encrypt(arguments) => encrypt::run(arguments, target, reporter).await,
@@ -299,28 +259,7 @@ impl ClientSubcommand {
             ClientSubcommand::Invite(arguments) => manage::invite(&arguments, target).await,
             ClientSubcommand::Expel(arguments) => manage::expel(&arguments, target).await,
             ClientSubcommand::Keys(arguments) => keys::run(&arguments, target, reporter).await,
-            ClientSubcommand::View(arguments) => view::run(&arguments, target, reporter).await,
-            ClientSubcommand::Rights(arguments) => rights::rights(&arguments, target).await,
-            ClientSubcommand::Grant(arguments) => rights::grant(&arguments, target).await,
-            ClientSubcommand::Quota(arguments) => rights::quota(&arguments, target).await,
-            ClientSubcommand::Revoke(arguments) => rights::revoke(&arguments, target).await,
-            ClientSubcommand::Expire(arguments) => rights::expire(&arguments, target).await,
-            ClientSubcommand::Returns(arguments) => rights::returns(&arguments, target).await,
-            ClientSubcommand::Burn(arguments) => rights::burn(&arguments, target).await,
-            ClientSubcommand::Views(arguments) => view_history::views(&arguments, target).await,
-            ClientSubcommand::Images(arguments) => view_history::images(&arguments, target).await,
-            ClientSubcommand::Audit(arguments) => view_history::audit(&arguments, target).await,
-            ClientSubcommand::Lease(arguments) => lease::run(&arguments, target).await,
-            ClientSubcommand::Share(arguments) => share::run(arguments, target, reporter).await,
-            ClientSubcommand::Album(arguments) => album::run(arguments, target, reporter).await,
-            ClientSubcommand::Links(arguments) => share_links::run(&arguments, target).await,
-            ClientSubcommand::Serve(arguments) => serve::run(&arguments, target, reporter).await,
-            ClientSubcommand::Fetch(arguments) => fetch::run(&arguments, target, reporter).await,
-            ClientSubcommand::Request(arguments) => inbox::request(&arguments, target).await,
-            ClientSubcommand::Inbox(arguments) => inbox::inbox(&arguments, target).await,
-            ClientSubcommand::Approve(arguments) => inbox::approve(&arguments, target).await,
-            ClientSubcommand::Refuse(arguments) => inbox::refuse(&arguments, target).await,
-            ClientSubcommand::Withdraw(arguments) => inbox::withdraw(&arguments, target).await,
+            ClientSubcommand::Sharing(command) => command.run(target, reporter).await,
             ClientSubcommand::Heal(arguments) => heal::run(&arguments, target).await,
         }
     }
@@ -358,6 +297,7 @@ pub fn parse_with(
     if let Some(position) = find_implicit_send(&arguments) {
         arguments.insert(position, "send".into());
     }
+    move_lease_return_forward(&mut arguments);
     // Clap cannot list fewer subcommands for `-h` than for `--help`. This override does not affect subcommands.
     if !arguments.iter().any(|argument| argument == "--help" || argument == "help") {
         let about = root.get_about().map(ToString::to_string).unwrap_or_default();
@@ -380,13 +320,17 @@ pub fn parse_with(
     }
     let cli = ClientCli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
     let format =
-        find_output_format(&matches).unwrap_or(if cli.json { OutputFormat::Json } else { OutputFormat::Table });
+        find_flag(&matches, "output").unwrap_or(if cli.json { OutputFormat::Json } else { OutputFormat::Table });
     // In `client --json shell`, the flag is only a default, which `-o table` overrides.
     if format == OutputFormat::Table && matches.value_source("json") == Some(ValueSource::CommandLine) {
         let message = "--json cannot be used with `-o table`; hint: omit one of them\n";
         return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
     }
-    let target = ClusterConnectionArguments { keys: find_keys_flag(&matches), ..cli.target };
+    let target = ClusterConnectionArguments {
+        keys: find_flag(&matches, "keys"),
+        user: find_flag(&matches, "user"),
+        ..cli.target
+    };
     Ok(ClientCli { json: cli.json && format == OutputFormat::Json, format, target, ..cli })
 }
 
@@ -409,20 +353,30 @@ fn with_json_default(command: clap::Command) -> clap::Command {
     command.mut_args(with_default).mut_subcommands(with_json_default)
 }
 
-/// Returns the value of `--keys`, if the subcommand has that flag.
-fn find_keys_flag(matches: &ArgMatches) -> Option<PathBuf> {
-    let keys = matches.try_get_one::<PathBuf>("keys").ok().flatten();
-    keys.cloned().or_else(|| find_keys_flag(matches.subcommand()?.1))
-}
-
-/// Returns the value of `-o` if the subcommand uses it for a format rather than a file.
-fn find_output_format(matches: &ArgMatches) -> Option<OutputFormat> {
-    let format = matches.try_get_one::<OutputFormat>("output").ok().flatten();
-    format.copied().or_else(|| find_output_format(matches.subcommand()?.1))
+/// Returns the value of a flag, if the subcommand has that flag with that type.
+fn find_flag<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Option<T> {
+    let value = matches.try_get_one::<T>(id).ok().flatten();
+    value.cloned().or_else(|| find_flag(matches.subcommand()?.1, id))
 }
 
 /// Returns the index of the first positional argument if it is a number, which implies the `send` subcommand.
 fn find_implicit_send(arguments: &[OsString]) -> Option<usize> {
+    let (position, argument) = find_positional(arguments, 1)?;
+    (!argument.is_empty() && argument.bytes().all(|byte| byte.is_ascii_digit())).then_some(position)
+}
+
+/// Turns `lease --json return` into `lease return --json`. After any flag, clap would take `return` for a file name.
+fn move_lease_return_forward(arguments: &mut [OsString]) {
+    if arguments.iter().any(|argument| argument == "return")
+        && let Some((lease, "lease")) = find_positional(arguments, 1)
+        && let Some((position, "return")) = find_positional(arguments, lease + 1)
+    {
+        arguments[lease + 1..=position].rotate_right(1);
+    }
+}
+
+/// Returns the first argument from `position` on that is neither a flag nor the value of a global flag.
+fn find_positional(arguments: &[OsString], mut position: usize) -> Option<(usize, &str)> {
     let command = ClientCli::command();
     let takes_value = |argument: &str| {
         argument.strip_prefix("--").is_some_and(|name| {
@@ -430,17 +384,12 @@ fn find_implicit_send(arguments: &[OsString]) -> Option<usize> {
             flags.any(|flag| flag.get_long() == Some(name))
         })
     };
-    let mut position = 1;
     loop {
         let argument = arguments.get(position)?.to_str()?;
-        if takes_value(argument) {
-            position += 2;
-        } else if argument.starts_with('-') {
-            position += 1;
-        } else {
-            let is_number = !argument.is_empty() && argument.bytes().all(|byte| byte.is_ascii_digit());
-            return is_number.then_some(position);
+        if !argument.starts_with('-') {
+            return Some((position, argument));
         }
+        position += if takes_value(argument) { 2 } else { 1 };
     }
 }
 
@@ -596,6 +545,7 @@ mod tests {
             ("client get color --json -o json", OutputFormat::Json),
             ("client --json members remove 2", OutputFormat::Json),
             ("client lease return a.png --views 1 --json", OutputFormat::Json),
+            ("client lease --json return a.png --views 1", OutputFormat::Json),
             ("client audit --json verify a.png", OutputFormat::Json),
         ] {
             assert_eq!(parse(line.split_whitespace().map(OsString::from)).unwrap().format, expected, "{line}");
@@ -604,12 +554,16 @@ mod tests {
 
     #[test]
     fn lease_and_lease_return_parse() {
-        let Ok(ClientSubcommand::Lease(lease)) = parse_line("client lease a.png --views 2 --for 1h") else {
+        let Ok(ClientSubcommand::Sharing(SharingSubcommand::Lease(lease))) =
+            parse_line("client lease a.png --views 2 --for 1h")
+        else {
             panic!("expected a lease command")
         };
         assert_eq!((lease.views, lease.time), (Some(2), Some(Duration::from_secs(3600))));
         assert!(lease.command.is_none());
-        let Ok(ClientSubcommand::Lease(lease)) = parse_line("client lease return a.png --views 1") else {
+        let Ok(ClientSubcommand::Sharing(SharingSubcommand::Lease(lease))) =
+            parse_line("client lease return a.png --views 1")
+        else {
             panic!("expected a lease return command")
         };
         assert!(lease.command.is_some());

@@ -14,6 +14,7 @@ use image_cloud_base::logging::filters_from_env;
 use tokio::signal::unix::SignalKind;
 
 use args::{ClientCli, ClientSubcommand};
+use commands::sharing::subcommand::SharingSubcommand;
 use support::exit_codes::{CliExitCode, CommandError};
 use support::report::Reporter;
 use support::signals::{force_exit_after_signal, listen_for_signal};
@@ -62,7 +63,7 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
     let (mut interrupt, mut terminate) =
         (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
     // `client serve` handles signals itself so that it can deregister from the cluster.
-    let handles_signals = matches!(cli.command, ClientSubcommand::Serve(_));
+    let handles_signals = matches!(cli.command, ClientSubcommand::Sharing(SharingSubcommand::Serve(_)));
     tokio::spawn(force_exit_after_signal(
         listen_for_signal(SignalKind::interrupt())?,
         listen_for_signal(SignalKind::terminate())?,

@@ -78,7 +78,8 @@ impl UserIdentity {
 
     /// Returns the catalog entry for `image`, if any.
     pub fn catalog_entry(&self, image: ImageId) -> Result<Option<CatalogEntry>, SecretsError> {
-        Ok(read_entries_with_prefix(&image.to_string(), &self.directory)?.pop())
+        let path = self.directory.path(CATALOG_DIRECTORY).join(image.to_string());
+        Ok(if path.exists() { serde_json::from_str(&read_secret(&path)?).ok() } else { None })
     }
 }
 

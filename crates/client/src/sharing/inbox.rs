@@ -126,9 +126,7 @@ impl UserSession {
     }
 
     fn decrypt_items(&self, items: Vec<InboxItem>) -> Result<Vec<DecryptedInboxItem>, SharingError> {
-        let catalog = self.identity.catalog_entries()?;
-        let catalog_name =
-            |image: ImageId| catalog.iter().find(|entry| entry.image == image).map(|entry| entry.name.clone());
+        let catalog_name = |image: ImageId| Some(self.identity.catalog_entry(image).ok()??.name);
         let decrypted = items.into_iter().map(|item| {
             let image_name = self.decrypt_name(&item).or_else(|| catalog_name(item.image));
             DecryptedInboxItem { letter: item, picture: image_name }

@@ -57,6 +57,7 @@ mod preview;
 mod registration;
 mod seal;
 mod sealed_file;
+mod share;
 mod share_links;
 mod view;
 
@@ -71,6 +72,10 @@ pub use preview::{PreviewMetadata, metadata_offset};
 pub use registration::{RegistrationOptions, check_registration, join, register};
 pub use seal::{ShareOptions, seal_on_node};
 pub use sealed_file::SealedImageFile;
+pub use share::{
+    AlbumRemoval, ClusterStorage, ImageSource, LinkChange, LinkRecipient, SentOffer, ShareError, ShareEvent,
+    ShareEventFn, ShareFailure, ShareOutcome, ShareRequest, ShareWarning, SharedImage, SharedLink, parse_display_name,
+};
 pub use share_links::{CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, ShareLinkOptions};
 pub use view::{
     ImageViewOutcome, OpenedImage, PreparedImageView, SavedImageView, SavedOfflineView, ViewOutputTarget, request_view,

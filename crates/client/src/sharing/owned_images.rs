@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures::{StreamExt, stream};
-use image_cloud_base::id::ImageId;
+use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::sharing_api::{OwnedImage, OwnerDetails, RightsInfo};
 use image_cloud_image::ImageSizeLimits;
 
@@ -23,8 +23,30 @@ impl UserSession {
         images.extend(
             self.unopened_images(catalog.iter().filter(|entry| !in_ledger.contains(&entry.image)), limits).await?,
         );
+        self.revoke_closed_links(&mut images, &catalog).await?;
         images.sort_by_key(|image| image.image);
         Ok(images)
+    }
+
+    /// Counts the views of links that have expired or were revoked as revoked. The ledger leaves their counters as is.
+    async fn revoke_closed_links(
+        &self,
+        images: &mut [OwnedImage],
+        catalog: &[CatalogEntry],
+    ) -> Result<(), SharingError> {
+        let mut closed: BTreeSet<UserId> = catalog.iter().filter_map(|entry| Some(entry.link.as_ref()?.0)).collect();
+        if closed.is_empty() || !self.about.keeps_pictures {
+            return Ok(());
+        }
+        for link in self.cluster.list_share_links(self.signer()).await?.links {
+            closed.remove(&link.id);
+        }
+        let rights = images.iter_mut().flat_map(|image| &mut image.rights);
+        for (_, right) in rights.filter(|(user, _)| closed.contains(*user)) {
+            right.revoked += std::mem::take(&mut right.left);
+            right.is_revoked = true;
+        }
+        Ok(())
     }
 
     /// Opens one of the user's own images. The owner's views are not counted.
@@ -49,7 +71,7 @@ impl UserSession {
     }
 
     /// Queries catalog entries that have no ledger record yet. Their rights are still those in the header.
-    async fn unopened_images(
+    pub(super) async fn unopened_images(
         &self,
         catalog: impl Iterator<Item = &CatalogEntry>,
         limits: &ImageSizeLimits,

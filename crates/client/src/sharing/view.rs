@@ -188,8 +188,10 @@ enum OutputFileNaming {
     Explicit,
     /// The default name with the original's extension.
     Default,
-    /// The original file name.
+    /// The original file name. A denied view saves nothing.
     Original,
+    /// The original file name. A denied view saves the cover under the default name.
+    OriginalOrCover,
 }
 
 /// The destination of an opened image. The original name and extension are unknown until the image is unsealed.
@@ -213,8 +215,8 @@ impl ViewOutputTarget {
     /// The default output file name, without extension.
     const DEFAULT_STEM: &str = "viewable_image";
 
-    /// Creates an output for `path`, which is either a file or a directory in which to use the default name. Defaults
-    /// to the current directory.
+    /// Creates an output for `path`, which is either a file or a directory in which to use the original name.
+    /// Defaults to the default name in the current directory.
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
@@ -226,7 +228,7 @@ impl ViewOutputTarget {
         let (base_path, naming) = match path {
             None => (PathBuf::from(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::Default),
             Some(directory) if ensure_output_directory(directory)? => {
-                (directory.join(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::Default)
+                (directory.join(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::OriginalOrCover)
             }
             Some(file) => (file.to_owned(), OutputFileNaming::Explicit),
         };
@@ -251,7 +253,7 @@ impl ViewOutputTarget {
     pub fn prepare(self, file: &SealedImageFile) -> Result<PreparedImageView<'_>, SharingError> {
         file.check()?;
         self.check(&file.bytes)?;
-        let pending = self.open_pending()?;
+        let pending = self.open_pending(&file.bytes)?;
         Ok(PreparedImageView { output: self, file, pending })
     }
 
@@ -269,16 +271,16 @@ impl ViewOutputTarget {
         extensions.try_for_each(|extension| self.sink(extension, sealed).map(|_| ()))
     }
 
-    fn open_pending(&self) -> Result<PendingOutputWriter, OutputWriteError> {
-        OutputDestination::check(&self.path("part"), self.overwrite)?.open()
+    fn open_pending(&self, sealed: &[u8]) -> Result<PendingOutputWriter, OutputWriteError> {
+        self.sink("part", sealed)?.open()
     }
 
     fn sink(&self, extension: &str, sealed: &[u8]) -> Result<OutputDestination, OutputWriteError> {
         let path = self.path(extension);
-        // Overwrite a cover that an earlier denial left under the default name, but never the sealed input.
-        let is_cover =
-            self.naming != OutputFileNaming::Explicit && std::fs::read(&path).is_ok_and(|contents| contents == sealed);
-        if is_cover && !self.is_sealed_input(&path) {
+        // Overwrite a cover that an earlier denial left, but never the sealed input or what may be the only copy of it.
+        let is_cover = path.metadata().is_ok_and(|file| file.is_file() && file.len() == sealed.len() as u64)
+            && std::fs::read(&path).is_ok_and(|contents| contents == sealed);
+        if is_cover && self.sealed_path.is_file() && !self.is_sealed_input(&path) {
             return OutputDestination::check_binary(&path, OverwritePolicy::Replace);
         }
         if self.naming != OutputFileNaming::Explicit {
@@ -298,7 +300,7 @@ impl ViewOutputTarget {
         view_key: &ViewKey,
         sealed: &[u8],
     ) -> Result<OutputDestination, OutputWriteError> {
-        let sink = if self.naming == OutputFileNaming::Original {
+        let sink = if matches!(self.naming, OutputFileNaming::Original | OutputFileNaming::OriginalOrCover) {
             let path = self.base_path.with_file_name(safe_file_name(&view_key.name, original));
             // Never overwrite the sealed input, even with `--force`.
             let overwrite = if self.is_sealed_input(&path) { OverwritePolicy::Refuse } else { self.overwrite };
@@ -357,10 +359,10 @@ mod tests {
         std::fs::write(directory.path().join("cat.jpg"), "mine").unwrap();
         assert!(output("cat.jpg", OverwritePolicy::Refuse).check(COVER).is_err());
         assert!(output("cat.jpg", OverwritePolicy::Replace).check(COVER).is_ok());
-        assert!(output("no/such/cat.jpg", OverwritePolicy::Refuse).open_pending().is_err());
+        assert!(output("no/such/cat.jpg", OverwritePolicy::Refuse).open_pending(COVER).is_err());
 
         let new_file = output("dog.jpg", OverwritePolicy::Refuse);
-        let pending = new_file.open_pending().unwrap();
+        let pending = new_file.open_pending(COVER).unwrap();
         let view_key =
             ViewKey { data_key: [0; 32], media_type: "image/jpeg".to_owned(), name: "../holiday.jpg".to_owned() };
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "the temporary file should exist");
@@ -374,6 +376,12 @@ mod tests {
         assert!(cover.ends_with("dog-2.png") && std::fs::read(&cover).unwrap() == COVER, "{cover}");
         assert_eq!(std::fs::read(directory.path().join("dog.png")).unwrap(), b"the original");
         std::fs::remove_file(cover).unwrap();
+        std::fs::write(directory.path().join("locked.png"), COVER).unwrap();
+        std::fs::write(directory.path().join("denied.png"), COVER).unwrap();
+        assert!(output("locked.png", OverwritePolicy::Refuse).check(COVER).is_err());
+        let retry = output("denied.png", OverwritePolicy::Refuse);
+        retry.write(retry.open_pending(COVER).unwrap(), b"granted", &view_key, COVER).unwrap();
+        assert_eq!(std::fs::read(directory.path().join("denied.png")).unwrap(), b"granted");
         let default_named =
             ViewOutputTarget { naming: OutputFileNaming::Default, ..output("cat", OverwritePolicy::Refuse) };
         std::fs::remove_file(directory.path().join("cat.jpg")).unwrap();
@@ -388,15 +396,15 @@ mod tests {
         );
         for name in ["holiday.jpg", "holiday-2.jpg"] {
             let destination = original_named
-                .write(original_named.open_pending().unwrap(), b"\xff\xd8\xff", &view_key, COVER)
+                .write(original_named.open_pending(COVER).unwrap(), b"\xff\xd8\xff", &view_key, COVER)
                 .unwrap();
             assert_eq!(destination.file(), Some(directory.path().join(name).as_path()));
             std::fs::read(directory.path().join(name)).unwrap();
         }
-        drop(output("cow.jpg", OverwritePolicy::Refuse).open_pending().unwrap());
+        drop(output("cow.jpg", OverwritePolicy::Refuse).open_pending(COVER).unwrap());
         assert_eq!(
             std::fs::read_dir(directory.path()).unwrap().count(),
-            5,
+            7,
             "an unpublished temporary file should be deleted"
         );
     }

@@ -56,11 +56,7 @@ pub async fn run_batch<'a, T, R, F>(
 where
     F: Future<Output = Result<R, CommandError>>,
 {
-    // `indicatif` hides the bar when there is no terminal.
-    let style =
-        ProgressStyle::with_template("{bar:30} {pos} of {len}  {elapsed}").unwrap_or(ProgressStyle::default_bar());
-    let bar =
-        if items.len() == 1 { ProgressBar::hidden() } else { ProgressBar::new(items.len() as u64) }.with_style(style);
+    let bar = progress_bar(items.len());
     let work = &work;
     let tasks = items.iter().enumerate().map(async |(index, item)| (index, work(item).await));
     let mut completed = stream::iter(tasks).buffer_unordered(MAX_CONCURRENT_IMAGES);
@@ -79,17 +75,19 @@ where
     BatchOutcome { results: sort_by_index(results), failures: sort_by_index(failures) }
 }
 
+/// Returns a progress bar, which is hidden for a single item and without a terminal.
+pub fn progress_bar(total: usize) -> ProgressBar {
+    let style =
+        ProgressStyle::with_template("{bar:30} {pos} of {len}  {elapsed}").unwrap_or(ProgressStyle::default_bar());
+    if total == 1 { ProgressBar::hidden() } else { ProgressBar::new(total as u64) }.with_style(style)
+}
+
 fn sort_by_index<T>(mut indexed: Vec<(usize, T)>) -> Vec<T> {
     indexed.sort_by_key(|(index, _)| *index);
     indexed.into_iter().map(|(_, item)| item).collect()
 }
 
 impl<R> BatchOutcome<R> {
-    /// Returns all results, or the first failure.
-    pub fn into_results(self) -> Result<Vec<R>, CommandError> {
-        self.failures.into_iter().next().map_or(Ok(self.results), Err)
-    }
-
     /// Prints a summary, e.g. "encrypted all 3 images". Prints nothing for a single item.
     ///
     /// # Errors

@@ -50,6 +50,9 @@ pub struct ClusterConnectionArguments {
     /// Key directory passed to the command. Joined clusters are recorded next to the keys.
     #[arg(skip)]
     pub keys: Option<PathBuf>,
+    /// The `--user` passed to the command, which the commands in its hints also need.
+    #[arg(skip)]
+    pub user: Option<String>,
 }
 
 impl ClusterConnectionArguments {

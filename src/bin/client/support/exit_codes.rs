@@ -12,8 +12,8 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_client::keystore::ViewLeaseError;
 use image_cloud_client::node_runner::NodeRunnerError;
 use image_cloud_client::p2p::P2pTransferError;
-use image_cloud_client::sharing::SharingError;
 use image_cloud_client::sharing::output_file::OutputWriteError;
+use image_cloud_client::sharing::{ShareError, SharingError};
 use image_cloud_client::{ClientError, JobError, NodeRequestError};
 use image_cloud_image::ImageError;
 use serde_json::json;
@@ -90,6 +90,21 @@ pub fn insert_before_hints(message: &str, detail: &str) -> String {
     format!("{failure}{detail}{hints}")
 }
 
+/// The commands in hints that fail without `--user` on a machine with several users.
+const USER_COMMANDS: &str =
+    "album approve expire fetch grant images inbox lease links refuse request revoke rights serve share view withdraw";
+
+/// Adds `--user` to each quoted `client` command in `message` that needs it.
+pub fn with_user_flag(message: &str, user: Option<&str>) -> String {
+    let Some(user) = user.and_then(|user| shlex::try_quote(user).ok()) else { return message.to_owned() };
+    let add_flag = |part: &str| {
+        let command = part.strip_prefix("client ").and_then(|rest| rest.split(' ').next());
+        let needs_flag = command.is_some_and(|command| USER_COMMANDS.split(' ').any(|known| known == command));
+        if needs_flag && !part.contains(" --user ") { format!("{part} --user {user}") } else { part.to_owned() }
+    };
+    message.split('`').map(add_flag).collect::<Vec<_>>().join("`")
+}
+
 impl CommandError {
     pub fn new(exit: CliExitCode, message: impl Into<String>) -> Self {
         CommandError { message: Some(message.into()), ..CommandError::silent(exit) }
@@ -119,6 +134,12 @@ impl CommandError {
         let message =
             self.message.map(|message| if message.contains(&name) { message } else { format!("{name}: {message}") });
         CommandError { message, ..self }
+    }
+
+    /// See [`with_user_flag`].
+    pub fn with_user_flag(mut self, user: Option<&str>) -> Self {
+        self.message.iter_mut().chain(&mut self.causes).for_each(|text| *text = with_user_flag(text, user));
+        self
     }
 
     /// Marks the request's outcome as unknown and adds a hint for retrying safely.
@@ -373,6 +394,28 @@ impl From<SharingError> for CommandError {
     }
 }
 
+impl From<ShareError> for CommandError {
+    fn from(error: ShareError) -> Self {
+        let message = error.to_string();
+        let exit = match error {
+            ShareError::Sharing(error) | ShareError::LinkStorage(error) => return error.into(),
+            ShareError::NotOffered { source, .. } => {
+                return CommandError { message: Some(message), ..CommandError::from(*source) };
+            }
+            ShareError::Unreadable { source, .. } => exit_for_io(&source),
+            ShareError::OwnerAsRecipient
+            | ShareError::LinkToEncrypted { .. }
+            | ShareError::ExpiryOfEncrypted { .. }
+            | ShareError::AmbiguousImage { .. } => CliExitCode::Usage,
+            ShareError::NoSuchAlbum { .. }
+            | ShareError::NotInAlbum { .. }
+            | ShareError::EncryptedFileMissing { .. } => CliExitCode::NotFound,
+            _ => CliExitCode::Failure,
+        };
+        CommandError::new(exit, message)
+    }
+}
+
 impl From<P2pTransferError> for CommandError {
     fn from(error: P2pTransferError) -> Self {
         let exit = match error {
@@ -486,5 +529,13 @@ mod tests {
             CommandError::new(CliExitCode::Unavailable, message.clone()).with_unknown_outcome(id).message,
             Some(message)
         );
+    }
+
+    #[test]
+    fn hints_repeat_the_user_flag() {
+        let hint = "hint: run `client inbox --all`, `client users` or `client serve --user bob`";
+        let expected = "hint: run `client inbox --all --user bob`, `client users` or `client serve --user bob`";
+        assert_eq!(with_user_flag(hint, Some("bob")), expected);
+        assert_eq!(with_user_flag(hint, None), hint);
     }
 }

@@ -1,9 +1,8 @@
-//! Input image arguments: expands directories and reads files within the configured size limits.
+//! Input image arguments: reads files within the configured size limits.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 
 use bytes::Bytes;
 use image_cloud_client::sharing::output_file::OutputDestination;
@@ -84,79 +83,44 @@ pub fn extension_warning(sink: &OutputDestination) -> Option<String> {
     (!is_match).then(|| format!("{}: the format is {format}, but the extension is .{extension}", path.display()))
 }
 
-/// A predicate on a file's leading bytes.
-type FileMagicFilter = fn(&[u8]) -> bool;
-
-/// Matches images that are not sealed.
-const IS_ORIGINAL: FileMagicFilter = |prefix| ImageFileFormat::detect(prefix).is_some() && !has_sealed_prefix(prefix);
-
-/// Replaces each directory with its sorted matches for the first filter that matches any file. Directories with no
-/// matches are left in the list.
-fn expand_directories(paths: &[PathBuf], filters: &[FileMagicFilter]) -> Vec<PathBuf> {
-    let expand = |path: &PathBuf| {
-        let files = filters.iter().map(|filter| list_matching(path, *filter)).find(|files| !files.is_empty());
-        files.unwrap_or_else(|| vec![path.clone()])
-    };
-    paths.iter().flat_map(expand).collect()
-}
-
-/// Expands the input paths. A directory yields its unsealed images or, if it has none, its sealed ones.
-pub fn collect_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
-    let files = expand_directories(paths, &[IS_ORIGINAL, has_sealed_prefix]);
-    reject_directories(&files, "images")?;
-    Ok(files)
-}
-
 /// Whether the file is an image that is not sealed.
 pub fn is_original(path: &Path) -> bool {
-    path.is_file() && read_prefix(path).is_ok_and(|prefix| IS_ORIGINAL(&prefix))
+    let is_original = |prefix: Vec<u8>| ImageFileFormat::detect(&prefix).is_some() && !has_sealed_prefix(&prefix);
+    path.is_file() && read_prefix(path).is_ok_and(is_original)
 }
 
-/// Lists the matching files in a directory. Returns an empty list if `path` is not a readable directory.
-fn list_matching(path: &Path, filter: FileMagicFilter) -> Vec<PathBuf> {
-    let is_included = |path: &PathBuf| {
-        let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
-        !is_hidden && path.is_file() && read_prefix(path).is_ok_and(|prefix| filter(&prefix))
-    };
-    let entries = path.read_dir().into_iter().flatten();
-    let mut files: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).filter(is_included).collect();
-    files.sort();
-    files
+/// Whether the file is a sealed image.
+pub fn is_sealed(path: &Path) -> bool {
+    path.is_file() && read_prefix(path).is_ok_and(|prefix| has_sealed_prefix(&prefix))
 }
 
 /// Expands input paths (files, directories or IDs) to sealed images.
 pub fn collect_sealed(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
-    let files = expand_directories(paths, &[has_sealed_prefix]);
-    reject_directories(&files, "encrypted images")?;
+    let mut files = Vec::new();
+    for path in paths {
+        if !path.is_dir() {
+            files.push(path.clone());
+            continue;
+        }
+        let is_hidden = |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+        let entries = path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut sealed: Vec<PathBuf> = entries.filter(|path| !is_hidden(path) && is_sealed(path)).collect();
+        if sealed.is_empty() {
+            let message = format!("no encrypted images found in directory {}", path.display());
+            return Err(CommandError::new(CliExitCode::Usage, message));
+        }
+        sealed.sort();
+        files.extend(sealed);
+    }
     Ok(files)
 }
 
-/// Fails if [`expand_directories`] left a directory unexpanded because nothing in it matched.
-fn reject_directories(files: &[PathBuf], description: &str) -> Result<(), CommandError> {
-    match files.iter().find(|path| path.is_dir()) {
-        Some(directory) => Err(CommandError::new(
-            CliExitCode::Usage,
-            format!("no {description} found in directory {}", directory.display()),
-        )),
-        None => Ok(()),
-    }
-}
-
-/// One input image, given positionally or with `--input`.
-#[derive(Clone, Debug, clap::Args)]
-#[group(required = true, multiple = false)]
-pub struct InputImageArgument {
-    /// Input image, or `-` for stdin
-    #[arg(value_name = "FILE")]
-    image: Option<PathBuf>,
-    /// Input image (alternative to the positional argument)
-    #[arg(short, long, value_name = "FILE")]
-    input: Option<PathBuf>,
-}
-
-impl InputImageArgument {
-    pub fn path(&self) -> &Path {
-        self.image.as_deref().or(self.input.as_deref()).expect("clap requires one of the two arguments")
+/// Fails early, before contacting the cluster, if the only input cannot be opened. With several inputs, the others can
+/// still be processed.
+pub fn check_single_input(paths: &[PathBuf]) -> Result<(), CommandError> {
+    match paths {
+        [path] if !is_pipe(path) => open(path).map(drop),
+        _ => Ok(()),
     }
 }
 
@@ -170,13 +134,11 @@ pub struct InputImagesArgument {
     /// Input images (alternative to the positional arguments)
     #[arg(short, long, value_name = "FILE", num_args = 1..)]
     input: Vec<PathBuf>,
-    /// The cached result of [`paths`](Self::paths).
-    #[arg(skip)]
-    found: OnceLock<Vec<PathBuf>>,
 }
 
 impl InputImagesArgument {
-    fn raw_paths(&self) -> &[PathBuf] {
+    /// Returns the files and directories as given.
+    pub fn raw_paths(&self) -> &[PathBuf] {
         if self.images.is_empty() { &self.input } else { &self.images }
     }
 
@@ -188,25 +150,9 @@ impl InputImagesArgument {
         }
     }
 
-    /// Returns the expanded inputs, which are never empty. A directory yields its unsealed images or, if it has none,
-    /// its sealed ones.
-    pub fn paths(&self) -> &[PathBuf] {
-        self.found.get_or_init(|| expand_directories(self.raw_paths(), &[IS_ORIGINAL, has_sealed_prefix]))
-    }
-
     /// Returns the inputs of a command that operates on sealed images.
     pub fn sealed_paths(&self) -> Result<Vec<PathBuf>, CommandError> {
         collect_sealed(self.raw_paths())
-    }
-
-    /// Fails early, before contacting the cluster, if the only input cannot be opened. With several inputs, the others
-    /// can still be processed.
-    pub fn check(&self) -> Result<(), CommandError> {
-        reject_directories(self.paths(), "images")?;
-        match self.paths() {
-            [path] if !is_pipe(path) => open(path).map(drop),
-            _ => Ok(()),
-        }
     }
 }
 

@@ -5,6 +5,7 @@ pub mod cluster_selection;
 pub mod confirm;
 pub mod exit_codes;
 pub mod image_job;
+pub mod input_directories;
 pub mod input_files;
 pub mod keystore;
 pub mod output;

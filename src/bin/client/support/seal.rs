@@ -1,4 +1,4 @@
-//! Shared code for `client encrypt` and `client share`: seals images for an owner and a set of recipients.
+//! Recipients and output files of commands that take several images, and the sealing step of `client encrypt`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf, absolute};
@@ -11,9 +11,9 @@ use image_cloud_base::time::now;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::{CatalogEntry, OriginalImageHash};
 use image_cloud_client::sharing::output_file::{
-    OutputDestination, OverwritePolicy, default_sealed_name, ensure_output_directory, numbered_path,
+    OutputDestination, OverwritePolicy, ensure_output_directory, numbered_path,
 };
-use image_cloud_client::sharing::{self, ShareOptions, UserSession};
+use image_cloud_client::sharing::{self, ShareOptions, ShareWarning, UserSession};
 use image_cloud_client::{Cluster, SealedImageFile, UserRequestSigner};
 use image_cloud_image::ImageSizeLimits;
 use serde_json::{Value, json};
@@ -24,7 +24,6 @@ use crate::support::image_job::{
     ImageOutputArguments, WrittenOutputImage, file_name, reject_format_as_file_name, single_output_error,
     with_slow_notice, write_result,
 };
-use crate::support::output::date;
 use crate::support::report::{Report, Reporter, warn};
 
 /// The recipients of an image, each with a view quota.
@@ -45,12 +44,12 @@ pub fn merge_recipients(lists: &[RecipientQuotas]) -> Result<Vec<(String, u64)>,
         .map_err(|error| CommandError::new(CliExitCode::Usage, error))
 }
 
-/// Pairs each input with the destination of its sealed file. Without `--output`, the file goes in the directory that
-/// `default_directory` returns for the input.
+/// Pairs each input with its destination. `default_path` returns the path for an input without `--output`, and its file
+/// name is also used in an output directory.
 pub fn resolve_outputs(
     inputs: &[PathBuf],
     output: &ImageOutputArguments,
-    default_directory: impl Fn(&Path) -> &Path,
+    default_path: impl Fn(&Path) -> PathBuf,
 ) -> Result<Vec<(PathBuf, OutputDestination)>, CommandError> {
     let existing = OverwritePolicy::from(output.force);
     let directory = match &output.output {
@@ -67,8 +66,8 @@ pub fn resolve_outputs(
     // Inputs from different directories may share a name, so duplicates get a numeric suffix.
     let mut used_names = BTreeSet::new();
     let resolve = |input: &PathBuf| {
-        let name =
-            directory.map_or_else(|| default_directory(input), PathBuf::as_path).join(default_sealed_name(input));
+        let default = default_path(input);
+        let name = directory.map_or_else(|| default.clone(), |path| path.join(default.file_name().unwrap_or_default()));
         let unique_name = (1..).map(|number| numbered_path(&name, number)).find(|name| used_names.insert(name.clone()));
         (input.clone(), OutputDestination::for_default_name(unique_name.unwrap_or(name), existing))
     };
@@ -111,9 +110,9 @@ pub enum EncryptionLocation {
 /// Seals images on behalf of their owner for a fixed set of recipients.
 pub struct OwnerImageSealer {
     pub session: Arc<UserSession>,
-    pub options: ShareOptions,
-    /// View quota per recipient: `sharing.to` keyed by user ID.
-    pub recipients: BTreeMap<UserId, u64>,
+    options: ShareOptions,
+    /// View quota per recipient: `options.to` keyed by user ID.
+    recipients: BTreeMap<UserId, u64>,
     signer: Arc<UserRequestSigner>,
     encryption: EncryptionLocation,
     limits: ImageSizeLimits,
@@ -131,13 +130,8 @@ impl OwnerImageSealer {
         let recipients = session.resolve_recipients(&options.to).await?;
         let mut warnings = Vec::new();
         for (name, _) in &options.to {
-            if let Some(reset_at) = session.get_user(name).await.ok().and_then(|user| user.reset) {
-                warnings.push(format!(
-                    "{name}'s keys were reset on {} with an administrator's approval; hint: if this is unexpected, \
-                     check with {name}",
-                    date(reset_at)
-                ));
-            }
+            let user = session.get_user(name).await.ok();
+            warnings.extend(user.as_ref().and_then(ShareWarning::for_recipient).map(|warning| warning.to_string()));
         }
         warnings.iter().for_each(warn);
         let signer = Arc::new(session.signer().clone());

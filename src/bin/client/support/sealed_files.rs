@@ -95,7 +95,7 @@ pub fn read_bytes(
 }
 
 /// Reads the sealed file that a catalog entry points to, if it still exists.
-pub fn read_sealed_file(entry: CatalogEntry, limits: &ImageSizeLimits) -> Result<SealedImageFile, CommandError> {
+fn read_sealed_file(entry: CatalogEntry, limits: &ImageSizeLimits) -> Result<SealedImageFile, CommandError> {
     let sealed = entry.file.as_ref().and_then(|path| read(path, limits.clone()).ok());
     sealed.filter(|file| file.image == entry.image).ok_or_else(|| {
         let location = entry.file.map_or_else(|| "a pipe".to_owned(), |path| path.display().to_string());
@@ -112,11 +112,16 @@ fn read(path: &Path, limits: ImageSizeLimits) -> Result<SealedImageFile, Command
     Ok(SealedImageFile::parse(input_files::read(path, &limits)?, limits)?)
 }
 
+/// Returns the argument as a lowercase ID prefix, unless it is a file name.
+pub fn id_prefix(path_or_id: &Path) -> Option<String> {
+    let is_id = |text: &&str| text.len() >= MIN_ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    path_or_id.to_str().filter(is_id).filter(|_| !path_or_id.exists()).map(str::to_lowercase)
+}
+
 /// Looks up a catalog entry by ID prefix. Returns `None` if `path_or_id` is a file name.
 fn find_catalog_entry(path_or_id: &Path, store: &KeyStorePathArguments) -> Result<Option<CatalogEntry>, CommandError> {
-    let is_id = |text: &&str| text.len() >= MIN_ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let Some(prefix) = path_or_id.to_str().filter(is_id).filter(|_| !path_or_id.exists()) else { return Ok(None) };
-    let mut entries = store.open()?.catalog_entries(&prefix.to_lowercase())?;
+    let Some(prefix) = id_prefix(path_or_id) else { return Ok(None) };
+    let mut entries = store.open()?.catalog_entries(&prefix)?;
     // Multiple local users may have an entry for the same image.
     entries.sort_by_key(|entry| entry.image);
     entries.dedup_by_key(|entry| entry.image);

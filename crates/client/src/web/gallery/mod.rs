@@ -17,7 +17,6 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::UNIX_EPOCH;
 
 use actix_web::HttpResponse;
@@ -41,7 +40,7 @@ use super::WebPageServer;
 use crate::SealedImageFile;
 use crate::api::new_request_id;
 use crate::p2p::{self, IncomingOffer};
-use crate::sharing::{DecryptedInboxItem, ShareLinkImageCopy, UserSession};
+use crate::sharing::{DecryptedInboxItem, UserSession};
 
 /// Formats that browsers can display. Others can only be downloaded.
 const BROWSER_FORMATS: [ImageFileFormat; 6] = [
@@ -70,8 +69,7 @@ pub struct GalleryAppState {
     /// Serializes preview generation.
     preview_lock: tokio::sync::Mutex<()>,
     /// Renditions staged for the next share link.
-    staged_renditions: Mutex<BTreeMap<u64, ShareLinkImageCopy>>,
-    next_rendition_id: AtomicU64,
+    staged_images: share_links::StagedImages,
 }
 
 impl GalleryAppState {
@@ -86,8 +84,7 @@ impl GalleryAppState {
             download_progress: Mutex::default(),
             connections: p2p::P2pHttpClients::default(),
             preview_lock: tokio::sync::Mutex::default(),
-            staged_renditions: Mutex::default(),
-            next_rendition_id: AtomicU64::new(0),
+            staged_images: share_links::StagedImages::default(),
         }
     }
 

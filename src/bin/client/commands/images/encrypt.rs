@@ -8,12 +8,13 @@ use bytes::Bytes;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::JobSpec;
 use image_cloud_client::sharing::ShareOptions;
-use image_cloud_client::sharing::output_file::OutputDestination;
+use image_cloud_client::sharing::output_file::{OutputDestination, default_sealed_name};
 
 use crate::commands::sharing::rights::timestamp_after;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_job::{ImageEncodingArgument, ImageOutputArguments, image_id, run_job};
+use crate::support::input_directories::RecursiveArgument;
 use crate::support::input_files::{self, InputImagesArgument};
 use crate::support::report::Reporter;
 use crate::support::seal::{
@@ -42,6 +43,8 @@ exists. --input is optional: `client encrypt cat.jpg` also works.")]
 pub struct EncryptArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
+    #[command(flatten)]
+    pub directories: RecursiveArgument,
     /// Owner of the image, who has unlimited views and controls access
     #[arg(long, visible_alias = "user", value_name = "NAME")]
     pub owner: Option<String>,
@@ -74,6 +77,7 @@ pub async fn run(
 ) -> Result<(), CommandError> {
     let EncryptArguments {
         images: pictures,
+        directories,
         owner,
         to,
         expires,
@@ -83,11 +87,12 @@ pub async fn run(
         encoding: form,
         keys,
     } = arguments;
+    let inputs = directories.find_images(pictures.raw_paths(), reporter)?;
     let destinations = match (pictures.single(), &output.output) {
         (Some(input), None) => vec![(input.to_owned(), output.sink(Path::new(DEFAULT_OUTPUT))?)],
-        _ => resolve_outputs(pictures.paths(), &output, |_| Path::new(""))?,
+        _ => resolve_outputs(&inputs, &output, |input| default_sealed_name(input).into())?,
     };
-    pictures.check()?;
+    input_files::check_single_input(&inputs)?;
     let limits = target.limits();
     let read = |input: &Path| {
         let original = input_files::read_original(input, &limits)?;

@@ -5,8 +5,10 @@ use std::path::Path;
 use crate::support::batch::run_and_print_values;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
+use crate::support::input_directories::RecursiveArgument;
 use crate::support::input_files::{self, InputImagesArgument};
 use crate::support::output::OutputFormat;
+use crate::support::report::Reporter;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -17,6 +19,8 @@ Supported formats: PNG, JPEG and WebP.")]
 pub struct LabelCapacityArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
+    #[command(flatten)]
+    pub directories: RecursiveArgument,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: OutputFormat,
@@ -26,5 +30,7 @@ pub async fn run(arguments: &LabelCapacityArguments, target: &ClusterConnectionA
     let limits = target.limits();
     let measure =
         async |path: &Path| Ok(image_cloud_image::capacity(&input_files::read_original(path, &limits)?, &limits)?);
-    run_and_print_values(arguments.images.paths(), "measured", arguments.output, measure).await
+    // Stdout has one value per image, so skipped files are reported only on stderr.
+    let inputs = arguments.directories.find_images(arguments.images.raw_paths(), Reporter { is_json: false })?;
+    run_and_print_values(&inputs, "measured", arguments.output, measure).await
 }

@@ -2,15 +2,17 @@
 
 pub mod album;
 pub mod fetch;
+pub mod image_target;
 pub mod inbox;
 pub mod inbox_selection;
 pub mod lease;
 pub mod lost_images;
 pub mod resolve_grantee;
 pub mod rights;
-pub mod seal_and_offer;
 pub mod serve;
 pub mod share;
 pub mod share_links;
+pub mod share_output;
+pub mod subcommand;
 pub mod view;
 pub mod view_history;

@@ -8,10 +8,11 @@ use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::{CatalogEntry, OriginalImageHash};
 use image_cloud_client::sharing::{DecryptedShareLink, SharingError, UserSession};
 
+use crate::commands::sharing::image_target::ImageTarget;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::input_files;
 use crate::support::user_identity::KeyUnlockArguments;
-use crate::support::{input_files, sealed_files};
 
 /// Length of the ID prefix that replaces the path of an original.
 const ID_PREFIX_DIGITS: usize = 12;
@@ -41,6 +42,18 @@ fn id_prefix(entry: &CatalogEntry) -> PathBuf {
     entry.image.to_string()[..ID_PREFIX_DIGITS].into()
 }
 
+/// Keeps only the entries that satisfy `is_preferred`, unless there are none.
+fn prefer(entries: &mut Vec<CatalogEntry>, is_preferred: impl Fn(&CatalogEntry) -> bool) {
+    if entries.iter().any(&is_preferred) {
+        entries.retain(is_preferred);
+    }
+}
+
+/// A link's copy of an image may have another extension.
+fn has_same_stem(entry: &CatalogEntry, original: &Path) -> bool {
+    Path::new(&entry.name).file_stem() == original.file_stem()
+}
+
 /// Replaces each original with all images sealed from it on this machine.
 pub fn expand_originals(
     paths: Vec<PathBuf>,
@@ -57,23 +70,20 @@ pub fn expand_originals(
 }
 
 /// Resolves the images and the grantee. If `grantee` is not a user, it is treated as the name or number of one of the
-/// owner's share links. `allow_new_recipient` allows a user who has no rights to the images yet.
+/// owner's share links. With `adds_views`, the user needs no rights to the images yet, and an original selects only the
+/// images that were most likely meant. Otherwise it selects every image with the same contents.
 pub async fn resolve_grantee(
     images: Vec<PathBuf>,
     grantee: &str,
-    allow_new_recipient: bool,
+    adds_views: bool,
     session: &UserSession,
     keys: &KeyUnlockArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(Vec<PathBuf>, UserId), CommandError> {
-    let user = if allow_new_recipient {
-        session.resolve_recipient(grantee).await
-    } else {
-        session.resolve_user(grantee).await
-    };
+    let user = if adds_views { session.resolve_recipient(grantee).await } else { session.resolve_user(grantee).await };
     match user {
-        Ok(user) => Ok((resolve_user_images(images, user, session, target).await?, user)),
-        Err(error) => resolve_link_images(images, (grantee, error), session, keys, target).await,
+        Ok(user) => Ok((resolve_user_images(images, user, adds_views, session, target).await?, user)),
+        Err(error) => resolve_link_images(images, (grantee, error), adds_views, session, keys, target).await,
     }
 }
 
@@ -82,12 +92,16 @@ pub async fn resolve_grantee(
 async fn resolve_user_images(
     images: Vec<PathBuf>,
     user: UserId,
+    adds_views: bool,
     session: &UserSession,
     target: &ClusterConnectionArguments,
 ) -> Result<Vec<PathBuf>, CommandError> {
     let mut resolved = Vec::new();
     for (path, mut entries) in match_originals(images, session, target)? {
         entries.retain(|entry| entry.link.is_none());
+        if adds_views {
+            prefer(&mut entries, |entry| has_same_stem(entry, &path));
+        }
         if entries.len() > 1 {
             let mut granted = Vec::new();
             for entry in &entries {
@@ -96,7 +110,8 @@ async fn resolve_user_images(
                     .cluster
                     .query_rights(session.signer(), new_request_id(), &file.rights_query(u64::MAX))
                     .await;
-                if info.is_ok_and(|info| info.owned.is_some_and(|owned| owned.rights.contains_key(&user))) {
+                let right = info.ok().and_then(|info| info.owned?.rights.get(&user).copied());
+                if right.is_some_and(|right| !(adds_views && right.is_revoked)) {
                     granted.push(entry.clone());
                 }
             }
@@ -117,6 +132,7 @@ async fn resolve_user_images(
 async fn resolve_link_images(
     images: Vec<PathBuf>,
     (grantee, user_error): (&str, SharingError),
+    adds_views: bool,
     session: &UserSession,
     keys: &KeyUnlockArguments,
     target: &ClusterConnectionArguments,
@@ -131,9 +147,16 @@ async fn resolve_link_images(
         return Err(unknown_user_error(user_error, grantee));
     }
     let mut resolved: Vec<(PathBuf, ImageId)> = Vec::new();
-    for path in expand_originals(images, session, target)? {
-        let image = sealed_files::find(&path, keys, target)?.image;
-        resolved.push((path, image));
+    for (path, mut entries) in match_originals(images, session, target)? {
+        if entries.is_empty() {
+            let image = ImageTarget::find(&path, session, keys, target).await?.image();
+            resolved.push((path, image));
+            continue;
+        }
+        if adds_views {
+            prefer(&mut entries, |entry| has_same_stem(entry, &path));
+        }
+        resolved.extend(entries.iter().map(|entry| (id_prefix(entry), entry.image)));
     }
     let contains_image =
         |link: &&&DecryptedShareLink| resolved.iter().any(|(_, image)| link.rights.contains_key(image));

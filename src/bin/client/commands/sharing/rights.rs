@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_base::id::{RequestId, UserId};
+use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::sharing_api::RightsInfo;
 use image_cloud_base::protocol::user::UnixMillis;
@@ -14,6 +14,7 @@ use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
 
+use crate::commands::sharing::image_target::ImageTarget;
 use crate::commands::sharing::resolve_grantee::{expand_originals, resolve_grantee};
 use crate::commands::sharing::view::format_views_left;
 use crate::commands::sharing::view_history::ImageQueryArguments;
@@ -22,8 +23,9 @@ use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm::confirm;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, date, new_table, print_table};
+use crate::support::report::warn;
 use crate::support::sealed_files::{self, EncryptedImagesArgument, ImagesAndUserArgument};
-use crate::support::user_identity::UserIdentityArguments;
+use crate::support::user_identity::{KeyUnlockArguments, UserIdentityArguments};
 
 /// Flags shared by the commands that change permissions.
 #[derive(Clone, Debug, clap::Args)]
@@ -184,11 +186,36 @@ pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnection
     let session = action.user.open(target).await?;
     let images = expand_originals(images.paths()?, &session, target)?;
     let expires_at = within.map(timestamp_after);
+    warn_about_link_expiry(&images, expires_at, &session, &action.user.keys, target).await?;
     let message = expires_at.map_or_else(
         || "permissions never expire".to_owned(),
         |expires_at| format!("permissions expire at {}", date(expires_at)),
     );
     apply_action(&session, &images, ImageRightsAction::Expire { at: expires_at }, action, target, &message).await
+}
+
+/// Warns about share links that expire before the new expiry of their images.
+async fn warn_about_link_expiry(
+    images: &[PathBuf],
+    expires_at: Option<UnixMillis>,
+    session: &UserSession,
+    keys: &KeyUnlockArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
+    let mut links = if session.about.keeps_pictures { session.share_links().await? } else { Vec::new() };
+    links.retain(|link| expires_at.is_none_or(|expires_at| link.until < expires_at));
+    let mut ids: Vec<ImageId> = Vec::new();
+    for image in images.iter().filter(|_| !links.is_empty()) {
+        ids.extend(ImageTarget::find(image, session, keys, target).await.map(|image| image.image()));
+    }
+    for link in links.iter().filter(|link| ids.iter().any(|image| link.rights.contains_key(image))) {
+        let (name, until) = (link.name.as_deref().unwrap_or("?"), date(link.until));
+        warn(format!(
+            "the share link for {name} still expires on {until}; hint: create a new link with --expires, or extend an \
+             album's link with `client album ALBUM --link NAME=VIEWS --expires TIME`"
+        ));
+    }
+    Ok(())
 }
 
 pub async fn returns(
@@ -230,9 +257,9 @@ async fn apply_action(
         return Err(CommandError::new(CliExitCode::Usage, text));
     }
     let apply_one = async |image: &Path| {
-        let file = sealed_files::find(image, &arguments.user.keys, target)?;
+        let image = ImageTarget::find(image, session, &arguments.user.keys, target).await?;
         let id = arguments.request_id.unwrap_or_else(new_request_id);
-        let response = session.act(&file, action, id).await.map_err(|error| {
+        let response = image.act(session, action, id).await.map_err(|error| {
             let is_outcome_unknown = error.problem_code().is_none_or(|code| code.is_retryable());
             let error = CommandError::from(error);
             if is_outcome_unknown { error.with_unknown_outcome(id) } else { error }

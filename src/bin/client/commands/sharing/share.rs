@@ -1,24 +1,25 @@
 //! `client share`: seals images, grants views and offers the files to recipients.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::sharing::ShareOptions;
+use image_cloud_client::sharing::output_file::default_sealed_name;
+use image_cloud_client::sharing::{
+    ClusterStorage, ImageSource, LinkRecipient, ShareEvent, ShareRequest, parse_display_name,
+};
 use image_cloud_image::PreviewKind;
 
-use crate::commands::sharing::rights::timestamp_after;
-use crate::commands::sharing::seal_and_offer::{ExtraShareOptions, ImageSharer};
-use crate::commands::sharing::share_links::{self, LinkRecipientArgument};
+use crate::commands::sharing::share_output::SharePrinter;
 use crate::support::cluster_selection::ClusterConnectionArguments;
-use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::image_job::{ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments};
-use crate::support::input_files::{InputImagesArgument, is_pipe};
-use crate::support::report::Reporter;
-use crate::support::seal::{
-    EncryptionLocation, OwnerImageSealer, RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs,
+use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
+use crate::support::image_job::{
+    ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments, with_slow_notice,
 };
+use crate::support::input_directories::RecursiveArgument;
+use crate::support::input_files::{InputImagesArgument, check_single_input, is_pipe};
+use crate::support::report::{Reporter, notify};
+use crate::support::seal::{RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs};
 use crate::support::user_identity::UserIdentityArguments;
 
 /// How much of an unopened image recipients can see.
@@ -52,12 +53,17 @@ image that you have already encrypted is offered as is, even if you specify its 
 pub struct ShareArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
+    #[command(flatten)]
+    pub directories: RecursiveArgument,
     /// Recipients and their view quotas, e.g. bob=3,carol=1
     #[arg(long, value_name = "USER=VIEWS,…", required_unless_present = "link", value_parser = parse_recipients)]
     pub to: Vec<RecipientQuotas>,
     /// Create a share link that opens in any browser without an account, e.g. Grandma=3
     #[arg(long, value_name = "NAME[=VIEWS]")]
-    pub link: Vec<LinkRecipientArgument>,
+    pub link: Vec<LinkRecipient>,
+    /// Heading of the share link's page
+    #[arg(long, value_name = "TEXT", requires = "link", value_parser = parse_display_name)]
+    pub title: Option<String>,
     /// Serve the original files through the link (by default, images are resized and stripped of location data)
     #[arg(long, requires = "link")]
     pub original: bool,
@@ -88,51 +94,48 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let ShareArguments {
-        images: pictures,
-        to,
-        link,
-        original,
-        preview,
-        expires,
-        local: _,
-        output,
-        encoding: form,
-        no_keep,
-        user,
-    } = arguments;
-    if pictures.paths().iter().chain(&output).any(|path| is_pipe(path)) {
+    let inputs = arguments.directories.find_images(arguments.images.raw_paths(), reporter)?;
+    if inputs.iter().chain(&arguments.output).any(|path| is_pipe(path)) {
         let text = "cannot share through a pipe: shared images are served from their files; hint: specify file paths";
         return Err(CommandError::new(CliExitCode::Usage, text));
     }
-    let output = ImageOutputArguments { output, force: ForceOverwriteArgument { force: false } };
-    let targets = resolve_outputs(pictures.paths(), &output, |input| input.parent().unwrap_or(Path::new("")))?;
-    pictures.check()?;
-    let limits = target.limits();
-    let session = user.open(target).await?;
-    if !link.is_empty() {
-        share_links::create_links(pictures.paths(), &link, (expires, original), &session, &limits, reporter).await?;
-        if to.is_empty() {
-            return Ok(());
+    let output = ImageOutputArguments { output: arguments.output, force: ForceOverwriteArgument { force: false } };
+    let targets = resolve_outputs(&inputs, &output, |input| input.with_file_name(default_sealed_name(input)))?;
+    check_single_input(&inputs)?;
+    let images: Vec<ImageSource> = targets
+        .into_iter()
+        .map(|(input, destination)| ImageSource::file(input).with_destination(destination))
+        .collect();
+
+    let mut request = ShareRequest::default();
+    request.to = merge_recipients(&arguments.to)?;
+    request.links = arguments.link;
+    request.title = arguments.title;
+    request.expires_in = arguments.expires;
+    request.preview = arguments.preview.map(PreviewKind::from);
+    request.send_originals = arguments.original;
+    request.storage = if arguments.no_keep { ClusterStorage::Off } else { ClusterStorage::Required };
+    request.encoding = arguments.encoding.into();
+    request.limits = target.limits();
+
+    let session = arguments.user.open(target).await?;
+    let printer = SharePrinter::new(reporter, session.identity.name(), None);
+    let print = |event: ShareEvent<'_>| printer.print(event);
+    let share = session.share_with_events(&images, &request, &print);
+    // Preparing a large photo for a link can take seconds without any request.
+    let is_quick = images.len() == 1 && request.links.is_empty();
+    let outcome = if is_quick { with_slow_notice(&session.cluster, share).await? } else { share.await? };
+    let is_stored = outcome.images.last().map(|image| image.is_stored);
+    printer.finish(outcome, images.len())?;
+    match is_stored {
+        Some(true) => {
+            notify("stored in the cluster for 30 days; recipients can fetch the images while this machine is offline");
         }
-    }
-    let options = ShareOptions {
-        to: merge_recipients(&to)?,
-        expires: expires.map(timestamp_after),
-        leases_returnable: false,
-        form: form.into(),
-    };
-    let sealer = OwnerImageSealer::new(Arc::new(session), options, EncryptionLocation::Local, limits.clone()).await?;
-    let extras =
-        ExtraShareOptions { stores_in_cluster: !no_keep, preview: preview.map(PreviewKind::from), album: None };
-    let sharer = ImageSharer::new(sealer, extras, limits).await?;
-    sharer.share(&targets, reporter).await?;
-    let user_flag = user.user.map_or_else(String::new, |user_flag| format!(" --user {user_flag}"));
-    match sharer.stores_in_cluster() {
-        true => eprintln!(
-            "stored in the cluster for 30 days; recipients can fetch the images while this machine is offline"
-        ),
-        false => eprintln!("recipients can fetch the images while `client serve{user_flag}` is running"),
+        Some(false) => {
+            let text = "recipients can fetch the images while `client serve` is running";
+            notify(with_user_flag(text, target.user.as_deref()));
+        }
+        None => {}
     }
     Ok(())
 }

@@ -38,7 +38,7 @@ is equivalent to using --input.")]
 pub struct ViewImageArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
-    /// Output file or directory, or `-` for stdout [default: viewable_image with the original's extension, numbered if
+    /// Output file, directory (keeps the original name), or `-` for stdout [default: viewable_image with the original's extension, numbered if
     /// it already exists]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,

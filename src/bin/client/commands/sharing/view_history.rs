@@ -14,6 +14,7 @@ use serde_json::json;
 
 use crate::commands::sharing::lost_images::warn_about_lost_images;
 use crate::commands::sharing::resolve_grantee::expand_originals;
+use crate::commands::sharing::share_links::format_balance;
 use crate::support::batch::run_per_image;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
@@ -176,7 +177,7 @@ pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionA
         table.set_header(["IMAGE", "NAME", "VIEWS LEFT", "EXPIRES", "ENTRIES"]);
         for OwnedImage { image, expires, rights, entries } in &images {
             let format_right = |(user, right): (&UserId, &ViewBalance)| {
-                format!("{}: {} of {}", names.display_name(*user), right.left, right.granted)
+                format!("{}: {}", names.display_name(*user), format_balance(right))
             };
             let rights: Vec<String> = rights.iter().map(format_right).collect();
             let expiry = expires.map_or_else(|| "never".to_owned(), date);

@@ -1,0 +1,95 @@
+//! The error type of sharing and album edits.
+
+use std::io;
+use std::path::PathBuf;
+
+use image_cloud_base::config::secrets::SecretsError;
+use image_cloud_image::ImageError;
+use thiserror::Error;
+
+use crate::api::ClientError;
+use crate::sharing::SharingError;
+use crate::sharing::output_file::OutputWriteError;
+
+/// Why a share or an album edit failed, either entirely or for one image.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum ShareError {
+    #[error(transparent)]
+    Sharing(#[from] SharingError),
+    /// The cluster accepts no more uploads, so the links were left unchanged.
+    #[error(transparent)]
+    LinkStorage(SharingError),
+    #[error("cannot read {}: {source}; hint: specify an image file", .path.display())]
+    Unreadable { path: PathBuf, source: io::Error },
+    #[error(
+        "{} is larger than {mebibytes} MiB; hint: use a smaller file, or raise limits.sealed_mib in the configuration",
+        .path.display()
+    )]
+    TooLarge { path: PathBuf, mebibytes: u64 },
+    #[error("cannot share with yourself: you can always open your own images; hint: specify other users with --to")]
+    OwnerAsRecipient,
+    #[error("{image} is already encrypted; hint: pass the original image to create a share link")]
+    LinkToEncrypted { image: String },
+    #[error(
+        "cannot set --expires: {image} is already encrypted; hint: run `client expire` to set the expiration time for \
+         all its recipients"
+    )]
+    ExpiryOfEncrypted { image: String },
+    /// The image was saved as `file`, but some recipients have no offer. `retry` is the command that completes it.
+    #[error("the image was encrypted but not offered: {source}; hint: run `{retry}` to finish")]
+    NotOffered { file: PathBuf, retry: String, source: Box<SharingError> },
+
+    #[error("album {album} not found; hint: run `client album {} IMAGE --to USER=VIEWS` to create it", quote(.album))]
+    NoSuchAlbum { album: String },
+    #[error(
+        "{selector} does not match any recipient or image in album {album}; hint: run `client album {}` to list them",
+        quote(.album)
+    )]
+    NotInAlbum { selector: String, album: String },
+    #[error(
+        "{selector} matches {} images: {}; hint: pass the path or the ID of one of them to --remove",
+        .candidates.len(),
+        .candidates.join(", ")
+    )]
+    AmbiguousImage { selector: String, candidates: Vec<String> },
+    #[error(
+        "the encrypted copy of {image} is no longer at {}; hint: run `client album {} FILE` with the image's current \
+         path, or remove the image with --remove",
+        .path.display(),
+        quote(.album)
+    )]
+    EncryptedFileMissing { image: String, path: PathBuf, album: String },
+}
+
+impl ShareError {
+    /// Whether the remaining images would fail too: the cluster is unavailable, or has no space for a link.
+    pub(super) fn affects_all_images(&self) -> bool {
+        let error = match self {
+            ShareError::Sharing(error) => error,
+            ShareError::NotOffered { source, .. } => &**source,
+            error => return matches!(error, ShareError::LinkStorage(_)),
+        };
+        matches!(error, SharingError::Call(_)) && !super::is_rejection(error)
+    }
+}
+
+/// Quotes a word for a shell command in a hint, if necessary.
+pub(super) fn quote(word: &str) -> String {
+    if word.chars().all(|character| character.is_alphanumeric() || "._-/=,".contains(character)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+macro_rules! from_sharing_error {
+    ($($source:ty),*) => {$(
+        impl From<$source> for ShareError {
+            fn from(error: $source) -> ShareError {
+                ShareError::Sharing(error.into())
+            }
+        }
+    )*};
+}
+
+from_sharing_error!(ClientError, ImageError, OutputWriteError, SecretsError);

@@ -1,0 +1,148 @@
+//! Creates share links. Images are prepared and uploaded a few at a time, and each link is committed at the end.
+
+use bytes::Bytes;
+use image_cloud_base::id::ImageId;
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_image::has_sealed_prefix;
+
+use super::request::SourceContents;
+use super::{ImageSource, LinkChange, LinkRecipient, ShareError, ShareWarning, SharedLink, Sharer, blocking};
+use crate::sharing::{DecryptedShareLink, ShareLinkEditor, ShareLinkImageCopy, ShareLinkOptions};
+
+/// A new or changed link that is not committed yet.
+pub struct LinkDraft<'a> {
+    pub editor: ShareLinkEditor<'a>,
+    pub recipient: LinkRecipient,
+    pub until: UnixMillis,
+    is_new: bool,
+}
+
+impl<'a> Sharer<'a> {
+    /// Validates the requested links without creating them.
+    pub(super) async fn draft_links(&self, image_count: usize) -> Result<Vec<LinkDraft<'a>>, ShareError> {
+        let mut drafts = Vec::new();
+        for recipient in &self.request.links {
+            let draft = self.draft_link(recipient).await?;
+            draft.editor.check_room(image_count)?;
+            drafts.push(draft);
+        }
+        Ok(drafts)
+    }
+
+    pub async fn draft_link(&self, recipient: &LinkRecipient) -> Result<LinkDraft<'a>, ShareError> {
+        let until = self.request.link_expiry(self.session.about.now);
+        let options = ShareLinkOptions { name: recipient.name.clone(), views: recipient.views, until };
+        let mut editor = self.session.new_share_link(&options).await?;
+        editor.set_title(self.request.title.as_deref());
+        editor.set_preview(self.request.preview);
+        Ok(LinkDraft { editor, recipient: recipient.clone(), until, is_new: true })
+    }
+
+    /// Opens an existing link. With `sets_terms`, also sets its views and, if one was requested, its expiry.
+    pub async fn draft_link_change(
+        &self,
+        link: &DecryptedShareLink,
+        recipient: &LinkRecipient,
+        sets_terms: bool,
+    ) -> Result<LinkDraft<'a>, ShareError> {
+        let mut editor = self.session.edit_share_link(link, recipient.views).await?;
+        editor.set_title(self.request.title.as_deref());
+        editor.set_preview(self.request.preview);
+        let sets_expiry = sets_terms && self.request.expires_in.is_some();
+        let expiry = sets_expiry.then(|| self.request.link_expiry(self.session.about.now));
+        if sets_terms {
+            editor.set_views(recipient.views)?;
+        }
+        if let Some(until) = expiry {
+            editor.set_expiry(until)?;
+        }
+        Ok(LinkDraft { editor, recipient: recipient.clone(), until: expiry.unwrap_or(link.until), is_new: false })
+    }
+
+    /// Adds an image to a link, and returns the ID of the link's copy.
+    pub async fn upload(&self, draft: &LinkDraft<'_>, copy: &ShareLinkImageCopy) -> Result<ImageId, ShareError> {
+        draft.editor.add(copy, &self.request.limits).await.map_err(|error| match error.problem_code() {
+            Some(ProblemCode::StorageFull | ProblemCode::Conflict) => ShareError::LinkStorage(error),
+            _ => ShareError::Sharing(error),
+        })
+    }
+
+    /// Adds every image to every link, and commits the links.
+    pub(super) async fn create_links(
+        &self,
+        drafts: Vec<LinkDraft<'a>>,
+        images: &[ImageSource],
+    ) -> Result<(), ShareError> {
+        if drafts.is_empty() {
+            return Ok(());
+        }
+        let upload = async |source: &ImageSource| {
+            let copy = self.link_copy(source).await?;
+            for draft in &drafts {
+                self.upload(draft, &copy).await?;
+            }
+            Ok::<_, ShareError>(self.warn_about(&copy))
+        };
+        let mut warnings = Vec::new();
+        for (source, result) in images.iter().zip(self.for_each(images, upload).await?) {
+            match result {
+                Ok(image_warnings) => warnings.extend(image_warnings),
+                Err(error) => self.fail(Some(source.label()), error),
+            }
+        }
+        // If every image failed, those failures explain why there is no link.
+        for draft in drafts.into_iter().filter(|draft| images.is_empty() || !draft.editor.images().is_empty()) {
+            self.report_link(self.commit_link(draft, warnings.clone()).await?);
+        }
+        Ok(())
+    }
+
+    /// Reads an original, and returns the version of it that links serve.
+    pub async fn link_copy(&self, source: &ImageSource) -> Result<ShareLinkImageCopy, ShareError> {
+        if let SourceContents::LinkCopy(copy) = &source.contents {
+            return Ok((**copy).clone());
+        }
+        let original = source.read(&self.request.limits).await?;
+        if has_sealed_prefix(&original) {
+            return Err(ShareError::LinkToEncrypted { image: source.label() });
+        }
+        self.link_copy_of_original(&source.name, original).await
+    }
+
+    pub async fn link_copy_of_original(&self, name: &str, original: Bytes) -> Result<ShareLinkImageCopy, ShareError> {
+        let (name, send_original, limits) = (name.to_owned(), self.request.send_originals, self.request.limits.clone());
+        Ok(blocking(move || ShareLinkImageCopy::from_original(&name, original, send_original, &limits)).await?)
+    }
+
+    /// Reports and returns the warnings about an image in a link.
+    pub fn warn_about(&self, copy: &ShareLinkImageCopy) -> Vec<ShareWarning> {
+        let warnings: Vec<ShareWarning> = copy.warnings().iter().cloned().map(ShareWarning::LinkImage).collect();
+        warnings.iter().for_each(|warning| self.warn(warning.clone()));
+        warnings
+    }
+
+    /// Commits a link, and describes it as newly created.
+    pub async fn commit_link(
+        &self,
+        LinkDraft { editor, recipient, until, is_new }: LinkDraft<'_>,
+        mut warnings: Vec<ShareWarning>,
+    ) -> Result<SharedLink, ShareError> {
+        let image_count = editor.images().len();
+        let committed = editor.commit().await?;
+        let link = committed.link;
+        warnings.extend(committed.is_list_outdated.then_some(ShareWarning::LinkListOutdated { link: link.number }));
+        warnings.extend((is_new && !link.is_public).then_some(ShareWarning::LinkNotPublic));
+        Ok(SharedLink {
+            change: LinkChange::Created,
+            number: link.number,
+            recipient: recipient.name,
+            url: link.url,
+            is_public: link.is_public,
+            views: recipient.views,
+            until,
+            image_count,
+            warnings,
+        })
+    }
+}

@@ -1,0 +1,161 @@
+//! Shares images with users and through share links. The CLI and the gallery call [`UserSession::share`], and albums
+//! run the same steps through [`Sharer`].
+
+mod error;
+mod link;
+mod offer;
+mod outcome;
+mod request;
+
+use std::panic::resume_unwind;
+
+use futures::{StreamExt, stream};
+use image_cloud_base::protocol::user::User;
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+
+pub use error::ShareError;
+pub(super) use link::LinkDraft;
+pub(super) use offer::{SealedImage, SealedImageIndex};
+pub use outcome::{
+    AlbumRemoval, LinkChange, SentOffer, ShareEvent, ShareEventFn, ShareFailure, ShareOutcome, ShareWarning,
+    SharedImage, SharedLink,
+};
+pub use request::{ClusterStorage, ImageSource, LinkRecipient, ShareRequest, parse_display_name};
+
+use super::{SharingError, UserSession};
+
+/// Enough to keep two cores and the network busy. At most this many images are in memory at once.
+const MAX_CONCURRENT_IMAGES: usize = 4;
+
+impl UserSession {
+    /// Shares images: creates the requested links, then encrypts each image locally and offers it to the recipients.
+    /// If the request has only links, no encrypted file is written. An image that was shared before is reused.
+    ///
+    /// An image that cannot be shared does not affect the others. It is listed in [`ShareOutcome::failures`].
+    ///
+    /// # Errors
+    /// Fails without changing anything if a recipient or a link is invalid.
+    pub async fn share(&self, images: &[ImageSource], request: &ShareRequest) -> Result<ShareOutcome, ShareError> {
+        self.share_with_events(images, request, &|_| ()).await
+    }
+
+    /// Like [`share`](Self::share), but also reports progress and each result as soon as it is available.
+    pub async fn share_with_events(
+        &self,
+        images: &[ImageSource],
+        request: &ShareRequest,
+        on_event: &ShareEventFn<'_>,
+    ) -> Result<ShareOutcome, ShareError> {
+        let sharer = Sharer::new(self, request, on_event);
+        let recipients = sharer.validate_recipients().await?;
+        let links = sharer.draft_links(images.len()).await?;
+        let result = async {
+            sharer.create_links(links, images).await?;
+            if request.links.is_empty() || !recipients.is_empty() {
+                sharer.seal_and_offer(images, &recipients).await?;
+            }
+            Ok::<_, ShareError>(())
+        }
+        .await;
+        Ok(sharer.finish(result))
+    }
+}
+
+/// The steps of sharing, and the outcome so far.
+pub(super) struct Sharer<'a> {
+    pub session: &'a UserSession,
+    pub request: &'a ShareRequest,
+    on_event: &'a ShareEventFn<'a>,
+    outcome: Mutex<ShareOutcome>,
+}
+
+impl<'a> Sharer<'a> {
+    pub fn new(session: &'a UserSession, request: &'a ShareRequest, on_event: &'a ShareEventFn<'a>) -> Sharer<'a> {
+        Sharer { session, request, on_event, outcome: Mutex::default() }
+    }
+
+    /// Looks up the requested recipients, and returns them with their view quotas.
+    pub async fn validate_recipients(&self) -> Result<Vec<(User, u64)>, ShareError> {
+        if self.session.resolve_recipients(&self.request.to).await?.contains_key(&self.session.identity.user()) {
+            return Err(ShareError::OwnerAsRecipient);
+        }
+        let mut recipients = Vec::new();
+        for (name, views) in &self.request.to {
+            let user = self.session.get_user(name).await?;
+            ShareWarning::for_recipient(&user).into_iter().for_each(|warning| self.warn(warning));
+            recipients.push((user, *views));
+        }
+        Ok(recipients)
+    }
+
+    /// Calls `work` for a few items at a time, and returns the results in order.
+    ///
+    /// # Errors
+    /// Stops at an error that affects all items. Otherwise, each of them would wait for its own timeout.
+    pub async fn for_each<'i, T, R>(
+        &self,
+        items: &'i [T],
+        work: impl AsyncFn(&'i T) -> Result<R, ShareError>,
+    ) -> Result<Vec<Result<R, ShareError>>, ShareError> {
+        let work = &work;
+        let mut running = stream::iter(items.iter().map(async |item| work(item).await)).buffered(MAX_CONCURRENT_IMAGES);
+        let mut results = Vec::new();
+        while let Some(result) = running.next().await {
+            match result {
+                Err(error) if error.affects_all_images() => return Err(error),
+                result => results.push(result),
+            }
+            (self.on_event)(ShareEvent::Progress { done: results.len(), total: items.len() });
+        }
+        Ok(results)
+    }
+
+    /// Reports a warning, unless it was reported before.
+    pub fn warn(&self, warning: ShareWarning) {
+        if !self.outcome.lock().warnings.contains(&warning) {
+            (self.on_event)(ShareEvent::Warning(&warning));
+            self.outcome.lock().warnings.push(warning);
+        }
+    }
+
+    /// Records a failure. `image` is `None` if the failure does not concern a single image.
+    pub fn fail(&self, image: Option<String>, error: ShareError) {
+        self.outcome.lock().failures.push(ShareFailure { image, error });
+    }
+
+    pub fn report_image(&self, image: SharedImage) {
+        image.warnings.iter().for_each(|warning| self.warn(warning.clone()));
+        (self.on_event)(ShareEvent::Image(&image));
+        self.outcome.lock().images.push(image);
+    }
+
+    pub fn report_link(&self, link: SharedLink) {
+        link.warnings.iter().for_each(|warning| self.warn(warning.clone()));
+        (self.on_event)(ShareEvent::Link(&link));
+        self.outcome.lock().links.push(link);
+    }
+
+    pub fn report_removal(&self, removal: AlbumRemoval) {
+        (self.on_event)(ShareEvent::Removal(&removal));
+        self.outcome.lock().removals.push(removal);
+    }
+
+    /// Returns the outcome. If `result` is an error, the work stopped early.
+    pub fn finish(self, result: Result<(), ShareError>) -> ShareOutcome {
+        if let Err(error) = result {
+            self.fail(None, error);
+        }
+        self.outcome.into_inner()
+    }
+}
+
+/// Runs file I/O or image processing on another thread, so that it overlaps with other images and with uploads.
+async fn blocking<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
+    spawn_blocking(work).await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
+}
+
+/// Whether the cluster rejected the request for a reason that a retry cannot change.
+fn is_rejection(error: &SharingError) -> bool {
+    error.problem_code().is_some_and(|code| !code.is_retryable())
+}

@@ -1,0 +1,204 @@
+//! The results, warnings and failures of a share or an album edit.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use image_cloud_base::id::ImageId;
+use image_cloud_base::protocol::user::{UnixMillis, User};
+use image_cloud_base::time::format_local;
+use image_cloud_base::units::format::pluralize;
+
+use super::ShareError;
+use crate::sharing::LinkImageWarning;
+
+/// What a share or an album edit did. It did everything that was requested only if `failures` is empty.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+#[must_use = "the outcome may contain failures and warnings"]
+pub struct ShareOutcome {
+    pub images: Vec<SharedImage>,
+    pub links: Vec<SharedLink>,
+    pub removals: Vec<AlbumRemoval>,
+    /// Every warning, including those of the images and links, without duplicates.
+    pub warnings: Vec<ShareWarning>,
+    pub failures: Vec<ShareFailure>,
+}
+
+/// An image that was encrypted and offered.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SharedImage {
+    pub image: ImageId,
+    /// The path or name of the input.
+    pub input: String,
+    /// The path of the encrypted file.
+    pub file: PathBuf,
+    pub file_bytes: usize,
+    /// The size of the original and the time taken to encrypt it, or `None` if it was already encrypted.
+    pub encryption: Option<(usize, Duration)>,
+    pub offers: Vec<SentOffer>,
+    pub expires: Option<UnixMillis>,
+    /// Whether recipients can fetch the image while this machine is offline.
+    pub is_stored: bool,
+    pub warnings: Vec<ShareWarning>,
+}
+
+/// An offer in a recipient's inbox.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SentOffer {
+    pub user: String,
+    pub views: u64,
+    pub number: Option<u64>,
+}
+
+/// A share link that was created or changed.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SharedLink {
+    pub change: LinkChange,
+    pub number: u64,
+    pub recipient: String,
+    /// The full URL, including the secret.
+    pub url: String,
+    /// Whether the URL is reachable from other machines.
+    pub is_public: bool,
+    /// The views per image, or `None` for unlimited views.
+    pub views: Option<u64>,
+    pub until: UnixMillis,
+    pub image_count: usize,
+    pub warnings: Vec<ShareWarning>,
+}
+
+/// What happened to a share link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LinkChange {
+    Created,
+    /// The link's views were reset, and its expiry if one was requested.
+    Reset,
+    /// These images of the album were added.
+    Extended(Vec<ImageId>),
+}
+
+/// What an edit removed from an album.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AlbumRemoval {
+    /// A user or a share link.
+    Recipient(String),
+    Image {
+        selector: String,
+        image: ImageId,
+    },
+    /// The whole album.
+    Album,
+}
+
+/// Something that was requested but not done.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct ShareFailure {
+    /// The path or name of the image, or `None` if the failure is not specific to one image.
+    pub image: Option<String>,
+    pub error: ShareError,
+}
+
+impl fmt::Display for ShareFailure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let message = self.error.to_string();
+        match self.image.as_ref().filter(|image| !message.contains(image.as_str())) {
+            Some(image) => write!(formatter, "{image}: {message}"),
+            None => formatter.write_str(&message),
+        }
+    }
+}
+
+/// Something that the sender should know, although the request was carried out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ShareWarning {
+    /// A recipient's keys were replaced with an administrator's approval.
+    KeysReset { user: String, at: UnixMillis },
+    /// The original is damaged, and was encrypted as is.
+    Corrupt { image: String, damage: String },
+    /// The upload failed, so the image is offered from this machine.
+    NotStored { image: String, reason: String },
+    /// A link serves an image with its location data, or in a format that some browsers cannot display.
+    LinkImage(LinkImageWarning),
+    /// The nodes have no public address for links.
+    LinkNotPublic,
+    /// An outdated node rejected the new image list of a link.
+    LinkListOutdated { link: u64 },
+    /// A recipient keeps the images that were also shared with them outside the album.
+    DirectShareKept { user: String, images: usize },
+    /// Work left over from an earlier album edit failed again.
+    AlbumIncomplete { reason: String },
+}
+
+impl ShareWarning {
+    /// Returns the warning for sharing with `user`, if there is one.
+    pub fn for_recipient(user: &User) -> Option<ShareWarning> {
+        user.reset.map(|at| ShareWarning::KeysReset { user: user.name.clone(), at })
+    }
+}
+
+impl fmt::Display for ShareWarning {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ShareWarning::KeysReset { user, at } => write!(
+                formatter,
+                "{user}'s keys were reset on {} with an administrator's approval; hint: if this is unexpected, check \
+                 with {user}",
+                format_local(at.0)
+            ),
+            ShareWarning::Corrupt { image, damage } => {
+                let (failure, hints) = damage.split_at(damage.find("; hint: ").unwrap_or(damage.len()));
+                write!(formatter, "{image}: {failure}; the image was encrypted as is{hints}")
+            }
+            ShareWarning::NotStored { image, reason } => write!(
+                formatter,
+                "recipients can download {image} only while `client serve` is running, because the cluster did not \
+                 store it: {reason}"
+            ),
+            ShareWarning::LinkImage(warning) => write!(formatter, "{warning}"),
+            ShareWarning::LinkNotPublic => formatter.write_str(
+                "this link works only on the machine running the node; hint: set links.address on the node (see \
+                 docs/links.md)",
+            ),
+            ShareWarning::LinkListOutdated { link } => write!(
+                formatter,
+                "link {link} no longer gives access to removed images, but still lists their names; hint: run `client \
+                 upgrade` to check for outdated nodes; the next edit of this album removes the names"
+            ),
+            ShareWarning::DirectShareKept { user, images } => write!(
+                formatter,
+                "{user} can still view {} that you also shared directly; hint: run `client revoke IMAGE {user}` to \
+                 revoke those views",
+                pluralize(*images as u64, "image", "images")
+            ),
+            ShareWarning::AlbumIncomplete { reason } => {
+                write!(formatter, "an earlier edit of this album is still incomplete: {reason}")
+            }
+        }
+    }
+}
+
+/// Progress, or a part of the [`ShareOutcome`] as soon as it is known.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum ShareEvent<'a> {
+    /// Progress of the current step, such as encrypting the images or uploading them for a link.
+    Progress {
+        done: usize,
+        total: usize,
+    },
+    Warning(&'a ShareWarning),
+    Image(&'a SharedImage),
+    Link(&'a SharedLink),
+    Removal(&'a AlbumRemoval),
+}
+
+/// A callback that receives [`ShareEvent`]s.
+pub type ShareEventFn<'a> = dyn Fn(ShareEvent<'_>) + Sync + 'a;

@@ -1,0 +1,224 @@
+//! What to share, and with whom.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use image_cloud_base::protocol::job::SealedImageEncoding;
+use image_cloud_base::protocol::rights::MAX_VIEWS;
+use image_cloud_base::protocol::share_links::MAX_LINK_TTL_MS;
+use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
+use image_cloud_base::time::unix_millis;
+use image_cloud_base::units::parse::integer_parser;
+use image_cloud_image::seal::sanitize_name;
+use image_cloud_image::{ImageSizeLimits, PreviewKind};
+
+use super::{ShareError, blocking};
+use crate::sharing::output_file::{OutputDestination, default_sealed_name};
+use crate::sharing::{MAX_NAME_CHARS, ShareLinkImageCopy};
+
+/// The default lifetime of a share link, the same as that of an offer.
+const DEFAULT_LINK_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// The recipients and options of a share. Start with [`ShareRequest::default`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ShareRequest {
+    /// Users, by name or ID, and their views per image.
+    pub to: Vec<(String, u64)>,
+    /// The share links to create. Each contains all the images.
+    pub links: Vec<LinkRecipient>,
+    /// The time until access expires. By default, links expire after 30 days and users' permissions never expire.
+    pub expires_in: Option<Duration>,
+    /// What recipients see of an image before they spend a view.
+    pub preview: Option<PreviewKind>,
+    /// The heading of the links' pages.
+    pub title: Option<String>,
+    /// Whether links serve the original files, including their location data, instead of resized copies.
+    pub send_originals: bool,
+    pub storage: ClusterStorage,
+    /// The encoding of the encrypted files.
+    pub encoding: SealedImageEncoding,
+    pub limits: ImageSizeLimits,
+}
+
+impl ShareRequest {
+    /// Returns the requested expiry of users' permissions, counted from now.
+    pub(super) fn expiry(&self) -> Option<UnixMillis> {
+        self.expires_in.map(|delay| UnixMillis(unix_millis().saturating_add(millis(delay))))
+    }
+
+    /// Returns the expiry of a link that is created now. The cluster checks the maximum lifetime against its own clock,
+    /// so a link with that lifetime expires slightly earlier.
+    pub(super) fn link_expiry(&self, cluster_time: UnixMillis) -> UnixMillis {
+        let ttl = millis(self.expires_in.unwrap_or(DEFAULT_LINK_TTL));
+        let latest = cluster_time.0.saturating_add(MAX_LINK_TTL_MS - MAX_SIGNATURE_SKEW_MS);
+        let until = unix_millis().saturating_add(ttl);
+        UnixMillis(if ttl <= MAX_LINK_TTL_MS { until.min(latest) } else { until })
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Whether the cluster stores offered images, so that recipients can fetch them while the owner is offline.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClusterStorage {
+    /// Store each image if the cluster stores images at all. An image whose upload fails is not offered.
+    #[default]
+    Required,
+    /// If an upload fails, offer the image from this machine and warn.
+    Preferred,
+    /// Offer the images from this machine only.
+    Off,
+}
+
+/// The recipient of a share link. Parses from `Grandma=3`, or `Grandma` for unlimited views.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LinkRecipient {
+    pub name: String,
+    /// The views per image, or `None` for unlimited views.
+    pub views: Option<u64>,
+}
+
+impl LinkRecipient {
+    /// # Errors
+    /// Describes what is wrong with the name or the number of views.
+    pub fn new(name: &str, views: Option<u64>) -> Result<LinkRecipient, String> {
+        if views.is_some_and(|views| !(1..=MAX_VIEWS).contains(&views)) {
+            return Err(format!("expected 1 to {MAX_VIEWS} views"));
+        }
+        Ok(LinkRecipient { name: parse_display_name(name)?, views })
+    }
+}
+
+impl FromStr for LinkRecipient {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<LinkRecipient, String> {
+        let (name, views) = match text.rsplit_once('=') {
+            None => (text, None),
+            Some((name, views)) => (name, Some(integer_parser(1..=MAX_VIEWS)(views)?)),
+        };
+        LinkRecipient::new(name, views).map_err(|error| format!("{error}, e.g. Grandma=3"))
+    }
+}
+
+/// Parses the name of a link recipient or an album: free-form text of limited length.
+pub fn parse_display_name(text: &str) -> Result<String, String> {
+    let name = text.trim();
+    if name.is_empty() || name.chars().count() > MAX_NAME_CHARS || name.chars().any(char::is_control) {
+        return Err(format!("expected a name of 1 to {MAX_NAME_CHARS} characters"));
+    }
+    Ok(name.to_owned())
+}
+
+/// An image to share: an original, or a file that you encrypted earlier. A file is read only while it is processed.
+#[derive(Clone, Debug)]
+pub struct ImageSource {
+    pub(in crate::sharing) name: String,
+    pub(super) contents: SourceContents,
+    pub(super) destination: OutputDestination,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum SourceContents {
+    File(PathBuf),
+    Memory(Bytes),
+    LinkCopy(Box<ShareLinkImageCopy>),
+}
+
+impl ImageSource {
+    /// An image file. Its encrypted copy is saved next to it as `locked_NAME.png`.
+    pub fn file(path: impl Into<PathBuf>) -> ImageSource {
+        let path = path.into();
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let destination = OutputDestination::Numbered(path.with_file_name(default_sealed_name(&path)));
+        ImageSource { name, contents: SourceContents::File(path), destination }
+    }
+
+    /// An image in memory. Its encrypted copy is saved in `directory` as `locked_NAME.png`.
+    pub fn bytes(name: &str, contents: impl Into<Bytes>, directory: &Path) -> ImageSource {
+        ImageSource::named(name, SourceContents::Memory(contents.into()), directory)
+    }
+
+    /// An image that is already prepared for a share link.
+    pub(crate) fn link_copy(copy: ShareLinkImageCopy) -> ImageSource {
+        let name = copy.name().to_owned();
+        ImageSource::named(&name, SourceContents::LinkCopy(Box::new(copy)), Path::new(""))
+    }
+
+    fn named(name: &str, contents: SourceContents, directory: &Path) -> ImageSource {
+        let name = sanitize_name(name);
+        let destination = OutputDestination::Numbered(directory.join(default_sealed_name(Path::new(&name))));
+        ImageSource { name, contents, destination }
+    }
+
+    /// Saves the encrypted copy at `destination` instead.
+    #[must_use]
+    pub fn with_destination(self, destination: OutputDestination) -> ImageSource {
+        ImageSource { destination, ..self }
+    }
+
+    pub(in crate::sharing) fn path(&self) -> Option<&Path> {
+        match &self.contents {
+            SourceContents::File(path) => Some(path),
+            _ => None,
+        }
+    }
+
+    /// Identifies the image in results and errors: its path, or its name if it is not a file.
+    pub(in crate::sharing) fn label(&self) -> String {
+        self.path().map_or_else(|| self.name.clone(), |path| path.display().to_string())
+    }
+
+    pub(in crate::sharing) async fn read(&self, limits: &ImageSizeLimits) -> Result<Bytes, ShareError> {
+        match &self.contents {
+            SourceContents::Memory(bytes) => Ok(bytes.clone()),
+            SourceContents::LinkCopy(copy) => Ok(copy.bytes().clone()),
+            SourceContents::File(path) => {
+                // The file may be encrypted, so the limit for originals is checked later.
+                let (path, limit) = (path.clone(), limits.max_file_bytes());
+                blocking(move || read_up_to(path, limit)).await
+            }
+        }
+    }
+}
+
+fn read_up_to(path: PathBuf, limit: u64) -> Result<Bytes, ShareError> {
+    let mut bytes = Vec::new();
+    let result = File::open(&path).and_then(|file| {
+        let size = file.metadata()?.len();
+        if size > limit {
+            return Ok(size);
+        }
+        bytes.reserve_exact(size as usize + 1);
+        Ok(file.take(limit + 1).read_to_end(&mut bytes)? as u64)
+    });
+    match result {
+        Err(source) => Err(ShareError::Unreadable { path, source }),
+        Ok(size) if size > limit => Err(ShareError::TooLarge { path, mebibytes: limit >> 20 }),
+        Ok(_) => Ok(bytes.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn link_recipient_parses_name_and_optional_views() {
+        let link = |name: &str, views| Ok(LinkRecipient { name: name.to_owned(), views });
+        assert_eq!("Grandma=3".parse(), link("Grandma", Some(3)));
+        assert_eq!("Oma und Opa".parse(), link("Oma und Opa", None));
+        for invalid in ["", "=3", "Grandma=", "Grandma=0", "Grandma=often", &"a".repeat(65)] {
+            assert!(invalid.parse::<LinkRecipient>().is_err(), "{invalid}");
+        }
+    }
+}

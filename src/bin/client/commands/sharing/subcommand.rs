@@ -1,0 +1,95 @@
+//! The subcommands that share images and manage their permissions.
+
+use std::path::Path;
+
+use super::{album, fetch, inbox, lease, rights, serve, share, share_links, view, view_history};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::CommandError;
+use crate::support::report::Reporter;
+
+#[derive(Debug, clap::Subcommand)]
+pub enum SharingSubcommand {
+    /// Decrypt an image, using one of your views
+    View(view::ViewImageArguments),
+    /// Show your permissions (all recipients' if you own the image)
+    Rights(rights::ListRightsArguments),
+    /// Grant a user more views
+    Grant(rights::GrantViewsArguments),
+    /// Set a user's remaining views
+    Quota(rights::ViewQuotaArguments),
+    /// Revoke a user's remaining views
+    Revoke(rights::RevokeArguments),
+    /// Set when an image's permissions expire
+    Expire(rights::ImageExpiryArguments),
+    /// Allow or forbid returning leased views
+    Returns(rights::LeaseReturnPolicyArguments),
+    /// Discard your remaining views
+    Burn(rights::BurnViewsArguments),
+    /// Show an image's view and permission history
+    Views(view_history::ViewHistoryArguments),
+    /// List your images
+    Images(view_history::ListImagesArguments),
+    /// Verify an image's audit chain
+    Audit(view_history::AuditArguments),
+    /// Reserve views for offline use
+    Lease(lease::ViewLeaseArguments),
+    /// Encrypt images and offer them to recipients
+    Share(share::ShareArguments),
+    /// Create, edit and share albums
+    Album(album::AlbumArguments),
+    /// List your share links
+    Links(share_links::ShareLinksArguments),
+    /// Serve the web gallery and the images you have offered
+    Serve(serve::ServeImagesArguments),
+    /// Download images that were offered to you
+    Fetch(fetch::FetchImagesArguments),
+    /// Request views from an image's owner
+    Request(inbox::RequestViewsArguments),
+    /// List view requests and offers
+    Inbox(inbox::InboxArguments),
+    /// Approve a view request
+    Approve(inbox::ApproveViewsArguments),
+    /// Decline a request or an offer
+    #[command(alias = "decline")]
+    Refuse(inbox::CloseInboxItemArguments),
+    /// Withdraw your request, offer or share link
+    Withdraw(inbox::CloseInboxItemArguments),
+}
+
+impl SharingSubcommand {
+    /// Returns where the command writes an image, if the user chose the destination.
+    pub fn raw_output(&self) -> Option<&Path> {
+        match self {
+            SharingSubcommand::View(arguments) => arguments.output.as_deref(),
+            SharingSubcommand::Share(arguments) => arguments.output.as_deref(),
+            _ => None,
+        }
+    }
+
+    pub async fn run(self, target: &ClusterConnectionArguments, reporter: Reporter) -> Result<(), CommandError> {
+        match self {
+            SharingSubcommand::View(arguments) => view::run(&arguments, target, reporter).await,
+            SharingSubcommand::Rights(arguments) => rights::rights(&arguments, target).await,
+            SharingSubcommand::Grant(arguments) => rights::grant(&arguments, target).await,
+            SharingSubcommand::Quota(arguments) => rights::quota(&arguments, target).await,
+            SharingSubcommand::Revoke(arguments) => rights::revoke(&arguments, target).await,
+            SharingSubcommand::Expire(arguments) => rights::expire(&arguments, target).await,
+            SharingSubcommand::Returns(arguments) => rights::returns(&arguments, target).await,
+            SharingSubcommand::Burn(arguments) => rights::burn(&arguments, target).await,
+            SharingSubcommand::Views(arguments) => view_history::views(&arguments, target).await,
+            SharingSubcommand::Images(arguments) => view_history::images(&arguments, target).await,
+            SharingSubcommand::Audit(arguments) => view_history::audit(&arguments, target).await,
+            SharingSubcommand::Lease(arguments) => lease::run(&arguments, target).await,
+            SharingSubcommand::Share(arguments) => share::run(arguments, target, reporter).await,
+            SharingSubcommand::Album(arguments) => album::run(arguments, target, reporter).await,
+            SharingSubcommand::Links(arguments) => share_links::run(&arguments, target).await,
+            SharingSubcommand::Serve(arguments) => serve::run(&arguments, target, reporter).await,
+            SharingSubcommand::Fetch(arguments) => fetch::run(&arguments, target, reporter).await,
+            SharingSubcommand::Request(arguments) => inbox::request(&arguments, target).await,
+            SharingSubcommand::Inbox(arguments) => inbox::inbox(&arguments, target).await,
+            SharingSubcommand::Approve(arguments) => inbox::approve(&arguments, target).await,
+            SharingSubcommand::Refuse(arguments) => inbox::refuse(&arguments, target).await,
+            SharingSubcommand::Withdraw(arguments) => inbox::withdraw(&arguments, target).await,
+        }
+    }
+}
