@@ -184,15 +184,11 @@ export const downloadOffer = (number) => post('fetch', { number });
 export const getDownloadedBytes = (number) => get('fetch', { number });
 
 /** @type {(file: File, quotas: string, preview?: string) => Promise<SharedImage>} */
-export const encryptAndOffer = (file, quotas, preview) => post('lock', { name: file.name, to: quotas, preview }, { body: file })
-  .then((result) => ({ warnings: result.warning ? [result.warning] : [], ...result }));
+export const encryptAndOffer = (file, quotas, preview) => post('lock', { name: file.name, to: quotas, preview }, { body: file });
 
 /** @type {(source: File | OwnedPhoto) => Promise<number>} Resolves to a number for `createLink`. */
 export const stageLinkImage = (source) =>
   (source instanceof File ? post('copy', { name: source.name }, { body: source }) : post('copy', { image: source.id }));
 
 /** @type {(staged: number[], terms: { name: string, views: number | null, days: number, title?: string, preview?: string }) => Promise<CreatedLink>} */
-export const createLink = (staged, terms) => postJson('link', { copies: staged, ...terms }).then((link) => {
-  const warnings = link.is_public ? [] : ['this link works only on the machine running the node; hint: set links.address on the node'];
-  return { warnings, failures: [], image_count: staged.length, ...link };
-});
+export const createLink = (staged, terms) => postJson('link', { copies: staged, ...terms });
