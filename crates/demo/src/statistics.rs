@@ -147,7 +147,7 @@ pub struct PlacementCounts {
     pub by_clients: u64,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TimelineBucket {
     /// Start of this one-second bucket, in seconds since the load started.
     pub t: u64,

@@ -10,11 +10,12 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 use image_cloud_base::time::format_utc;
+use image_cloud_base::units::format::pluralize;
 use serde_json::{Map, Value};
 use thiserror::Error;
 
-use super::source::{Interval, MergeableReport, RunSettings, SingleRun, SourceRun, TimelineSecond, Totals};
-use crate::statistics::{LatencyDistribution, LatencyPercentilesMs, LatencySummary, LoadTestMetrics};
+use super::source::{Interval, MergeableReport, RunSettings, SingleRun, SourceRun, Totals};
+use crate::statistics::{LatencyDistribution, LatencyPercentilesMs, LatencySummary, LoadTestMetrics, TimelineBucket};
 
 /// A warning is given if all runs were active together for less than this fraction of the combined time span.
 const MIN_OVERLAP: f64 = 0.75;
@@ -52,7 +53,7 @@ pub fn merge(runs: &[SourceRun], id: &str) -> Result<MergedRun, MergeError> {
     let offset =
         |run: &SourceRun| run.report.run.started_unix_ms.saturating_sub(span.start_unix_ms).saturating_add(500) / 1000;
 
-    let mut timeline: BTreeMap<u64, TimelineSecond> = BTreeMap::new();
+    let mut timeline: BTreeMap<u64, TimelineBucket> = BTreeMap::new();
     let mut intervals: BTreeMap<(u64, &str), Vec<&Interval>> = BTreeMap::new();
     let (mut counts, mut errors) = (BTreeMap::new(), BTreeMap::new());
     for run in runs {
@@ -60,7 +61,7 @@ pub fn merge(runs: &[SourceRun], id: &str) -> Result<MergedRun, MergeError> {
         add_counts(&mut errors, &run.report.errors);
         for second in &run.report.timeline {
             let t = second.t.saturating_add(offset(run));
-            let sum = timeline.entry(t).or_insert_with(|| TimelineSecond { t, ..TimelineSecond::default() });
+            let sum = timeline.entry(t).or_insert_with(|| TimelineBucket { t, ..TimelineBucket::default() });
             sum.completed = sum.completed.saturating_add(second.completed);
             sum.failed = sum.failed.saturating_add(second.failed);
             sum.max = sum.max.into_iter().chain(second.max).reduce(f64::max);
@@ -99,7 +100,7 @@ pub fn merge(runs: &[SourceRun], id: &str) -> Result<MergedRun, MergeError> {
         timeline: timeline.into_values().collect(),
         merged_from: singles,
     };
-    let warnings = warnings(&span, &report);
+    let warnings = warnings(runs, &span, &report);
     Ok(MergedRun { report, latencies, hlog, events: merge_events(runs), warnings })
 }
 
@@ -173,7 +174,7 @@ type HistogramsByTag<'a> = BTreeMap<&'a str, Histogram<u64>>;
 fn add_histograms<'a>(
     intervals: &BTreeMap<(u64, &'a str), Vec<&Interval>>,
     start_unix_ms: u64,
-    timeline: &mut BTreeMap<u64, TimelineSecond>,
+    timeline: &mut BTreeMap<u64, TimelineBucket>,
 ) -> Result<(Vec<u8>, HistogramsByTag<'a>), String> {
     let empty = Histogram::<u64>::new(3).map_err(|error| error.to_string())?;
     let start = UNIX_EPOCH + Duration::from_millis(start_unix_ms);
@@ -248,7 +249,7 @@ fn merge_events(runs: &[SourceRun]) -> Vec<Value> {
     events.into_values().cloned().collect()
 }
 
-fn warnings(span: &TimeSpan, merged: &MergeableReport) -> Vec<String> {
+fn warnings(runs: &[SourceRun], span: &TimeSpan, merged: &MergeableReport) -> Vec<String> {
     let mut warnings = Vec::new();
     if span.overlap_s < MIN_OVERLAP * span.duration_s {
         warnings.push(format!(
@@ -267,6 +268,10 @@ fn warnings(span: &TimeSpan, merged: &MergeableReport) -> Vec<String> {
     if merged.run.partial {
         warnings.push("at least one run was interrupted".to_owned());
     }
+    for run in runs.iter().filter(|run| run.corrupt_events > 0) {
+        let lines = pluralize(run.corrupt_events, "corrupt line", "corrupt lines");
+        warnings.push(format!("skipped {lines} in events.jsonl of {}; the replay may be incomplete", run.path));
+    }
     warnings
 }
 
@@ -275,7 +280,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::merge::source::parse_hlog;
+    use crate::merge::source::{parse_events, parse_hlog};
     use crate::report::hdr_histogram::encode_hlog;
     use crate::report::tests::build_report;
     use crate::request_record::LoadRequestRecord;
@@ -301,13 +306,14 @@ mod tests {
             report,
             intervals,
             events: vec![json!({"at_unix_ms": 1, "node": 1, "seq": 1})],
+            corrupt_events: 0,
         }
     }
 
     fn as_source(merged: MergedRun) -> SourceRun {
         let report = serde_json::from_value(json!(merged.report)).unwrap();
         let intervals = parse_hlog(&merged.hlog, &report).unwrap();
-        SourceRun { path: "merged".to_owned(), report, intervals, events: merged.events }
+        SourceRun { path: "merged".to_owned(), report, intervals, events: merged.events, corrupt_events: 0 }
     }
 
     #[test]
@@ -343,6 +349,15 @@ mod tests {
         let error = merge_with(13_000).err().unwrap().to_string();
         assert!(error.contains("3.0 s before b started") && error.contains("clock skew"), "{error}");
         assert!(merge_with(8000).unwrap().warnings[0].contains("overlap for only 2.0 s of 18.0 s"));
+    }
+
+    #[test]
+    fn corrupt_event_lines_are_skipped_with_a_warning() {
+        let (events, corrupt_events) = parse_events(b"{\"seq\":1}\r\n\n\xff\n{\"seq\":2}\n{\"se");
+        assert_eq!(events, [json!({"seq": 1}), json!({"seq": 2})]);
+        let corrupt = SourceRun { events, corrupt_events, ..source("a", 0, &records(5, 10)) };
+        let warnings = merge(&[corrupt, source("b", 0, &records(5, 10))], "id").unwrap().warnings;
+        assert!(warnings[0].starts_with("skipped 2 corrupt lines in events.jsonl of a;"), "{warnings:?}");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::combine::MergedRun;
-use super::source::{MergeableReport, TimelineSecond};
+use super::source::MergeableReport;
 use crate::report::chart::{Canvas, Panel, Scale, Stroke, format_tick};
 use crate::report::distribution::distribution_section;
 use crate::report::headline::{format_headline, headline_tiles};
@@ -12,6 +12,7 @@ use crate::report::svg::node_color;
 use crate::report::text::{format_count, format_thousands, wrap_text};
 use crate::report::{SCHEMA_VERSION, ToolVersion};
 use crate::statistics::LoadTestMetrics;
+use crate::statistics::TimelineBucket;
 
 fn describe(report: &MergeableReport) -> String {
     format!(
@@ -66,11 +67,11 @@ fn timeline_chart(report: &MergeableReport) -> String {
     // The last second is incomplete, and would look like a drop in throughput.
     let seconds = &report.timeline[..report.timeline.len() - usize::from(report.timeline.len() > 1)];
     let end_s = seconds.last().map_or(1.0, |second| second.t as f64 + 1.0);
-    let mut draw = |top: f64, title: &str, value: fn(&TimelineSecond) -> Option<f64>| {
+    let mut draw = |top: f64, title: &str, value: fn(&TimelineBucket) -> Option<f64>| {
         let max = seconds.iter().filter_map(value).fold(0.0, f64::max);
         let panel = Panel { top, bottom: top + 135.0, scale: Scale::linear(max) };
         canvas.grid(&panel, title);
-        let point = |second: &TimelineSecond| Some(((second.t as f64 + 0.5) / end_s, panel.y(value(second)?)));
+        let point = |second: &TimelineBucket| Some(((second.t as f64 + 0.5) / end_s, panel.y(value(second)?)));
         canvas.curve(&seconds.iter().filter_map(point).collect::<Vec<_>>(), Stroke::Color(node_color(0)));
     };
     draw(34.0, "Throughput (req/s)", |second| Some(second.completed as f64));

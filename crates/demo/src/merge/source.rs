@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::compare_runs::read_report_as;
-use crate::statistics::{LatencySummary, LoadTestMetrics};
+use crate::statistics::{LatencySummary, LoadTestMetrics, TimelineBucket};
 
 /// The part of `report.json` that can be merged. A merged report has the same fields.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -30,7 +30,7 @@ pub struct MergeableReport {
     pub by_operation: BTreeMap<String, LatencySummary>,
     pub by_node: BTreeMap<NodeId, LatencySummary>,
     pub errors: BTreeMap<String, u64>,
-    pub timeline: Vec<TimelineSecond>,
+    pub timeline: Vec<TimelineBucket>,
     /// The single runs in a merged report. Empty for a single run.
     #[serde(default)]
     pub merged_from: Vec<SingleRun>,
@@ -59,18 +59,6 @@ impl Totals {
     pub fn count(&self, name: &str) -> u64 {
         self.counts.get(name).copied().unwrap_or(0)
     }
-}
-
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub struct TimelineSecond {
-    pub t: u64,
-    pub completed: u64,
-    pub failed: u64,
-    pub by_node: BTreeMap<NodeId, u64>,
-    pub p50: Option<f64>,
-    pub p95: Option<f64>,
-    pub p99: Option<f64>,
-    pub max: Option<f64>,
 }
 
 /// A run that was recorded by one `demo` process.
@@ -108,6 +96,8 @@ pub struct SourceRun {
     pub intervals: Vec<Interval>,
     /// The lines of `events.jsonl`.
     pub events: Vec<Value>,
+    /// The number of lines of `events.jsonl` that are not valid JSON.
+    pub corrupt_events: u64,
 }
 
 impl SourceRun {
@@ -123,9 +113,8 @@ impl SourceRun {
         })?;
         let intervals = parse_hlog(&hlog, &report).map_err(corrupt)?;
         // Events serve only the replay, so a run without them can still be merged.
-        let events = fs::read_to_string(directory.join("events.jsonl")).unwrap_or_default();
-        let events = events.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-        Ok(SourceRun { path: path.display().to_string(), report, intervals, events })
+        let (events, corrupt_events) = parse_events(&fs::read(directory.join("events.jsonl")).unwrap_or_default());
+        Ok(SourceRun { path: path.display().to_string(), report, intervals, events, corrupt_events })
     }
 
     /// Returns this run, or the runs from which it was merged.
@@ -144,6 +133,14 @@ impl SourceRun {
             metrics: metrics.clone(),
         }]
     }
+}
+
+/// Parses JSON lines. Returns the events and the number of corrupt lines.
+pub fn parse_events(jsonl: &[u8]) -> (Vec<Value>, u64) {
+    let lines = jsonl.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty());
+    let events: Vec<Value> = lines.clone().filter_map(|line| serde_json::from_slice(line).ok()).collect();
+    let corrupt = lines.count() - events.len();
+    (events, corrupt as u64)
 }
 
 /// Parses an interval log and checks that it is complete.
