@@ -10,7 +10,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_web::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, REFERRER_POLICY};
+use actix_web::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, LOCATION, REFERRER_POLICY};
 use actix_web::middleware::DefaultHeaders;
 use actix_web::{App, HttpRequest, HttpResponse, Route, guard, web};
 use base64::Engine;
@@ -47,6 +47,7 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
             .app_data(node_data.clone())
             .wrap(headers)
             .route("/readyz", web::get().to(super::share_link_health::readyz))
+            .service(web::resource(["/script.js", "/style.css"]).route(get_or_head().to(redirect_to_older_node)))
             .configure(|config| register_routes(config, ""))
             // A proxy that serves links under a path may forward that path.
             .configure(|config| register_routes(config, "/{prefix:.*}"))
@@ -70,6 +71,12 @@ fn get_or_head() -> Route {
 
 async fn get_page() -> HttpResponse {
     HttpResponse::Ok().content_type("text/html; charset=utf-8").body(DOCUMENT.html.as_str())
+}
+
+/// Only the page of release 0.2.0 requests these files, so the proxy also has a node that serves them. Repeating the
+/// request lets the proxy choose that node.
+async fn redirect_to_older_node(request: HttpRequest) -> HttpResponse {
+    HttpResponse::TemporaryRedirect().insert_header((LOCATION, request.path())).finish()
 }
 
 /// Derives the share link ID from the request's token. During a simulated failure, waits until the node recovers.
