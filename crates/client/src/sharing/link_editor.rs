@@ -203,10 +203,6 @@ impl ShareLinkEditor<'_> {
         self.secret.id()
     }
 
-    pub fn limits(&self) -> ShareLinkLimits {
-        self.limits
-    }
-
     /// Returns the ID and name of each image that the link has after the commit.
     pub fn images(&self) -> Vec<(ImageId, String)> {
         let added = self.added.lock();

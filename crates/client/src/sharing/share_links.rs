@@ -104,7 +104,7 @@ impl UserSession {
 
     /// Revokes every image of a share link that is not in `retained`, and retires its catalog entry so that no command
     /// can grant it views again.
-    pub async fn revoke_link_images_except(
+    pub(super) async fn revoke_link_images_except(
         &self,
         link: &DecryptedShareLink,
         retained: &BTreeSet<ImageId>,
@@ -117,27 +117,6 @@ impl UserSession {
             {
                 self.act(&file, ImageRightsAction::Revoke { user: link.id }, new_request_id()).await?;
             }
-        }
-        Ok(())
-    }
-
-    /// Removes every image that is not in `retained` from a share link's manifest.
-    ///
-    /// # Errors
-    /// Fails with [`SharingError::LinkNeedsUpgrade`] if a node running release 0.2.0 rejects the request.
-    pub async fn erase_link_images_except(
-        &self,
-        link: &DecryptedShareLink,
-        retained: &BTreeSet<ImageId>,
-        _limits: &ImageSizeLimits,
-    ) -> Result<(), SharingError> {
-        if link.rights.keys().all(|image| retained.contains(image)) {
-            return Ok(());
-        }
-        let mut editor = self.edit_share_link(link, None).await?;
-        editor.retain(|image| retained.contains(&image));
-        if editor.commit().await?.is_list_outdated {
-            return Err(SharingError::LinkNeedsUpgrade { change: "erase the names of removed images from a link" });
         }
         Ok(())
     }

@@ -117,13 +117,13 @@ impl UserIdentity {
 
     /// Records the ID of an album's share link. The number alone is ambiguous because a cluster restored from a backup
     /// reuses numbers.
-    pub fn save_album_link_id(&self, album: &Album, number: u64, id: UserId) -> Result<(), SecretsError> {
+    fn save_album_link_id(&self, album: &Album, number: u64, id: UserId) -> Result<(), SecretsError> {
         self.directory.child(LINK_IDS_DIRECTORY)?.write(&link_id_file(album, number), &id.to_string())
     }
 
     /// Whether the share link with this number and ID belongs to the album. Release 0.2.0 did not record IDs, so the
     /// first ID seen is saved.
-    pub fn is_album_link(&self, album: &Album, number: u64, id: UserId) -> Result<bool, SecretsError> {
+    fn is_album_link(&self, album: &Album, number: u64, id: UserId) -> Result<bool, SecretsError> {
         if !album.links.contains_key(&number) {
             return Ok(false);
         }
