@@ -139,6 +139,16 @@ async fn missing_files_are_reported_and_direct_shares_survive_removal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn overwritten_file_is_replaced_when_its_original_is_added_again() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("album Trip @photo.png --user alice").await;
+    fs::write(fixture.path("locked_photo.png"), b"another file").unwrap();
+    fixture.run_expecting(3, "album Trip --to bob=2 --user alice").await;
+    let output = fixture.run_ok("album Trip @photo.png --user alice").await;
+    assert!(output.contains("removed the previous copy") && output.contains("offered to bob"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn album_without_recorded_link_copies_keeps_its_link() {
     let fixture = SharingFixture::start(&["alice"]).await;
     write_image(&fixture, "private.png", &test_png(1));

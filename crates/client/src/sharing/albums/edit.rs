@@ -254,10 +254,13 @@ impl<'a> AlbumEditor<'a> {
         let album = &self.record.album;
         let seal = async |source: &&'a ImageSource| {
             let contents = source.read(&edit.limits).await?;
-            let known = in_album.get(&OriginalImageHash::from_bytes(&contents));
-            let usable = known.iter().filter(|entry| entry.file.as_ref().is_some_and(|path| path.is_file()));
-            if let Some(entry) = usable.max_by_key(|entry| entry.name == source.name) {
-                return Ok((entry.image, None, None));
+            let mut known = in_album.get(&OriginalImageHash::from_bytes(&contents)).to_vec();
+            known.sort_by_key(|entry| entry.name != source.name);
+            for entry in &known {
+                let Some(path) = &entry.file else { continue };
+                if sharer.read_sealed(path).await.is_some_and(|file| file.image == entry.image) {
+                    return Ok((entry.image, None, None));
+                }
             }
             let is_original = !image_cloud_image::has_sealed_prefix(&contents);
             let sealed = sealer.seal_or_reuse(source, contents, &BTreeMap::new(), &in_catalog).await?;
@@ -267,9 +270,8 @@ impl<'a> AlbumEditor<'a> {
                 let metadata = PreviewMetadata { album: Some(album.name.clone()), ..sealed.metadata };
                 identity.save_preview_metadata(image, &metadata)?;
             }
-            // A new file replaces the album's image if that image's file was deleted.
-            let lost = known.iter().max_by_key(|entry| entry.name == source.name);
-            let replaced = lost.filter(|_| !album.pictures.contains(&image)).map(|entry| entry.image);
+            // A new file replaces the album's image if that image's file was deleted or overwritten.
+            let replaced = known.first().filter(|_| !album.pictures.contains(&image)).map(|entry| entry.image);
             let original = is_original.then_some(*source);
             Ok::<_, ShareError>((image, Some(AddedImage { shared: sealed.shared, original }), replaced))
         };
