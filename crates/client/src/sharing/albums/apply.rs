@@ -312,6 +312,12 @@ impl AlbumExecutor<'_> {
         record.list_link(link.number, id);
         self.save(record)?;
         link.warnings.iter().for_each(|warning| self.sharer.warn(warning.clone()));
+        // Adding images with a preview is not primarily about links, so the warning is enough in that case.
+        let is_preview_edit = self.changes.preview.is_some() && self.changes.add_images.is_empty();
+        if is_preview_edit && link.warnings.contains(&ShareWarning::LinkListOutdated { link: link.number }) {
+            let error = SharingError::LinkNeedsUpgrade { change: "change the previews of a share link" };
+            self.sharer.fail(None, error.into());
+        }
         if update.is_named {
             let change = if is_new { LinkChange::Created } else { LinkChange::Reset };
             self.sharer.report_link(SharedLink { change, ..link.clone() });

@@ -83,7 +83,7 @@ pub fn plan(album: &AlbumRecord, current: &CurrentRights, changes: &Changes) -> 
     plan.track_direct_shares(album, current);
     plan.plan_revocations(current);
     plan.plan_deliveries(album, current, changes, &new_images);
-    plan.plan_links(current, changes, album.album.preview);
+    plan.plan_links(current, changes);
     plan
 }
 
@@ -171,9 +171,8 @@ impl Plan {
         }
     }
 
-    fn plan_links(&mut self, current: &CurrentRights, changes: &Changes, previous_preview: Option<PreviewKind>) {
+    fn plan_links(&mut self, current: &CurrentRights, changes: &Changes) {
         let images: Vec<ImageId> = self.album.images().collect();
-        let is_preview_changed = self.album.album.preview != previous_preview;
         // If a name is given twice, the last one applies.
         let mut named: BTreeMap<String, &LinkRecipient> =
             changes.set_links.iter().map(|link| (link.name.to_lowercase(), link)).collect();
@@ -193,7 +192,7 @@ impl Plan {
                 state.views = request.map_or(state.views, |request| request.views);
                 let add: Vec<ImageId> =
                     images.iter().copied().filter(|image| !state.copies.contains_key(image)).collect();
-                if request.is_some() || is_preview_changed || !add.is_empty() {
+                if request.is_some() || changes.preview.is_some() || !add.is_empty() {
                     let recipient = LinkRecipient { name: link.name.clone(), views: state.views };
                     self.update_links.push(LinkUpdate { id: Some(*id), recipient, is_named: request.is_some(), add });
                 }

@@ -169,8 +169,8 @@ impl fmt::Display for ShareWarning {
             ),
             ShareWarning::LinkListOutdated { link } => write!(
                 formatter,
-                "link {link} no longer gives access to removed images, but still lists their names; hint: run `client \
-                 upgrade` to check for outdated nodes; the next edit of this album removes the names"
+                "link {link} keeps its previous title, previews and image names, but removed images no longer open; \
+                 hint: run `client upgrade` to check for outdated nodes, then edit the album again"
             ),
             ShareWarning::DirectShareKept { user, images } => write!(
                 formatter,

@@ -319,3 +319,17 @@ fn complete_album_needs_no_work() {
     assert!(plan.revoke.is_empty() && plan.grant.is_empty() && plan.offer.is_empty(), "{plan:?}");
     assert!(plan.prune_links.is_empty() && plan.update_links.is_empty(), "{plan:?}");
 }
+
+#[test]
+fn repeated_edit_applies_an_interrupted_preview_change() {
+    let mut world = World::default();
+    let changes = Changes {
+        add_images: [image(0)].into(),
+        set_links: vec![LinkRecipient { name: "Grandma".to_owned(), views: Some(3) }],
+        ..Changes::default()
+    };
+    run_edit(&mut world, 0, &changes, usize::MAX);
+    let changes = Changes { preview: Some(PreviewKind::Blurred), ..Changes::default() };
+    let interrupted = plan(&world.albums[0], &world.current(0), &changes).album;
+    assert_eq!(plan(&interrupted, &world.current(0), &changes).update_links.len(), 1);
+}
