@@ -409,6 +409,7 @@ impl From<ShareError> for CommandError {
             | ShareError::AmbiguousImage { .. } => CliExitCode::Usage,
             ShareError::NoSuchAlbum { .. }
             | ShareError::NotInAlbum { .. }
+            | ShareError::RecipientGone { .. }
             | ShareError::EncryptedFileMissing { .. } => CliExitCode::NotFound,
             _ => CliExitCode::Failure,
         };

@@ -150,8 +150,9 @@ impl AlbumExecutor<'_> {
         Ok(())
     }
 
-    fn user(&self, name: &str) -> Result<&User, SharingError> {
-        self.users.get(name).ok_or_else(|| SharingError::NoSuchUser { name: name.to_owned() })
+    fn user(&self, name: &str) -> Result<&User, ShareError> {
+        let user = self.users.get(name).filter(|user| !user.is_expelled);
+        user.ok_or_else(|| ShareError::RecipientGone { user: name.to_owned(), album: self.album.to_owned() })
     }
 
     /// Grants views and offers the images.
@@ -198,7 +199,7 @@ impl AlbumExecutor<'_> {
             self.sharer.report_image(shared);
             return Ok(());
         }
-        let recipient = |name: &String| Ok::<_, SharingError>((self.user(name)?.clone(), quotas[name]));
+        let recipient = |name: &String| Ok::<_, ShareError>((self.user(name)?.clone(), quotas[name]));
         let recipients: Vec<(User, u64)> = names.iter().map(recipient).collect::<Result<_, _>>()?;
         let (file, path) = self.read_sealed(image).await?;
         let cached = self.sharer.session.identity.preview_metadata(image);

@@ -60,6 +60,12 @@ pub enum ShareError {
         quote(.album)
     )]
     EncryptedFileMissing { image: String, path: PathBuf, album: String },
+    #[error(
+        "recipient {user} is banned or no longer exists; hint: run `client album {} --remove {}`",
+        quote(.album),
+        quote(.user)
+    )]
+    RecipientGone { user: String, album: String },
 }
 
 impl ShareError {

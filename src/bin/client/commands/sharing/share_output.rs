@@ -13,7 +13,7 @@ use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
 use crate::support::batch::progress_bar;
-use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::input_files::extension_warning;
 use crate::support::output::{date, format_size};
 use crate::support::report::{Report, Reporter, warn};
@@ -38,7 +38,9 @@ impl<'a> SharePrinter<'a> {
                 bar.set_length(total as u64);
                 return bar.set_position(done as u64);
             }
-            ShareEvent::Warning(warning) => return self.suspend(|| warn(warning)),
+            ShareEvent::Warning(warning) => {
+                return self.suspend(|| warn(with_user_flag(&warning.to_string(), Some(self.owner))));
+            }
             ShareEvent::Image(image) => self.image_report(image),
             ShareEvent::Link(link) => self.link_report(link),
             ShareEvent::Removal(removal) => self.removal_report(removal),
