@@ -149,6 +149,17 @@ async fn overwritten_file_is_replaced_when_its_original_is_added_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn offering_an_expired_image_warns() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("album Trip @photo.png --user alice").await;
+    fixture.run_ok("expire @locked_photo.png --in 0s --user alice").await;
+    for command in ["album Trip", "share @locked_photo.png"] {
+        let output = fixture.run_ok(&format!("{command} --to bob=1 --user alice")).await;
+        assert!(output.contains("its permissions have expired"), "{output}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn album_without_recorded_link_copies_keeps_its_link() {
     let fixture = SharingFixture::start(&["alice"]).await;
     write_image(&fixture, "private.png", &test_png(1));

@@ -206,7 +206,14 @@ impl AlbumExecutor<'_> {
         let preview =
             cached.filter(|cached| cached.album.as_deref() == Some(self.album)).and_then(|cached| cached.preview);
         let metadata = PreviewMetadata { name: Some(self.name(image)), album: Some(self.album.to_owned()), preview };
-        let shared = added.unwrap_or_else(|| SharedImage::new(&file, path.display().to_string(), path));
+        let shared = match added {
+            Some(shared) => shared,
+            None => {
+                let warning = self.sharer.expiry_warning(&file, path.display().to_string()).await?;
+                let shared = SharedImage::new(&file, path.display().to_string(), path);
+                SharedImage { warnings: warning.into_iter().collect(), ..shared }
+            }
+        };
         let mut sealed = SealedImage { file, shared, metadata };
         self.sharer.offer(&mut sealed, &recipients).await?;
         self.sharer.report_image(sealed.shared);

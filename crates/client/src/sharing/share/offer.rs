@@ -148,7 +148,7 @@ impl Sharer<'_> {
         if self.request.expires_in.is_some() {
             return Err(ShareError::ExpiryOfEncrypted { image: source.label() });
         }
-        self.is_expired(&file).await?;
+        let warning = self.expiry_warning(&file, source.label()).await?;
         let entry = self.session.identity.catalog_entry(file.image)?;
         let is_intact = |path: &PathBuf| fs::read(path).is_ok_and(|contents| contents == file.bytes);
         let known_path = || entry.and_then(|entry| entry.file).filter(is_intact);
@@ -156,7 +156,18 @@ impl Sharer<'_> {
             Some(path) => path,
             None => write(&source.destination, &file).await?,
         };
-        self.add_to_catalog(source, file, path, None)
+        let mut sealed = self.add_to_catalog(source, file, path, None)?;
+        sealed.shared.warnings.extend(warning);
+        Ok(sealed)
+    }
+
+    /// Returns a warning if recipients cannot open the image named `image`. Fails if the user does not own it.
+    pub async fn expiry_warning(
+        &self,
+        file: &SealedImageFile,
+        image: String,
+    ) -> Result<Option<ShareWarning>, ShareError> {
+        Ok(self.is_expired(file).await?.then_some(ShareWarning::Expired { image }))
     }
 
     /// Finds a usable file among `candidates`, the images sealed from the same original. It must be where a new file

@@ -10,6 +10,7 @@ use image_cloud_base::time::format_local;
 use image_cloud_base::units::format::pluralize;
 
 use super::ShareError;
+use super::error::quote;
 use crate::sharing::LinkImageWarning;
 
 /// What a share or an album edit did. It did everything that was requested only if `failures` is empty.
@@ -123,6 +124,8 @@ pub enum ShareWarning {
     KeysReset { user: String, at: UnixMillis },
     /// The original is damaged, and was encrypted as is.
     Corrupt { image: String, damage: String },
+    /// The permissions of an encrypted image have expired, so its recipients cannot open it.
+    Expired { image: String },
     /// The upload failed, so the image is offered from this machine.
     NotStored { image: String, reason: String },
     /// A link serves an image with its location data, or in a format that some browsers cannot display.
@@ -157,6 +160,12 @@ impl fmt::Display for ShareWarning {
                 let (failure, hints) = damage.split_at(damage.find("; hint: ").unwrap_or(damage.len()));
                 write!(formatter, "{image}: {failure}; the image was encrypted as is{hints}")
             }
+            ShareWarning::Expired { image } => write!(
+                formatter,
+                "recipients cannot open {image} because its permissions have expired; hint: run `client expire {} \
+                 --never`, or set a new expiry with --in",
+                quote(image)
+            ),
             ShareWarning::NotStored { image, reason } => write!(
                 formatter,
                 "recipients can download {image} only while `client serve` is running, because the cluster did not \
