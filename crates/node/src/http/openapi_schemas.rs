@@ -20,7 +20,7 @@ fn adapt_operations(value: &mut Value) {
         match key.as_str() {
             // utoipa describes a `[u8]` body as an array of integers.
             "application/octet-stream" | "image/png" => {
-                child["schema"] = json!({ "type": "string", "format": "binary" })
+                child["schema"] = json!({ "type": "string", "format": "binary" });
             }
             "parameters" => {
                 child.as_array_mut().into_iter().flatten().for_each(|parameter| remove_null(&mut parameter["schema"]));

@@ -258,7 +258,7 @@ impl Sharer<'_> {
             shared.warnings.extend(ShareWarning::for_recipient(user));
             match self.session.offer_with_blob(file, user, blob.as_ref()).await {
                 Ok(InboxResponse { number, .. }) => {
-                    shared.offers.push(SentOffer { user: user.name.clone(), views: *views, number })
+                    shared.offers.push(SentOffer { user: user.name.clone(), views: *views, number });
                 }
                 Err(error) => result = result.and(Err(error)),
             }
