@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Once;
 use std::time::Duration;
 use std::{env, thread};
 
@@ -17,6 +18,9 @@ use thiserror::Error;
 /// A 200-megapixel photo takes about 20 s.
 const CONVERSION_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+const DIRECTORY_PREFIX: &str = "image-cloud-heif-";
+const INPUT_FILE: &str = "input.heic";
 
 const MAX_OUTPUT_BYTES: u64 = 1 << 30;
 const MAX_LOG_BYTES: u64 = 4 << 10;
@@ -41,15 +45,15 @@ impl From<io::Error> for ConversionError {
 pub(super) fn convert(heif: &HeifFile<'_>) -> Result<Vec<u8>, ConversionError> {
     let (format, output) = if heif.has_alpha() { ("png", "output.png") } else { ("jpeg", "output.jpg") };
     if cfg!(target_os = "macos") {
-        let arguments = ["-s", "format", format, "input.heic", "--out", output];
+        let arguments = ["-s", "format", format, INPUT_FILE, "--out", output];
         return run(&["sips"], &arguments, heif.bytes(), output, CONVERSION_TIMEOUT);
     }
     // libheif 1.18 renamed `heif-convert` to `heif-dec`.
-    let arguments = ["-q", "95", "input.heic", output];
+    let arguments = ["-q", "95", INPUT_FILE, output];
     run(&["heif-dec", "heif-convert"], &arguments, &heif.isolate_primary_image(), output, CONVERSION_TIMEOUT)
 }
 
-/// Runs the first installed program in a private directory that contains `input.heic`. Returns the file `output`.
+/// Runs the first installed program in a private directory that contains [`INPUT_FILE`]. Returns the file `output`.
 fn run(
     programs: &[&str],
     arguments: &[&str],
@@ -58,11 +62,11 @@ fn run(
     timeout: Duration,
 ) -> Result<Vec<u8>, ConversionError> {
     let directory = TemporaryDirectory::create()?;
-    fs::write(directory.0.join("input.heic"), input)?;
-    let log = directory.0.join("stderr");
+    fs::write(directory.path.join(INPUT_FILE), input)?;
+    let log = directory.path.join("stderr");
     for program in programs {
         let mut command = Command::new(program);
-        command.args(arguments).current_dir(&directory.0);
+        command.args(arguments).current_dir(&directory.path);
         let child = match command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?).spawn() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             child => child?,
@@ -70,7 +74,7 @@ fn run(
         let Some(status) = wait_or_kill(child, timeout)? else {
             return Err(ConversionError::Failed(format!("{program} timed out after {} s", timeout.as_secs())));
         };
-        return match read_prefix(&directory.0.join(output), MAX_OUTPUT_BYTES) {
+        return match read_prefix(&directory.path.join(output), MAX_OUTPUT_BYTES) {
             Ok(converted) if status.success() => Ok(converted),
             _ => {
                 let reason = last_line(&read_prefix(&log, MAX_LOG_BYTES)?).unwrap_or_else(|| status.to_string());
@@ -108,22 +112,45 @@ fn last_line(log: &[u8]) -> Option<String> {
     Some(line.chars().filter(|character| matches!(character, ' '..='~')).take(MAX_REASON_CHARS).collect())
 }
 
-/// A directory that only this user can access. Deleted on drop.
-struct TemporaryDirectory(PathBuf);
+/// A directory that only this user can access. Deleted on drop or, if the process is killed, by the next one.
+struct TemporaryDirectory {
+    path: PathBuf,
+    /// Marks the directory as in use.
+    _lock: Option<File>,
+}
 
 impl TemporaryDirectory {
     fn create() -> io::Result<TemporaryDirectory> {
+        static CLEANUP: Once = Once::new();
+        CLEANUP.call_once(|| remove_abandoned_directories(&env::temp_dir()));
         let suffix = HEXLOWER.encode(&random_bytes::<12>().map_err(io::Error::other)?);
-        let path = env::temp_dir().join(format!("image-cloud-{suffix}"));
+        let path = env::temp_dir().join(format!("{DIRECTORY_PREFIX}{suffix}"));
         let describe = |error: io::Error| io::Error::other(format!("cannot create {}: {error}", path.display()));
         DirBuilder::new().mode(0o700).create(&path).map_err(describe)?;
-        Ok(TemporaryDirectory(path))
+        // Where locks are unsupported, no other process can lock and delete the directory either.
+        let lock = File::open(&path).ok().filter(|directory| directory.lock().is_ok());
+        Ok(TemporaryDirectory { path, _lock: lock })
     }
 }
 
 impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+/// Deletes the photos that killed processes left in `parent`.
+fn remove_abandoned_directories(parent: &Path) {
+    for entry in parent.read_dir().into_iter().flatten().flatten() {
+        // A directory is locked before its input is written.
+        if entry.file_name().to_string_lossy().starts_with(DIRECTORY_PREFIX)
+            && entry.file_type().is_ok_and(|kind| kind.is_dir())
+            && entry.path().join(INPUT_FILE).exists()
+            && let Ok(directory) = File::open(entry.path())
+            && directory.try_lock().is_ok()
+        {
+            let _ = fs::remove_dir_all(entry.path());
+        }
     }
 }
 
@@ -143,6 +170,20 @@ mod tests {
         assert_eq!(input, "photo");
         assert!(listing.starts_with("drwx------"), "{listing}");
         assert!(!Path::new(directory).exists());
+    }
+
+    #[test]
+    fn only_abandoned_directories_are_removed() {
+        let parent = tempfile::tempdir().unwrap();
+        let directories = ["image-cloud-heif-a", "image-cloud-heif-b", "photos"].map(|name| parent.path().join(name));
+        for directory in &directories {
+            fs::create_dir(directory).unwrap();
+            fs::write(directory.join(INPUT_FILE), b"photo").unwrap();
+        }
+        let in_use = File::open(&directories[1]).unwrap();
+        in_use.lock().unwrap();
+        remove_abandoned_directories(parent.path());
+        assert_eq!(directories.map(|directory| directory.exists()), [false, true, true]);
     }
 
     #[test]
