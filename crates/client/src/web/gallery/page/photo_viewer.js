@@ -86,7 +86,7 @@ async function renderSlide(index, slide) {
   details.show(photo);
   showPreview(photo, slide);
   if (originals.has(photo.id)) return showOriginal(photo, slide);
-  if (photo.isOwned && !photo.file) return slide.setCaption('Preview only. The original is not stored on this computer.');
+  if (photo.isOwned && !photo.file) return slide.setCaption('This photo cannot be opened here, because its encrypted file is not on this computer.');
   if (!photo.isOwned) {
     if (!photo.isPending && !photo.balance?.left) return showNoViews(photo, slide);
     // Browsing never spends a second view on the same photo.
