@@ -173,8 +173,8 @@ impl fmt::Display for ShareWarning {
             ),
             ShareWarning::LinkImage(warning) => write!(formatter, "{warning}"),
             ShareWarning::LinkNotPublic => formatter.write_str(
-                "this link works only on the machine running the node; hint: set links.address on the node (see \
-                 docs/links.md)",
+                "this link works only on the machine running the node; hint: run `cloud-node up --link-address \
+                 URL` there, or set links.address (see docs/links.md)",
             ),
             ShareWarning::LinkListOutdated { link } => write!(
                 formatter,
