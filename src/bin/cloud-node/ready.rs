@@ -1,6 +1,6 @@
 //! `cloud-node ready`: checks that nodes accept requests and store every shared image.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -83,6 +83,9 @@ impl NodeReadiness {
             (NodeReadiness::Removed, _) => "not a member; hint: delete it from the configuration".to_owned(),
             (NodeReadiness::Unavailable(_), Some(process)) => process.clone(),
             (NodeReadiness::Unavailable(ClientError::Exchange { source, .. }), None) => format!("not ready: {source}"),
+            (NodeReadiness::Unavailable(ClientError::UnknownNode { .. }), None) => {
+                "not ready: unreachable; hint: run `client status`".to_owned()
+            }
             (NodeReadiness::Unavailable(error), None) => format!("not ready: {error}"),
         }
     }
@@ -119,17 +122,33 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
 }
 
 /// Polls the nodes until all are ready or `--wait` has passed, and prints the progress of those that copy images.
-async fn wait_until_ready(cluster: &Cluster, nodes: &[NodeId], arguments: &ReadinessCheckArguments) -> ReadinessByNode {
+async fn wait_until_ready(
+    cluster: &Cluster,
+    configured: &[NodeId],
+    arguments: &ReadinessCheckArguments,
+) -> ReadinessByNode {
     let deadline = now() + arguments.wait.unwrap_or_default();
     let (mut states, mut reported_at) = (ReadinessByNode::new(), now());
     loop {
+        let (mut nodes, mut removed) = (BTreeSet::from_iter(configured.iter().copied()), Vec::new());
+        if arguments.node == NodeSelector::All {
+            let overview = ClusterOverview::from_reports(&cluster.status().await);
+            for row in &overview.nodes {
+                if overview.is_former_member(row) {
+                    removed.extend(row.node);
+                } else if !arguments.skip_images {
+                    // A member that was added later stores images too, even if it is not configured.
+                    nodes.extend(row.node);
+                }
+            }
+        }
         let checks = nodes
             .iter()
             .map(async |node| (*node, check_node(cluster, *node, states.get(node), arguments.skip_images).await));
         let results = join_all(checks).await;
         states = results.into_iter().collect();
-        if arguments.node == NodeSelector::All {
-            mark_removed_nodes(cluster, &mut states).await;
+        for node in removed {
+            states.entry(node).and_modify(|state| *state = NodeReadiness::Removed);
         }
         if now() >= deadline || !states.values().any(NodeReadiness::is_blocking) {
             return states;
@@ -162,17 +181,6 @@ async fn check_node(
             Ok(status) => NodeReadiness::Ready(status),
             Err(error) => NodeReadiness::Unavailable(error),
         },
-    }
-}
-
-async fn mark_removed_nodes(cluster: &Cluster, states: &mut ReadinessByNode) {
-    let is_unavailable = |state: &NodeReadiness| matches!(state, NodeReadiness::Unavailable(_));
-    if !states.values().any(is_unavailable) || states.values().all(is_unavailable) {
-        return;
-    }
-    let overview = ClusterOverview::from_reports(&cluster.status().await);
-    for node in overview.nodes.iter().filter(|row| overview.is_former_member(row)).filter_map(|row| row.node) {
-        states.entry(node).and_modify(|state| *state = NodeReadiness::Removed);
     }
 }
 
