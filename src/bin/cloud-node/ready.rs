@@ -65,6 +65,14 @@ impl NodeReadiness {
         matches!(self, NodeReadiness::Copying(_) | NodeReadiness::Unavailable(_))
     }
 
+    fn blob_status(&self) -> Option<&BlobStatus> {
+        match self {
+            NodeReadiness::Ready(status) => status.as_ref(),
+            NodeReadiness::Copying(status) => Some(status),
+            NodeReadiness::Unavailable(_) | NodeReadiness::Removed => None,
+        }
+    }
+
     fn is_unreachable(&self) -> bool {
         matches!(
             self,
@@ -130,7 +138,8 @@ async fn wait_until_ready(
     let deadline = now() + arguments.wait.unwrap_or_default();
     let (mut states, mut reported_at) = (ReadinessByNode::new(), now());
     loop {
-        let (mut nodes, mut removed) = (BTreeSet::from_iter(configured.iter().copied()), Vec::new());
+        let mut nodes: BTreeSet<NodeId> = configured.iter().copied().collect();
+        let mut removed: Vec<NodeId> = Vec::new();
         if arguments.node == NodeSelector::All {
             let overview = ClusterOverview::from_reports(&cluster.status().await);
             for row in &overview.nodes {
@@ -142,11 +151,16 @@ async fn wait_until_ready(
                 }
             }
         }
+        // Counts of lost images are compared between nodes, so they must all be recent.
+        if states.values().filter_map(NodeReadiness::blob_status).any(|status| status.lost > 0) {
+            states.clear();
+        }
         let checks = nodes
             .iter()
             .map(async |node| (*node, check_node(cluster, *node, states.get(node), arguments.skip_images).await));
         let results = join_all(checks).await;
         states = results.into_iter().collect();
+        mark_recovering_nodes(&mut states);
         for node in removed {
             states.entry(node).and_modify(|state| *state = NodeReadiness::Removed);
         }
@@ -184,6 +198,17 @@ async fn check_node(
     }
 }
 
+/// Marks the nodes that still count an image as lost although another node has recovered it.
+fn mark_recovering_nodes(states: &mut ReadinessByNode) {
+    let current = states.values().filter_map(NodeReadiness::blob_status).filter(|status| status.is_current);
+    let Some(max_lost) = current.map(|status| status.lost + status.missing).min() else { return };
+    for state in states.values_mut() {
+        if let Some(status) = state.blob_status().filter(|status| status.lost > max_lost).cloned() {
+            *state = NodeReadiness::Copying(status);
+        }
+    }
+}
+
 /// Returns the state of each node's process. The result is empty without a runner.
 async fn query_processes(selected: &SelectedCluster) -> BTreeMap<NodeId, String> {
     let mut processes = BTreeMap::new();
@@ -198,7 +223,6 @@ async fn query_processes(selected: &SelectedCluster) -> BTreeMap<NodeId, String>
 }
 
 fn print_states(states: &ReadinessByNode, processes: &BTreeMap<NodeId, String>) {
-    let mut lost = 0;
     for (node, readiness) in states {
         // Hints go to stderr, so that stdout has one line per node.
         let state = split_hints(readiness.describe(processes.get(node)));
@@ -206,10 +230,8 @@ fn print_states(states: &ReadinessByNode, processes: &BTreeMap<NodeId, String>) 
         // Ignore a broken pipe.
         let _ = writeln!(std::io::stdout(), "node {node}  {state}");
         hints.lines().for_each(|hint| eprintln!("{hint}"));
-        if let NodeReadiness::Ready(Some(status)) | NodeReadiness::Copying(status) = readiness {
-            lost = lost.max(status.lost);
-        }
     }
+    let lost = states.values().filter_map(NodeReadiness::blob_status).map(|status| status.lost).min().unwrap_or(0);
     if lost > 0 {
         let warning = format!(
             "{} lost on all nodes; hint: run `cloud-node restore BACKUP --images-only`, or ask the owners to share \
@@ -217,5 +239,26 @@ fn print_states(states: &ReadinessByNode, processes: &BTreeMap<NodeId, String>) 
             pluralize(lost, "image file is", "image files are")
         );
         eprintln!("{}", format_warning(warning));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_is_not_ready_until_it_has_the_images_that_another_recovered() {
+        let blocking = |lost: [u64; 2]| {
+            let ready = |lost| {
+                let mut status = BlobStatus::default();
+                (status.is_current, status.lost) = (true, lost);
+                NodeReadiness::Ready(Some(status))
+            };
+            let mut states = ReadinessByNode::from([(NodeId(1), ready(lost[0])), (NodeId(2), ready(lost[1]))]);
+            mark_recovering_nodes(&mut states);
+            states.values().map(NodeReadiness::is_blocking).collect::<Vec<_>>()
+        };
+        assert_eq!(blocking([2, 2]), [false, false]);
+        assert_eq!(blocking([0, 2]), [false, true]);
     }
 }

@@ -65,14 +65,16 @@ pub async fn wait_for_other_copies(
     let (mut timer, mut coordinator_seen_at) = (StallTimer::new(now(), patience), now());
     loop {
         let overview = ClusterOverview::from_reports(&cluster.status().await);
-        let others = overview.nodes.iter().filter_map(|row| {
+        let members = overview.nodes.iter().filter_map(|row| {
             let status = row.status.as_ref()?;
-            (status.node != leaving && !status.is_outsider && !status.stands_by).then_some(status.node)
+            (!status.is_outsider && !status.stands_by).then_some(status.node)
         });
         let query = async |node| Some((node, cluster.blob_status(node).await.ok()?));
-        let statuses: Vec<_> = join_all(others.map(query)).await.into_iter().flatten().collect();
+        let (own, statuses): (Vec<_>, Vec<_>) =
+            join_all(members.map(query)).await.into_iter().flatten().partition(|(node, _)| *node == leaving);
+        let own = own.iter().find_map(|(_, status)| status.as_ref());
         let has_coordinator = overview.coordinator.is_some();
-        if is_safe_to_leave(&statuses, has_coordinator) {
+        if is_safe_to_leave(own, &statuses, has_coordinator) {
             return Ok(());
         }
         if has_coordinator {
@@ -94,14 +96,16 @@ pub async fn wait_for_other_copies(
     }
 }
 
-/// Decides whether a member can leave, given the statuses of the other reachable members. A status is `None` if the
-/// node's release does not report it.
-fn is_safe_to_leave(others: &[(NodeId, Option<BlobStatus>)], has_coordinator: bool) -> bool {
+/// Decides whether a member can leave, given its `own` status and those of the other reachable members. A status is
+/// `None` if the node does not report it.
+fn is_safe_to_leave(own: Option<&BlobStatus>, others: &[(NodeId, Option<BlobStatus>)], has_coordinator: bool) -> bool {
     let known = || others.iter().filter_map(|(_, status)| status.as_ref());
     let is_older_release = !others.is_empty() && known().next().is_none();
     // Without a quorum no status is current, and the cluster's own rejection of the change explains more.
     let has_no_images = !has_coordinator && known().all(|status| status.referenced == 0);
-    known().any(BlobStatus::is_complete) || is_older_release || has_no_images
+    // The others take a few seconds to notice that lost images were recovered on the leaving member.
+    let max_lost = own.filter(|own| own.is_current).map_or(u64::MAX, |own| own.lost + own.missing);
+    known().any(|status| status.is_complete() && status.lost <= max_lost) || is_older_release || has_no_images
 }
 
 /// Waits until `node`, whose URL is `url`, stores every image, like [`wait_for_other_copies`]. Returns its status, or
@@ -170,7 +174,7 @@ mod tests {
     fn member_leaves_only_if_another_one_has_every_image() {
         let is_safe = |statuses: &[Option<BlobStatus>], has_coordinator| {
             let others: Vec<_> = statuses.iter().map(|status| (NodeId(1), status.clone())).collect();
-            is_safe_to_leave(&others, has_coordinator)
+            is_safe_to_leave(None, &others, has_coordinator)
         };
         assert!(is_safe(&[status(true, 5, 3, 0), status(true, 8, 0, 0)], true));
         assert!(is_safe(&[status(true, 7, 0, 1)], true), "a lost image has no copy to discard");
@@ -182,6 +186,13 @@ mod tests {
         assert!(!is_safe(&[status(false, 0, 0, 0)], true), "the first scan is still running");
         assert!(!is_safe(&[status(false, 8, 0, 0)], false));
         assert!(!is_safe(&[], true));
+    }
+
+    #[test]
+    fn member_with_recovered_images_waits_until_they_are_copied() {
+        let others = [(NodeId(1), status(true, 6, 0, 2))];
+        let own = [status(true, 8, 0, 0), status(true, 6, 0, 2), status(true, 0, 8, 0), status(false, 0, 0, 0)];
+        assert_eq!(own.map(|own| is_safe_to_leave(own.as_ref(), &others, true)), [false, true, true, true]);
     }
 
     #[test]
