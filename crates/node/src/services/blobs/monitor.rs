@@ -60,7 +60,12 @@ impl BlobMonitor {
 
     /// Opens and verifies the local copy. A damaged one is queued for repair.
     pub fn open(&self, directory: &BlobDirectory, blob: BlobRef) -> Result<File, CopyError> {
-        let result = directory.restore(blob).map_err(CopyError::from).and_then(|_| directory.store.verify(blob));
+        let result = match directory.restore(blob) {
+            // An operator may still be copying the file into place, so it must not be set aside as corrupt.
+            Ok(false) if self.core.lock().lost().contains(&blob) => Err(CopyError::Absent),
+            Ok(_) => directory.store.verify(blob),
+            Err(error) => Err(CopyError::from(error)),
+        };
         match &result {
             Ok(_) | Err(CopyError::Absent) => {}
             Err(error) => {
@@ -85,5 +90,35 @@ impl BlobMonitor {
             Err(CopyError::Absent | CopyError::Corrupt { .. }) => BlobChunk::Absent,
             Err(CopyError::Unreadable(_)) => BlobChunk::Unknown,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::fs;
+
+    use image_cloud_base::id::MemberId;
+    use image_cloud_base::protocol::blobs::FileHash;
+    use image_cloud_core::blob_lifecycle::RepairOutcome;
+
+    use super::*;
+    use crate::services::BlobStore;
+
+    #[test]
+    fn lost_blob_is_not_set_aside_while_it_is_copied_into_place() {
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = BlobDirectory::unowned(&BlobStore { directory: temporary.path().to_owned(), reserved: 0 });
+        let blob = BlobRef { hash: FileHash(*blake3::hash(b"image").as_bytes()), bytes: 5 };
+        let (monitor, members) = (BlobMonitor::new(), BTreeSet::from([MemberId::from(1_u64)]));
+        monitor.step(BlobInput::Members(members.clone()));
+        monitor.step(BlobInput::References { added: vec![blob], removed: Vec::new() });
+        monitor.step(BlobInput::Repaired(vec![(blob, RepairOutcome::AbsentOn(members))]));
+
+        let path = directory.store.path(blob.hash);
+        fs::write(&path, "ima").unwrap();
+        assert!(matches!(monitor.open(&directory, blob), Err(CopyError::Absent)) && path.exists());
+        fs::write(&path, "image").unwrap();
+        assert!(monitor.open(&directory, blob).is_ok());
     }
 }
