@@ -255,25 +255,25 @@ impl BlobWriter {
     }
 
     /// Verifies the blob and renames it into place. The blob is durable when this returns.
-    pub async fn finish(mut self) -> Result<(), BlobStoreError> {
+    pub async fn finish(self) -> Result<(), BlobStoreError> {
         if self.written != self.expected.bytes || self.hasher.finalize() != self.expected.hash.0 {
             return Err(BlobStoreError::OtherFile);
         }
         let target = self.store.path(self.expected.hash);
-        let BlobWriter { temp_path: part, file, store, .. } = &mut self;
-        let commit = async {
+        let BlobWriter { temp_path, mut file, store, .. } = self;
+        let commit = async move {
             file.flush().await?;
             file.sync_all().await?;
-            let (source, target) = (part.0.clone(), target);
-            let result = tokio::task::spawn_blocking(move || rename_and_sync(&source, &target)).await;
+            let result = tokio::task::spawn_blocking(move || rename_and_sync(temp_path, &target)).await;
             result.map_err(io::Error::other)?
         };
         commit.await.map_err(|source| store.disk_error(source))
     }
 }
 
-fn rename_and_sync(temp_path: &Path, target: &Path) -> io::Result<()> {
-    fs::rename(temp_path, target)?;
+/// Consumes the guard, because dropping it also blocks on the directory.
+fn rename_and_sync(temp_path: TempFileGuard, target: &Path) -> io::Result<()> {
+    fs::rename(&temp_path.0, target)?;
     sync_parent_directory(target)
 }
 
