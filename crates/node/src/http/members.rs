@@ -17,7 +17,10 @@ pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
 
 /// Add, replace or remove a member
 ///
-/// The response is sent once the change is complete and any new member has caught up.
+/// The response is sent once the change is complete and any new member has caught up on the log. Unlike
+/// `client members`, this endpoint does not check that another member has every stored image, so replacing or removing
+/// a node can discard the only copy. First wait until `GET /api/v1/kept/status` on a remaining member reports
+/// `is_current` and no `missing` images, or run `cloud-node ready`.
 #[utoipa::path(post, path = route::MEMBERS, operation_id = "change_members", tag = "cluster", security(("admin_token" = [])),
     request_body = MembershipChangeRequest,
     responses((status = 200, description = "The change is complete", body = MembershipChangeResponse), MembershipErrors))]
