@@ -91,8 +91,8 @@ impl BlobWarnings {
         // The text is the same on all nodes, so that `client status` lists them on one line.
         let lost = (status.lost > 0).then(|| {
             format!(
-                "the cluster has lost {}: no node has an intact copy; hint: copy the files from a backup into the kept \
-                 directory of any node, or ask the owners to share the images again",
+                "the cluster has lost {}: no node has an intact copy; hint: run `cloud-node restore BACKUP \
+                 --images-only` on a node's machine, or ask the owners to share the images again",
                 images(status.lost)
             )
         });
