@@ -45,7 +45,11 @@ pub async fn wait_until_copied(
         Ok(Some(status)) if status.stored > 0 => {
             notify(format!("node {node} stores every image ({})", pluralize(status.stored, "file", "files")));
         }
-        Ok(_) => {}
+        Ok(Some(_)) => {}
+        Ok(None) => warn(format!(
+            "the release of node {node} does not report whether it has copied the images; hint: upgrade the nodes \
+             before you replace another one"
+        )),
         Err(BlobWaitError::Client(error)) => warn(format!(
             "cannot check whether node {node} has copied the images ({}); hint: run `cloud-node ready --wait 1h` \
              before you replace another node",
