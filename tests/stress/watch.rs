@@ -1,9 +1,8 @@
 //! Watches on a node that is partitioned from the others.
 
 use image_cloud_base::protocol::kv::route;
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use testkit::kv::connect;
-use testkit::{RELAXED_TIMINGS, TestCluster, WAIT_TIMEOUT, wait_for};
+use testkit::{RELAXED_TIMINGS, TestCluster, WAIT_TIMEOUT};
 use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -22,10 +21,6 @@ async fn watch_leaves_a_partitioned_node() {
     let text = timeout(WAIT_TIMEOUT, plain.text()).await.expect("the stream should end").unwrap();
     assert!(text.ends_with(&format!("id: 1\n: {}\n\n", route::WATCH_WITHOUT_QUORUM)), "{text}");
 
-    // The node cannot know the current revision, so a new watch does not start there.
-    wait_for("a new watch is refused", async || {
-        let error = connect(&cluster, &[1]).watch("", None).next().await.unwrap_err();
-        (error.problem_code() == Some(ProblemCode::NoQuorum)).then_some(())
-    })
-    .await;
+    let new_watch = reqwest::get(format!("{}{}", cluster.url(1), route::WATCH)).await.unwrap();
+    assert!(new_watch.status().is_success(), "starting a watch must not require a quorum: {new_watch:?}");
 }

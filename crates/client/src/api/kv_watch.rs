@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use image_cloud_base::protocol::kv::{KvWatchEvent, route};
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::time::{MonotonicTime, now};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, Response};
@@ -70,8 +69,8 @@ impl KvWatchStream {
     /// Waits indefinitely for the next change.
     ///
     /// # Errors
-    /// Fails if no node can serve the initial request, if the requested revision has been compacted
-    /// ([`Forgotten`](ProblemCode::Forgotten)), or if a change is invalid
+    /// Fails if no node responds to the initial request, if the requested revision has been compacted
+    /// ([`Forgotten`](image_cloud_base::protocol::problem_details::ProblemCode::Forgotten)), or if a change is invalid
     /// or too large, which failing over would not fix.
     pub async fn next(&mut self) -> Result<KvWatchEvent, ClientError> {
         loop {
@@ -133,11 +132,8 @@ impl KvWatchStream {
         let after = self.last_revision.map_or(String::new(), |revision| format!("&after={revision}"));
         let path = format!("{}?prefix={}{after}", route::WATCH, utf8_percent_encode(&self.prefix, NON_ALPHANUMERIC));
         let (cluster, shared) = (&self.cluster, &self.cluster.shared);
-        let recovery = |error: &NodeRequestError| match error.problem_code() {
-            Some(ProblemCode::NoLeader) => Recovery::Backoff,
-            _ if error.is_retryable() => Recovery::NextNode,
-            _ => Recovery::Fail,
-        };
+        let recovery =
+            |error: &NodeRequestError| if error.is_retryable() { Recovery::NextNode } else { Recovery::Fail };
         let send = |url: NodeUrl| http::send(cluster.unsigned_request(Method::GET, &format!("{url}{path}")));
         let (rules, first) = (RetryRules::new(&shared.settings, recovery), Some(self.address().into()));
         match shared.retry.run(rules, &shared.urls, first, select_first, send).await {
@@ -145,9 +141,6 @@ impl KvWatchStream {
                 self.node_index = shared.index_of(&url).unwrap_or_default();
                 (self.response, self.connected_at) = (Some(response), Some(now()));
                 Ok(())
-            }
-            Err(failure) if failure.error.problem_code() == Some(ProblemCode::NoQuorum) => {
-                Err(cluster.call_error(failure))
             }
             Err(failure) if failure.error.is_retryable() => Err(cluster.unreachable_error(Some(&failure.error))),
             Err(failure) => Err(cluster.call_error(failure)),

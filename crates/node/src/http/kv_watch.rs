@@ -97,9 +97,13 @@ pub async fn watch(
 ) -> Result<HttpResponse, ApiError> {
     let KvWatchUrlQuery { prefix, after } = query.into_inner();
     let cursor = match last_event_id(&request)?.or(after) {
-        // Resuming needs no quorum, because a browser's `EventSource` never reconnects after an error response.
         Some(revision) => revision,
-        None => node.ledger.read_barrier().await.map(|()| node.ledger.revision())?,
+        None => {
+            // Catch up if possible. A missing quorum is not an error, because a browser's `EventSource` never
+            // reconnects after an error response.
+            let _ = node.ledger.read_barrier().await;
+            node.ledger.revision()
+        }
     };
     node.ledger.changes_after(cursor, prefix.as_bytes(), 1)?;
     let Ok(permit) = slots.0.clone().try_acquire_owned() else {

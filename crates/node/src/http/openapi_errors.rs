@@ -48,7 +48,7 @@ error_responses! {
     /// Membership changes.
     MembershipErrors [BadRequest, NotLeader, NotFound, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
     UpgradeErrors [NotLeader, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
-    WatchErrors [BadRequest, Forgotten, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
+    WatchErrors [BadRequest, Forgotten, Overloaded];
     BackupErrors [BadRequest, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
     BackupBlobErrors [BadRequest, NotFound, Overloaded, StorageFull];
     /// Image jobs.
