@@ -6,7 +6,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::fs::sync_parent_directory;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_client::api::new_request_id;
+use image_cloud_client::observe::ClusterOverview;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::sharing::{SharingError, UserSession};
 use serde_json::json;
@@ -134,6 +136,14 @@ async fn reset(
         confirm(&consequence, "Have you verified the identity of the person requesting the reset?").await?;
     }
     cluster.reset_user_keys(new_request_id(), user.id).await?;
+    let upgrade = ClusterOverview::from_reports(&cluster.status().await).upgrade();
+    let not_revoked = upgrade.filter(|upgrade| upgrade.level < ClusterVersion::KEY_REVOCATION).map(|upgrade| {
+        format!(
+            "the old keys work until {name} registers again, because the cluster version is {}; hint: to revoke them \
+             now, run `client upgrade finish` and repeat this command",
+            upgrade.level
+        )
+    });
     let warning = format!(
         "{name} keeps all permissions, but images stored in the cluster for {name} are encrypted for the old keys \
          and must be offered again"
@@ -144,7 +154,7 @@ async fn reset(
          hint: for another machine, run `client invite {name}` and then `client join` there"
     );
     let report = Report::new("keys_reset", json!({ "name": name, "user": user.id }));
-    reporter.print(&report.message(message).warnings([warning]))
+    reporter.print(&report.message(message).warnings([warning]).warnings(not_revoked))
 }
 
 async fn rotate(
