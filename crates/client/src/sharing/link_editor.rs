@@ -309,6 +309,8 @@ impl ShareLinkEditor<'_> {
             self.update_rights_per_image().await?;
         }
         let (mut uploads, mut records) = (Vec::new(), Vec::new());
+        // Concurrent uploads finish in any order.
+        self.added.get_mut().sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
         for AddedImage { entry, upload, record } in std::mem::take(self.added.get_mut()) {
             self.manifest.images.push(ManifestImageEntry { is_counted: self.views.is_some(), ..entry });
             uploads.push(upload);
