@@ -47,14 +47,14 @@ pub fn describe_blob_progress(status: &BlobStatus) -> String {
 }
 
 /// Waits until a member other than `leaving` stores every image, for as long as copying makes progress at least once
-/// per `patience`. Calls `on_progress` with the current state while it waits.
+/// per `stall_timeout`. Calls `on_progress` with the current state while it waits.
 ///
 /// # Errors
 /// Returns [`BlobWaitError::Stalled`] if `leaving` may still hold the only copy of an image.
 pub async fn wait_for_other_copies(
     cluster: &Cluster,
     leaving: NodeId,
-    patience: Duration,
+    stall_timeout: Duration,
     mut on_progress: impl FnMut(&str),
 ) -> Result<(), BlobWaitError> {
     let members = cluster.members().await?.members;
@@ -62,7 +62,7 @@ pub async fn wait_for_other_copies(
         // The leader rejects the change, or it only moves the single member.
         return Ok(());
     }
-    let (mut timer, mut coordinator_seen_at) = (StallTimer::new(now(), patience), now());
+    let (mut timer, mut coordinator_seen_at) = (StallTimer::new(now(), stall_timeout), now());
     loop {
         let overview = ClusterOverview::from_reports(&cluster.status().await);
         let members = overview.nodes.iter().filter_map(|row| {
@@ -117,10 +117,10 @@ pub async fn wait_for_own_copies(
     cluster: &Cluster,
     node: NodeId,
     url: &str,
-    patience: Duration,
+    stall_timeout: Duration,
     mut on_progress: impl FnMut(&str),
 ) -> Result<Option<BlobStatus>, BlobWaitError> {
-    let (mut timer, mut seen_at) = (StallTimer::new(now(), patience), now());
+    let (mut timer, mut seen_at) = (StallTimer::new(now(), stall_timeout), now());
     loop {
         match cluster.blob_status_at(url).await {
             Ok(Some(status)) if !status.is_complete() => {
@@ -141,21 +141,21 @@ pub async fn wait_for_own_copies(
 
 /// Detects that the number of stored blobs has stopped growing.
 struct StallTimer {
-    patience: Duration,
-    most_stored: u64,
+    stall_timeout: Duration,
+    max_stored: u64,
     progressed_at: MonotonicTime,
 }
 
 impl StallTimer {
-    fn new(now: MonotonicTime, patience: Duration) -> StallTimer {
-        StallTimer { patience, most_stored: 0, progressed_at: now }
+    fn new(now: MonotonicTime, stall_timeout: Duration) -> StallTimer {
+        StallTimer { stall_timeout, max_stored: 0, progressed_at: now }
     }
 
     fn has_stalled(&mut self, now: MonotonicTime, stored: u64) -> bool {
-        if stored > self.most_stored {
-            (self.most_stored, self.progressed_at) = (stored, now);
+        if stored > self.max_stored {
+            (self.max_stored, self.progressed_at) = (stored, now);
         }
-        now.since(self.progressed_at) >= self.patience
+        now.since(self.progressed_at) >= self.stall_timeout
     }
 }
 

@@ -14,8 +14,12 @@ use crate::support::report::{notify, warn};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Fails unless another member has, or gets, a copy of every image.
-pub async fn ensure_other_copies(cluster: &Cluster, leaving: NodeId, patience: Duration) -> Result<(), CommandError> {
-    match wait_for_other_copies(cluster, leaving, patience, progress_printer()).await {
+pub async fn ensure_other_copies(
+    cluster: &Cluster,
+    leaving: NodeId,
+    stall_timeout: Duration,
+) -> Result<(), CommandError> {
+    match wait_for_other_copies(cluster, leaving, stall_timeout, progress_printer()).await {
         Ok(()) => Ok(()),
         Err(BlobWaitError::Client(error)) => Err(error.into()),
         Err(error) => {
@@ -35,9 +39,9 @@ pub async fn wait_until_copied(
     cluster: &Cluster,
     node: NodeId,
     url: &str,
-    patience: Duration,
+    stall_timeout: Duration,
 ) -> Result<(), CommandError> {
-    match wait_for_own_copies(cluster, node, url, patience, progress_printer()).await {
+    match wait_for_own_copies(cluster, node, url, stall_timeout, progress_printer()).await {
         Ok(Some(status)) if status.lost > 0 => warn(format!(
             "{} lost on all nodes; hint: run `cloud-node restore BACKUP --images-only` on a node's machine",
             pluralize(status.lost, "image file is", "image files are")
