@@ -43,8 +43,8 @@ const PHOTO_BYTES: usize = 2 << 20;
 const TINY_BYTES: usize = 256;
 const REPAIR_ROUNDS: usize = 3;
 const CLIENTS: usize = 16;
-/// Keeps each owner well within the limits on open links and image records.
-const LINKS_PER_OWNER: usize = 500;
+/// An owner's links share their image headers, and an image has at most 64 recipients.
+const LINKS_PER_OWNER: usize = 50;
 
 #[tokio::main]
 async fn main() {
