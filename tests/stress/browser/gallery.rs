@@ -128,17 +128,18 @@ async fn view_is_reusable_until_image_is_displayed(fixture: &SharingFixture) {
 }
 
 async fn owner_approves_request_and_seals_images(browser: &WebDriverBrowser, fixture: &SharingFixture) {
-    fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=3 -o @asked.png").await;
+    fs::write(fixture.path("pier.png"), test_png(6)).unwrap();
+    fixture.run_ok("encrypt --input @pier.png --owner alice --to bob=3 -o @asked.png").await;
     fixture.run_ok("view --input @asked.png --user bob -o @a.png").await;
     fixture.run_ok("request @asked.png --views 5 --user carol").await;
     let gallery = serve_gallery(fixture, "alice", "alice").await;
     browser.goto(&gallery.address).await.unwrap();
-    browser.wait_for_text("#inbox", "carol requested 5 views of photo.png").await;
+    browser.wait_for_text("#inbox", "carol requested 5 views of pier.png").await;
     browser.tab_to("Views").await;
     browser.press("3" + Key::Tab + Key::Enter).await;
-    browser.wait_for_text("#notice", "You gave carol 3 views of photo.png").await;
+    browser.wait_for_text("#notice", "You gave carol 3 views of pier.png").await;
     wait_until(browser, "document.getElementById('inbox').hidden").await;
-    open_details(browser, "photo.png").await;
+    open_details(browser, "pier.png").await;
     browser.wait_for_text("#details", "bob: 2 of 3 views left").await;
     browser.wait_for_text("#details ol", "bob, ").await;
     browser.save_screenshot("gallery-alice").await;

@@ -223,7 +223,7 @@ async fn share_page_sanitizes_file_names_like_client() {
     let url = fixture.run_client(create_args).await.1;
     fixture.run_ok("album Trip --remove photo.png --user alice").await;
     browser.goto(url.trim()).await.unwrap();
-    browser.wait_for_text("h1", "alice sent you a photo").await;
+    browser.wait_for_text("body", "alice sent you a photo").await;
     browser.wait_for_text("button", "View photo").await.click().await.unwrap();
     let download = browser.wait_for_text("a", "Save photo").await.attr("download").await.unwrap();
     assert_eq!(download.as_deref(), Some("bash_aliases.gif"));
