@@ -10,10 +10,11 @@ use image_cloud_base::protocol::problem_details::ProblemCode;
 use reqwest::{Method, Response};
 
 use super::backup::{BackupDownload, exchange_error};
+use super::blobs::recovery;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::retry::{NodeUrl, Recovery, RetryRules, select_first};
+use super::retry::{NodeUrl, RetryRules, select_first};
 
 /// A blob's download fails after this many consecutive connections that delivered no data.
 const MAX_STALLED_ATTEMPTS: u32 = 5;
@@ -137,14 +138,5 @@ impl BackupArchiveDownload {
             withdrawn: (absent.len() as u64).saturating_sub(missing),
             missing,
         })
-    }
-}
-
-fn recovery(error: &NodeRequestError) -> Recovery {
-    match error.problem_code() {
-        Some(ProblemCode::Busy | ProblemCode::Overloaded | ProblemCode::NoLeader) => Recovery::Backoff,
-        Some(ProblemCode::NotFound | ProblemCode::StorageFull) => Recovery::NextNode,
-        _ if error.is_retryable() => Recovery::NextNode,
-        _ => Recovery::Fail,
     }
 }

@@ -129,7 +129,8 @@ impl Cluster {
     }
 }
 
-fn recovery(error: &NodeRequestError) -> Recovery {
+/// Decides how a failed blob request continues. Another node may have the blob, or space for it.
+pub(super) fn recovery(error: &NodeRequestError) -> Recovery {
     match error.problem_code() {
         Some(ProblemCode::Busy | ProblemCode::Overloaded | ProblemCode::NoLeader) => Recovery::Backoff,
         Some(ProblemCode::NotFound | ProblemCode::StorageFull) => Recovery::NextNode,
