@@ -27,7 +27,10 @@ const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
 
 /// The layers of top-level modules, lowest first. A module may import only from lower layers.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("base", &["cli id time fs logging thread_scheduling terminal units", "signals protocol", "identity config"]),
+    (
+        "base",
+        &["platform", "cli id time fs logging thread_scheduling terminal units", "signals protocol", "identity config"],
+    ),
     (
         "node",
         &["raft transport", "state cluster_upgrade data_dir", "jobs", "actor", "services", "http admin", "daemon"],

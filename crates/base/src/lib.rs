@@ -24,6 +24,7 @@ pub mod fs;
 pub mod id;
 pub mod identity;
 pub mod logging;
+pub mod platform;
 pub mod protocol;
 pub mod signals;
 pub mod terminal;

@@ -1,0 +1,1 @@
+//! Files: privacy, identity, durability and disk space.

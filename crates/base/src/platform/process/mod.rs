@@ -1,0 +1,1 @@
+//! Processes: signals, children, scheduling and resource limits.
