@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
-
+use crate::platform::process::{Signal, SignalKind};
 use crate::time::{MonotonicTime, now};
 
 /// Signals within this window are coalesced. `timeout` sends two signals, one to its command and one to the command's
@@ -17,7 +16,7 @@ const DEBOUNCE_WINDOW: Duration = Duration::from_millis(500);
 pub enum ShutdownSignal {
     /// Ctrl-C.
     Interrupted,
-    /// SIGTERM.
+    /// SIGTERM, or a closing console on Windows.
     Terminated,
 }
 
@@ -45,7 +44,7 @@ impl ShutdownSignalListener {
     /// # Errors
     /// Fails if a handler cannot be registered.
     pub fn listen() -> std::io::Result<ShutdownSignalListener> {
-        let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let (interrupt, terminate) = (Signal::listen(SignalKind::Interrupt)?, Signal::listen(SignalKind::Terminate)?);
         Ok(ShutdownSignalListener { interrupt, terminate, last_signal_at: None })
     }
 

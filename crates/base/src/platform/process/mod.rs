@@ -1,1 +1,83 @@
-//! Processes: signals, children, scheduling and resource limits.
+//! Processes: signals, children, scheduling, resource limits and local control endpoints.
+
+#[cfg_attr(unix, path = "unix.rs")]
+#[cfg_attr(windows, path = "windows.rs")]
+mod os;
+
+#[cfg_attr(unix, path = "endpoint_unix.rs")]
+#[cfg_attr(windows, path = "endpoint_windows.rs")]
+mod endpoint;
+
+#[cfg(target_os = "linux")]
+mod linux;
+
+pub use endpoint::{LocalListener, connect_local};
+pub use os::{
+    OPEN_FILE_LIMIT_SETTING, Signal, disable_core_dumps, is_out_of_files, leave_terminal, max_open_file_limit,
+    open_file_limit, raise_open_file_limit, set_own_process_group, spawn_daemon, terminate,
+};
+
+#[cfg(target_os = "linux")]
+pub use linux::{peak_memory_bytes, set_batch_scheduling};
+
+/// Does nothing. Niceness would apply to the whole process on macOS, and a lower priority can starve a thread on
+/// Windows.
+#[cfg(not(target_os = "linux"))]
+pub fn set_batch_scheduling(_added_niceness: i32) {}
+
+/// Returns `None`, because only Linux reports the peak.
+#[cfg(not(target_os = "linux"))]
+pub fn peak_memory_bytes() -> Option<u64> {
+    None
+}
+
+/// A request from the user or the operating system, received with a [`Signal`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SignalKind {
+    /// SIGINT. On Windows, Ctrl-C or Ctrl-Break.
+    Interrupt,
+    /// SIGTERM. On Windows, the console is closing or the system is shutting down, and the process is killed about five
+    /// seconds later.
+    Terminate,
+    /// SIGHUP. Never received on Windows.
+    Hangup,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn endpoint_in_a_deep_directory_serves_clients_until_it_is_dropped() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("deep directory ".repeat(8) + "end");
+        std::fs::create_dir(&directory).unwrap();
+        let path = directory.join("test.sock");
+        let connect_error = async || connect_local(&path).await.err().map(|error| error.kind());
+        assert_eq!(connect_error().await, Some(ErrorKind::NotFound));
+
+        std::fs::write(&path, "left by a killed process").unwrap();
+        let listener = LocalListener::bind(&path).unwrap();
+        for byte in [1, 2] {
+            let (server, client) = tokio::join!(listener.accept(), connect_local(&path));
+            let (mut server, mut client) = (server.unwrap(), client.unwrap());
+            client.write_u8(byte).await.unwrap();
+            assert_eq!(server.read_u8().await.unwrap(), byte);
+            server.write_u8(byte + 10).await.unwrap();
+            drop(server);
+            assert_eq!(client.read_u8().await.unwrap(), byte + 10);
+        }
+        drop(listener);
+        assert_eq!(connect_error().await, Some(ErrorKind::NotFound));
+        assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn open_file_limit_rises_to_the_maximum() {
+        assert_eq!(raise_open_file_limit(), max_open_file_limit());
+    }
+}

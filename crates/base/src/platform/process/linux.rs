@@ -1,0 +1,55 @@
+//! Features that only Linux has.
+
+use thread_priority::{
+    NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy, set_thread_priority_and_policy, thread_native_id,
+};
+
+/// The lowest priority.
+const MAX_NICENESS: i32 = 19;
+
+/// Switches the calling thread to `SCHED_BATCH` (see sched(7)) and adds to its niceness. Best effort.
+pub fn set_batch_scheduling(added_niceness: i32) {
+    // On Linux, `None` means the calling thread, not its process.
+    let niceness = (rustix::process::getpriority_process(None).unwrap_or(0) + added_niceness).min(MAX_NICENESS);
+    let policy = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Batch);
+    // The library also sets the niceness after the policy, and `Max` requests the highest priority. That fails for
+    // unprivileged users, leaving the niceness unchanged. For root it succeeds, and the call below restores the
+    // niceness.
+    let _ = set_thread_priority_and_policy(thread_native_id(), ThreadPriority::Max, policy);
+    if let Err(error) = rustix::process::setpriority_process(None, niceness) {
+        verbose!("cannot set thread niceness: {error}");
+    }
+}
+
+/// Returns the peak resident memory of this process.
+pub fn peak_memory_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?.split_whitespace().next()?;
+    Some(kib.parse::<u64>().ok()? * 1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::thread_scheduling;
+
+    /// Background threads must yield to others, while other batch threads keep their priority.
+    #[test]
+    fn only_background_threads_get_a_lower_priority() {
+        let policy_after = |configure: fn()| {
+            std::thread::spawn(move || {
+                configure();
+                let policy = thread_priority::thread_schedule_policy().unwrap();
+                (policy, rustix::process::getpriority_process(None).unwrap())
+            })
+            .join()
+            .unwrap()
+        };
+        let batch = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Batch);
+        let (default_policy, niceness) = policy_after(|| {});
+        assert_ne!(default_policy, batch, "test requires a default policy other than SCHED_BATCH");
+        assert_eq!(policy_after(thread_scheduling::set_batch_scheduling), (batch, niceness));
+        let lowered = (niceness + 5).min(MAX_NICENESS);
+        assert_eq!(policy_after(thread_scheduling::set_background_scheduling), (batch, lowered));
+    }
+}

@@ -1,0 +1,100 @@
+//! Signals, children and resource limits on Linux and macOS.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use rustix::io::Errno;
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, kill_process, setrlimit};
+use tokio::signal::unix;
+
+use super::SignalKind;
+
+/// The setting that bounds [`max_open_file_limit`], for use in hints.
+pub const OPEN_FILE_LIMIT_SETTING: &str =
+    if cfg!(target_os = "macos") { "sysctl kern.maxfilesperproc" } else { "ulimit -Hn" };
+
+/// A listener for one kind of signal.
+#[derive(Debug)]
+pub struct Signal(unix::Signal);
+
+impl Signal {
+    /// Replaces the signal's default action. Must be called within a Tokio runtime.
+    pub fn listen(kind: SignalKind) -> io::Result<Signal> {
+        let kind = match kind {
+            SignalKind::Interrupt => unix::SignalKind::interrupt(),
+            SignalKind::Terminate => unix::SignalKind::terminate(),
+            SignalKind::Hangup => unix::SignalKind::hangup(),
+        };
+        unix::signal(kind).map(Signal)
+    }
+
+    /// Waits for the next signal. Cancel safe.
+    pub async fn recv(&mut self) {
+        self.0.recv().await;
+    }
+}
+
+/// Keeps the terminal's Ctrl-C from reaching the child.
+pub fn set_own_process_group(command: &mut Command) -> &mut Command {
+    command.process_group(0)
+}
+
+/// Sends SIGTERM to a child that has not been reaped. Fails with `Unsupported` on Windows.
+pub fn terminate(child: &Child) -> io::Result<()> {
+    Ok(kill_process(Pid::from_child(child), rustix::process::Signal::TERM)?)
+}
+
+/// Starts a process that shares no standard stream with this one and writes its stderr to `log`. The process must call
+/// [`leave_terminal`].
+pub fn spawn_daemon(program: &Path, arguments: &[OsString], log: File) -> io::Result<Child> {
+    Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn()
+}
+
+/// Lets a process started by [`spawn_daemon`] outlive its terminal.
+pub fn leave_terminal() -> io::Result<()> {
+    rustix::process::setsid()?;
+    Ok(())
+}
+
+/// Keeps the memory of this process from being written to disk after a crash. Does nothing on Windows.
+pub fn disable_core_dumps() -> io::Result<()> {
+    Ok(setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?)
+}
+
+/// Returns the open file limit in effect, or `u64::MAX` if there is none.
+pub fn open_file_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(kernel_open_file_limit())
+}
+
+/// Returns the highest open file limit that this process may set, or `u64::MAX` if there is none.
+pub fn max_open_file_limit() -> u64 {
+    getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX).min(kernel_open_file_limit())
+}
+
+/// Raises the open file limit as far as possible, and returns the limit in effect.
+pub fn raise_open_file_limit() -> u64 {
+    // On failure, the current limit stays in effect.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(max_open_file_limit()), ..getrlimit(Resource::Nofile) });
+    open_file_limit()
+}
+
+/// The hard limit is usually unlimited on macOS, where the kernel enforces `kern.maxfilesperproc` instead.
+#[cfg(target_os = "macos")]
+fn kernel_open_file_limit() -> u64 {
+    const OPEN_MAX: u64 = 10_240;
+    sysinfo::System::open_files_limit().map_or(OPEN_MAX, |limit| limit as u64)
+}
+
+#[cfg(not(target_os = "macos"))]
+fn kernel_open_file_limit() -> u64 {
+    u64::MAX
+}
+
+/// Whether `error` means that this process has reached its open file limit.
+pub fn is_out_of_files(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::MFILE)
+}
