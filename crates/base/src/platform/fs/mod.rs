@@ -1,1 +1,70 @@
 //! Files: privacy, identity, durability and disk space.
+//!
+//! Portable code must also respect these rules of Windows:
+//!
+//! - A lock is mandatory: only the handle that holds it can read or write the file.
+//! - Syncing needs a handle with write access, and `set_len` a handle that is not in append mode.
+//! - A directory cannot be opened with `File::open`, or renamed while a file in it is open.
+//! - [`read_exact_at`] and [`write_all_at`] move the file's cursor.
+
+#[cfg(any(windows, test))]
+mod sddl;
+#[cfg_attr(unix, path = "unix.rs")]
+#[cfg_attr(windows, path = "windows.rs")]
+mod system;
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+pub use system::{
+    copy_permissions, create_private_directories, create_private_file, describe_mode, evict_from_cache, exchange,
+    file_id, file_mode, file_version, is_stream, link_directory, open_file_id, open_private_file, os_string_from_bytes,
+    ownership_hint, path_mode, preallocate, read_exact_at, remove_file, rename, restrict_directory, restrict_hint,
+    sync_data, sync_directory, sync_file, touch, user_data_directory, write_all_at,
+};
+
+/// The mode of a directory that only its owner can access.
+pub const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
+/// The mode of a file that only its owner can access.
+pub const PRIVATE_FILE_MODE: u32 = 0o600;
+
+/// Identifies a file or directory, whatever its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileId {
+    /// Identifies the file system.
+    pub device: u64,
+    index: u64,
+}
+
+/// Changes when a file is written or replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileVersion {
+    id: FileId,
+    bytes: u64,
+    changed_at: i128,
+}
+
+/// The size of a file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The space that this user can still fill.
+    pub free_bytes: u64,
+    pub total_bytes: u64,
+}
+
+/// Measures the file system that contains `path`, which must exist.
+pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
+    let disk = fs4::statvfs(path)?;
+    Ok(DiskSpace { free_bytes: disk.available_space(), total_bytes: disk.total_space() })
+}
+
+fn path_from_environment(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+fn xdg_data_home() -> Option<PathBuf> {
+    path_from_environment("XDG_DATA_HOME").filter(|path| path.is_absolute())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,105 @@
+//! Decides whether a file is private on Windows, from its security descriptor in the Security Descriptor Definition
+//! Language (SDDL): `O:owner` `D:flags(type;flags;rights;;;trustee)(...)`. Accounts appear as SIDs or fixed aliases,
+//! whatever the system's language.
+
+use std::path::Path;
+
+/// SYSTEM and Administrators can read any file anyway, like root. CREATOR OWNER and OWNER RIGHTS stand for the owner.
+const TRUSTED_ACCOUNTS: [&str; 5] = ["SY", "BA", "CO", "OW", "S-1-3-4"];
+
+/// Returns an access list that inherits nothing and admits only `user`, SYSTEM and Administrators.
+pub(super) fn private_access_list(user: &str, is_directory: bool) -> String {
+    let inheritance = if is_directory { "OICI" } else { "" };
+    format!("D:P{}", [user, "SY", "BA"].map(|account| format!("(A;{inheritance};FA;;;{account})")).concat())
+}
+
+/// Without an access list, as on FAT, everybody has access.
+pub(super) fn has_access_list(descriptor: &str) -> bool {
+    descriptor.contains("D:") && !descriptor.contains("NO_ACCESS_CONTROL")
+}
+
+/// Whether only `user` and trusted accounts have access. The owner counts, because it can change the access list.
+pub(super) fn is_private(descriptor: &str, user: &str) -> bool {
+    let is_harmless = |entry: &str| match entry.trim_end_matches(')').split(';').collect::<Vec<_>>()[..] {
+        ["D", ..] => true,
+        ["A", _, _, _, _, account] => is_trusted(account, user),
+        _ => false,
+    };
+    has_access_list(descriptor) && has_trusted_owner(descriptor, user) && descriptor.split('(').skip(1).all(is_harmless)
+}
+
+/// Tells `user`, whose SID is `sid`, how to make `path` private.
+pub(super) fn restrict_hint(descriptor: &str, user: &str, sid: &str, path: &Path, is_directory: bool) -> String {
+    let path = path.display();
+    // FAT reports Everyone as the owner.
+    if !has_access_list(descriptor) || descriptor.starts_with("O:WD") {
+        return format!("move {path} to an NTFS drive");
+    }
+    let take_ownership =
+        if has_trusted_owner(descriptor, user) { String::new() } else { format!("`takeown /f \"{path}\"`, then ") };
+    let inheritance = if is_directory { "(OI)(CI)" } else { "" };
+    format!(
+        "run {take_ownership}`icacls \"{path}\" /reset`, then `icacls \"{path}\" /inheritance:r /grant:r \
+         \"*{sid}:{inheritance}F\"`"
+    )
+}
+
+fn has_trusted_owner(descriptor: &str, user: &str) -> bool {
+    let owner = descriptor.strip_prefix("O:").and_then(|rest| rest.split_once("D:"));
+    owner.is_some_and(|(owner, _)| is_trusted(owner, user))
+}
+
+fn is_trusted(account: &str, user: &str) -> bool {
+    account == user || TRUSTED_ACCOUNTS.contains(&account)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const USER: &str = "S-1-5-21-1-2-3-1001";
+
+    #[test]
+    fn only_the_user_and_trusted_accounts_may_have_access() {
+        for (descriptor, expected) in [
+            // A user's profile, a file from an elevated prompt, and an empty list.
+            ("O:{user}D:AI(A;OICIID;FA;;;SY)(A;OICIID;FA;;;BA)(A;OICIID;FA;;;{user})", true),
+            ("O:BAD:P(A;;FA;;;{user})(A;OICIIO;GA;;;CO)", true),
+            ("O:{user}D:P", true),
+            ("O:{user}D:(D;;FA;;;WD)(A;;FA;;;{user})", true),
+            // A directory below the root of a drive.
+            ("O:{user}D:AI(A;OICIID;FA;;;BA)(A;OICIID;FA;;;SY)(A;OICIID;0x1200a9;;;BU)(A;ID;0x1301bf;;;AU)", false),
+            // New files would inherit the entry.
+            ("O:{user}D:P(A;;FA;;;{user})(A;OICIIO;FR;;;BU)", false),
+            ("O:{user}D:P(A;;FA;;;{user})(A;;FR;;;{user}0)", false),
+            ("O:{user}0D:P(A;;FA;;;{user})", false),
+            ("O:{user}D:P(A;;FA;;;{user})(XA;;FR;;;WD;(Member_of {SID(BA)}))", false),
+            ("O:{user}D:NO_ACCESS_CONTROL", false),
+            ("O:{user}", false),
+            ("", false),
+        ] {
+            assert_eq!(is_private(&descriptor.replace("{user}", USER), USER), expected, "{descriptor}");
+        }
+        for is_directory in [false, true] {
+            let descriptor = format!("O:{USER}{}", private_access_list(USER, is_directory));
+            assert!(is_private(&descriptor, USER), "{descriptor}");
+            assert!(!is_private(&descriptor, "S-1-5-21-1-2-3-1002"), "{descriptor}");
+        }
+    }
+
+    #[test]
+    fn hint_fits_the_cause() {
+        let hint = |descriptor, is_directory| restrict_hint(descriptor, "LA", USER, Path::new("my keys"), is_directory);
+        assert_eq!(
+            hint("O:LAD:(A;;FR;;;BU)", true),
+            format!(
+                "run `icacls \"my keys\" /reset`, then `icacls \"my keys\" /inheritance:r /grant:r \
+                 \"*{USER}:(OI)(CI)F\"`"
+            )
+        );
+        assert!(hint("O:BUD:(A;;FA;;;LA)", false).starts_with("run `takeown /f \"my keys\"`, then `icacls"));
+        for descriptor in ["", "O:WDD:NO_ACCESS_CONTROL", "O:WDD:(A;;FA;;;WD)"] {
+            assert_eq!(hint(descriptor, false), "move my keys to an NTFS drive");
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Files on Linux and macOS.
+
+use std::ffi::OsString;
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::{
+    DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown, symlink,
+};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, RenameFlags, Timespec, Timestamps, UTIME_NOW, futimens, renameat_with};
+use rustix::io::Errno;
+
+use super::{FileId, FileVersion, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, path_from_environment, xdg_data_home};
+
+/// Creates a directory and any missing parents, accessible only to this user. The directory may already exist.
+pub fn create_private_directories(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY_MODE).create(path)
+}
+
+/// Creates a file that only this user can access, and opens it for reading and writing. Fails if it exists. On Windows,
+/// the file cannot be opened again until the handle is dropped.
+pub fn create_private_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().create_new(true).read(true).write(true).mode(PRIVATE_FILE_MODE).open(path)
+}
+
+/// Opens a file for reading and writing. If it is missing, creates it accessible only to this user.
+pub fn open_private_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(PRIVATE_FILE_MODE).open(path)
+}
+
+/// Revokes other users' access to a directory. Some file systems silently ignore this.
+pub fn restrict_directory(path: &Path) -> io::Result<()> {
+    fs::set_permissions(path, Permissions::from_mode(fs::metadata(path)?.mode() & !0o077))
+}
+
+/// Returns the permission bits. Special bits are left out: for example, a directory inherits the setgid bit, and
+/// `chmod 700` does not clear it.
+pub fn file_mode(file: &File) -> io::Result<u32> {
+    Ok(file.metadata()?.mode() & 0o777)
+}
+
+/// Like [`file_mode`], for the path of a file or directory.
+pub fn path_mode(path: &Path) -> io::Result<u32> {
+    Ok(fs::metadata(path)?.mode() & 0o777)
+}
+
+/// Names the permissions in an error message.
+pub fn describe_mode(mode: u32) -> String {
+    format!("permissions {mode:04o}")
+}
+
+/// Tells the user how to give `path` a private `mode`.
+pub fn restrict_hint(path: &Path, mode: u32) -> String {
+    format!("run `chmod {mode:o} {}`", path.display())
+}
+
+/// Tells the user how to gain access to `path`, or returns `None` if it cannot be inspected.
+pub fn ownership_hint(path: &Path) -> Option<String> {
+    let (uid, path) = (fs::metadata(path).ok()?.uid(), path.display());
+    Some(format!("{path} is owned by user {uid}, so run this command as that user or run `sudo chown -R $USER {path}`"))
+}
+
+/// Gives `file`, which is open at `_path`, the permissions of the file at `source`, if there is one, and if possible
+/// its owner. Nobody gains access.
+pub fn copy_permissions(source: &Path, file: &File, _path: &Path) -> io::Result<()> {
+    let Ok(old) = fs::metadata(source) else { return Ok(()) };
+    let new = file.metadata()?;
+    let mut mode = old.mode() & 0o777;
+    if new.gid() != old.gid() && fchown(file, None, Some(old.gid())).is_err() {
+        mode &= 0o707;
+    }
+    if new.uid() != old.uid() {
+        // Only root can change a file's owner.
+        let _ = fchown(file, Some(old.uid()), None);
+    }
+    file.set_permissions(Permissions::from_mode(mode))
+}
+
+/// Identifies the file or directory at `path`, following symbolic links.
+pub fn file_id(path: &Path) -> io::Result<FileId> {
+    Ok(id_from_metadata(&fs::metadata(path)?))
+}
+
+/// Identifies an open file.
+pub fn open_file_id(file: &File) -> io::Result<FileId> {
+    Ok(id_from_metadata(&file.metadata()?))
+}
+
+/// Returns the current version of the file at `path`.
+pub fn file_version(path: &Path) -> io::Result<FileVersion> {
+    let metadata = fs::metadata(path)?;
+    let changed_at = i128::from(metadata.ctime()) * 1_000_000_000 + i128::from(metadata.ctime_nsec());
+    Ok(FileVersion { id: id_from_metadata(&metadata), bytes: metadata.len(), changed_at })
+}
+
+fn id_from_metadata(metadata: &Metadata) -> FileId {
+    FileId { device: metadata.dev(), index: metadata.ino() }
+}
+
+/// Whether `path` is a pipe or a character device, such as a terminal.
+pub fn is_stream(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo() || metadata.file_type().is_char_device())
+}
+
+/// Fills `buffer` with the bytes at `offset`.
+pub fn read_exact_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    file.read_exact_at(buffer, offset)
+}
+
+/// Writes all of `bytes` at `offset`.
+pub fn write_all_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+    file.write_all_at(bytes, offset)
+}
+
+/// Makes a file's contents and metadata durable. The file must be open for writing.
+pub fn sync_file(file: &File) -> io::Result<()> {
+    file.sync_all().or_else(|error| fall_back_to_fsync(file, error))
+}
+
+/// Like [`sync_file`], but may skip metadata that is not needed to read the contents.
+pub fn sync_data(file: &File) -> io::Result<()> {
+    file.sync_data().or_else(|error| fall_back_to_fsync(file, error))
+}
+
+/// Makes the creation, renaming and removal of a directory's entries durable.
+pub fn sync_directory(path: &Path) -> io::Result<()> {
+    sync_file(&File::open(path)?)
+}
+
+/// On macOS, the standard library syncs with `F_FULLFSYNC`, which some volumes, such as network shares, do not support.
+/// Any other failure is final, because a second attempt could succeed although data was lost.
+fn fall_back_to_fsync(file: &File, error: io::Error) -> io::Result<()> {
+    match Errno::from_io_error(&error) {
+        Some(Errno::NOTSUP | Errno::NOTTY | Errno::INVAL) if cfg!(target_os = "macos") => Ok(rustix::fs::fsync(file)?),
+        _ => Err(error),
+    }
+}
+
+/// Like [`fs::rename`]. On Windows, waits briefly for other programs, such as virus scanners, to close the file.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)
+}
+
+/// Like [`fs::remove_file`], and waits like [`rename`].
+pub fn remove_file(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+}
+
+/// Swaps two names atomically. Returns `false`, and changes nothing, if the file system cannot do that.
+pub fn exchange(first: &Path, second: &Path) -> io::Result<bool> {
+    match renameat_with(CWD, first, CWD, second, RenameFlags::EXCHANGE) {
+        Ok(()) => Ok(true),
+        Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Points `link` at the directory `target`, which is relative to the link's parent. Replaces an existing link.
+pub fn link_directory(target: &Path, link: &Path) -> io::Result<()> {
+    let temporary = link.with_added_extension(format!("{}.new", std::process::id()));
+    symlink(target, &temporary)?;
+    fs::rename(&temporary, link).inspect_err(|_| _ = fs::remove_file(&temporary))
+}
+
+/// Sets a file's modification time to the current time.
+pub fn touch(path: &Path) -> io::Result<()> {
+    let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+    Ok(futimens(File::open(path)?, &Timestamps { last_access: now, last_modification: now })?)
+}
+
+/// Reserves disk space for an empty file without changing its length. Best effort, and only on Linux.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+pub fn preallocate(file: &File, bytes: u64) {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, bytes.max(1));
+}
+
+/// Drops a file from the page cache. Best effort, and only on Linux.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+pub fn evict_from_cache(file: &File) {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+}
+
+/// Returns the directory for the user's application data: `$XDG_DATA_HOME`, or else `~/.local/share` or, on Windows,
+/// `%LOCALAPPDATA%`.
+pub fn user_data_directory() -> Option<PathBuf> {
+    xdg_data_home().or_else(|| Some(path_from_environment("HOME")?.join(".local/share")))
+}
+
+/// Converts bytes to a file name or argument. On Windows, invalid UTF-8 is replaced.
+pub fn os_string_from_bytes(bytes: Vec<u8>) -> OsString {
+    OsString::from_vec(bytes)
+}

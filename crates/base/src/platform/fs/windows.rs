@@ -1,0 +1,281 @@
+//! Files on Windows. `unix.rs` documents the interface.
+
+use std::ffi::OsString;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::windows::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{self, Component, Path, PathBuf, Prefix};
+use std::thread;
+use std::time::{Duration, UNIX_EPOCH};
+
+use windows_permissions::constants::SeObjectType::SE_FILE_OBJECT;
+use windows_permissions::constants::SecurityInformation;
+use windows_permissions::utilities::current_process_sid;
+use windows_permissions::{LocalBox, SecurityDescriptor, wrappers};
+
+use super::{
+    FileId, FileVersion, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, path_from_environment, sddl, xdg_data_home,
+};
+use crate::time::unix_millis;
+
+const FILE_READ_ATTRIBUTES: u32 = 0x80;
+const FILE_WRITE_ATTRIBUTES: u32 = 0x100;
+const READ_CONTROL: u32 = 0x2_0000;
+const WRITE_DAC: u32 = 0x4_0000;
+const GENERIC_WRITE: u32 = 0x4000_0000;
+const GENERIC_READ: u32 = 0x8000_0000;
+const FILE_SHARE_DELETE: u32 = 0x4;
+const FILE_FLAG_BACKUP_SEMANTICS: u32 = 0x200_0000;
+
+const ERROR_INVALID_FUNCTION: i32 = 1;
+const ERROR_ACCESS_DENIED: i32 = 5;
+const ERROR_SHARING_VIOLATION: i32 = 32;
+const ERROR_NOT_SUPPORTED: i32 = 50;
+const ERROR_INVALID_PARAMETER: i32 = 87;
+
+/// The delays between attempts on a file that is in use, about one second in total.
+const RETRY_DELAYS_MS: [u64; 8] = [1, 5, 15, 30, 60, 125, 250, 500];
+
+/// A directory gets its access list after it is created. An existing directory that is still empty is therefore
+/// restricted too, because another process may be between the two steps.
+pub fn create_private_directories(path: &Path) -> io::Result<()> {
+    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists()) {
+        create_private_directories(parent)?;
+    }
+    fs::create_dir_all(path)?;
+    if fs::read_dir(path)?.next().is_none() {
+        // As on Unix, callers that depend on privacy check the result.
+        let _ = restrict_directory(path);
+    }
+    Ok(())
+}
+
+/// The file is not shared for reading, so nobody can obtain a handle under the access list that it first inherits.
+pub fn create_private_file(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.create_new(true).write(true).access_mode(GENERIC_READ | GENERIC_WRITE | WRITE_DAC);
+    let mut file = options.share_mode(FILE_SHARE_DELETE).open(path)?;
+    restrict(&mut file, false).inspect_err(|_| _ = fs::remove_file(path))?;
+    Ok(file)
+}
+
+pub fn open_private_file(path: &Path) -> io::Result<File> {
+    retry_while_in_use(|| {
+        loop {
+            match OpenOptions::new().read(true).write(true).open(path) {
+                Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => {}
+                result => return result,
+            }
+            if let Err(error) = create_private_file(path)
+                && error.kind() != ErrorKind::AlreadyExists
+            {
+                return Err(error);
+            }
+        }
+    })
+}
+
+pub fn restrict_directory(path: &Path) -> io::Result<()> {
+    restrict(&mut open_with_access(path, READ_CONTROL | WRITE_DAC)?, true)
+}
+
+fn restrict(file: &mut File, is_directory: bool) -> io::Result<()> {
+    set_access_list(file, &sddl::private_access_list(&current_user()?, is_directory))
+}
+
+/// Returns the private mode if the access list is private, and otherwise a mode that admits everybody.
+pub fn file_mode(file: &File) -> io::Result<u32> {
+    let descriptor = read_descriptor(file, SecurityInformation::Owner | SecurityInformation::Dacl)?;
+    Ok(match (sddl::is_private(&descriptor, &current_user()?), file.metadata()?.is_dir()) {
+        (true, true) => PRIVATE_DIRECTORY_MODE,
+        (true, false) => PRIVATE_FILE_MODE,
+        (false, true) => 0o777,
+        (false, false) => 0o666,
+    })
+}
+
+pub fn path_mode(path: &Path) -> io::Result<u32> {
+    file_mode(&open_with_access(path, READ_CONTROL)?)
+}
+
+pub fn describe_mode(_mode: u32) -> String {
+    "permissions".to_owned()
+}
+
+/// The commands work in both PowerShell and cmd.exe, in any language.
+pub fn restrict_hint(path: &Path, mode: u32) -> String {
+    let information = SecurityInformation::Owner | SecurityInformation::Dacl;
+    let descriptor = open_with_access(path, READ_CONTROL).and_then(|file| read_descriptor(&file, information));
+    let (Ok(descriptor), Ok(user), Ok(sid)) = (descriptor, current_user(), current_process_sid()) else {
+        return format!("remove other users under Properties > Security of {}", path.display());
+    };
+    sddl::restrict_hint(&descriptor, &user, &sid.to_string(), path, mode == PRIVATE_DIRECTORY_MODE)
+}
+
+pub fn ownership_hint(path: &Path) -> Option<String> {
+    let path = path.exists().then(|| path.display())?;
+    Some(format!("run this command as the user who owns {path}, or use a directory of your own"))
+}
+
+pub fn copy_permissions(source: &Path, _file: &File, path: &Path) -> io::Result<()> {
+    let access_list = |path| read_descriptor(&open_with_access(path, READ_CONTROL)?, SecurityInformation::Dacl);
+    let Ok(old) = access_list(source) else { return Ok(()) };
+    // Usually both files inherit the same list, and a network share may not allow setting one.
+    if !sddl::has_access_list(&old) || access_list(path)? == old {
+        return Ok(());
+    }
+    set_access_list(&mut open_with_access(path, READ_CONTROL | WRITE_DAC)?, &old)
+}
+
+/// Returns this process's user as SDDL writes it, which is an alias for some built-in accounts.
+fn current_user() -> io::Result<String> {
+    let descriptor: LocalBox<SecurityDescriptor> = format!("O:{}", current_process_sid()?).parse()?;
+    Ok(to_sddl(&descriptor, SecurityInformation::Owner)?.trim_start_matches("O:").to_owned())
+}
+
+/// Returns an empty descriptor if the file system does not have any.
+fn read_descriptor(file: &File, information: SecurityInformation) -> io::Result<String> {
+    match wrappers::GetSecurityInfo(file, SE_FILE_OBJECT, information) {
+        Err(error) if is_unsupported(&error) => Ok(String::new()),
+        descriptor => to_sddl(&*descriptor?, information),
+    }
+}
+
+fn to_sddl(descriptor: &SecurityDescriptor, information: SecurityInformation) -> io::Result<String> {
+    let text = wrappers::ConvertSecurityDescriptorToStringSecurityDescriptor(descriptor, information)?;
+    Ok(text.to_string_lossy().into_owned())
+}
+
+/// Does nothing on a file system without access lists.
+fn set_access_list(file: &mut File, list: &str) -> io::Result<()> {
+    let descriptor: LocalBox<SecurityDescriptor> = list.parse()?;
+    let inheritance =
+        if list.starts_with("D:P") { SecurityInformation::ProtectedDacl } else { SecurityInformation::UnprotectedDacl };
+    let information = SecurityInformation::Dacl | inheritance;
+    match wrappers::SetSecurityInfo(file, SE_FILE_OBJECT, information, None, None, descriptor.dacl(), None) {
+        Err(error) if is_unsupported(&error) => Ok(()),
+        result => result,
+    }
+}
+
+pub fn file_id(path: &Path) -> io::Result<FileId> {
+    open_file_id(&open_with_access(path, 0)?)
+}
+
+pub fn open_file_id(file: &File) -> io::Result<FileId> {
+    let information = winapi_util::file::information(file)?;
+    Ok(FileId { device: information.volume_serial_number(), index: information.file_index() })
+}
+
+pub fn file_version(path: &Path) -> io::Result<FileVersion> {
+    let file = open_with_access(path, 0)?;
+    let metadata = file.metadata()?;
+    Ok(FileVersion { id: open_file_id(&file)?, bytes: metadata.len(), changed_at: metadata.last_write_time().into() })
+}
+
+/// Decides by name, because opening a named pipe would use up its connection.
+pub fn is_stream(path: &Path) -> bool {
+    let Ok(path) = path::absolute(path) else { return false };
+    let Some(Component::Prefix(prefix)) = path.components().next() else { return false };
+    let Prefix::DeviceNS(device) = prefix.kind() else { return false };
+    ["NUL", "CON", "CONOUT$", "PIPE"].iter().any(|name| device.eq_ignore_ascii_case(name))
+}
+
+pub fn read_exact_at(file: &File, mut buffer: &mut [u8], mut offset: u64) -> io::Result<()> {
+    while !buffer.is_empty() {
+        let count = file.seek_read(buffer, offset)?;
+        if count == 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        buffer = &mut buffer[count..];
+        offset += count as u64;
+    }
+    Ok(())
+}
+
+pub fn write_all_at(file: &File, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
+    while !bytes.is_empty() {
+        let count = file.seek_write(bytes, offset)?;
+        if count == 0 {
+            return Err(ErrorKind::WriteZero.into());
+        }
+        bytes = &bytes[count..];
+        offset += count as u64;
+    }
+    Ok(())
+}
+
+pub fn sync_file(file: &File) -> io::Result<()> {
+    file.sync_all()
+}
+
+pub fn sync_data(file: &File) -> io::Result<()> {
+    file.sync_data()
+}
+
+/// NTFS can flush a directory that is open for writing. Other file systems, and network shares, may refuse.
+pub fn sync_directory(path: &Path) -> io::Result<()> {
+    match open_with_access(path, GENERIC_WRITE).and_then(|directory| directory.sync_all()) {
+        Err(error) if is_unsupported(&error) || is_in_use(&error) => Ok(()),
+        result => result,
+    }
+}
+
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    retry_while_in_use(|| fs::rename(from, to))
+}
+
+pub fn remove_file(path: &Path) -> io::Result<()> {
+    retry_while_in_use(|| fs::remove_file(path))
+}
+
+pub fn exchange(_first: &Path, _second: &Path) -> io::Result<bool> {
+    Ok(false)
+}
+
+/// Creates a junction, because symbolic links need a privilege. The replacement is not atomic.
+pub fn link_directory(target: &Path, link: &Path) -> io::Result<()> {
+    // Removes a junction, but neither its target nor a directory with contents.
+    let _ = fs::remove_dir(link);
+    junction::create(link.with_file_name(target), link).inspect_err(|_| _ = fs::remove_dir(link))
+}
+
+pub fn touch(path: &Path) -> io::Result<()> {
+    open_with_access(path, FILE_WRITE_ATTRIBUTES)?.set_modified(UNIX_EPOCH + Duration::from_millis(unix_millis()))
+}
+
+pub fn preallocate(_file: &File, _bytes: u64) {}
+
+pub fn evict_from_cache(_file: &File) {}
+
+pub fn user_data_directory() -> Option<PathBuf> {
+    xdg_data_home().or_else(|| path_from_environment("LOCALAPPDATA"))
+}
+
+pub fn os_string_from_bytes(bytes: Vec<u8>) -> OsString {
+    String::from_utf8_lossy(&bytes).into_owned().into()
+}
+
+/// Opens a file or directory with the given access rights, and the right to read its attributes.
+fn open_with_access(path: &Path, access: u32) -> io::Result<File> {
+    OpenOptions::new().access_mode(access | FILE_READ_ATTRIBUTES).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
+}
+
+fn retry_while_in_use<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    for delay in RETRY_DELAYS_MS {
+        match operation() {
+            Err(error) if is_in_use(&error) => thread::sleep(Duration::from_millis(delay)),
+            result => return result,
+        }
+    }
+    operation()
+}
+
+/// Access is also denied while a file is being deleted, or while a file in a directory to be renamed is open.
+fn is_in_use(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(ERROR_ACCESS_DENIED | ERROR_SHARING_VIOLATION))
+}
+
+fn is_unsupported(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(ERROR_INVALID_FUNCTION | ERROR_NOT_SUPPORTED | ERROR_INVALID_PARAMETER))
+}
