@@ -1,8 +1,7 @@
 //! Owner-only files for secrets. Writes are atomic: a crash leaves either the old or the new file.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
@@ -11,14 +10,15 @@ use data_encoding::HEXLOWER;
 use super::SecretsError;
 use crate::config::decode_text_file;
 use crate::fs::create_directory;
-
-const DIRECTORY_MODE: u32 = 0o700;
-const FILE_MODE: u32 = 0o600;
+use crate::platform::fs::{
+    PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, create_private_file, file_id, file_mode, open_file_id,
+    open_private_file, path_mode, remove_file, rename, sync_directory, sync_file,
+};
 
 /// Maximum number of bytes read from a secret file.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
-/// A secrets directory with mode 0700, whose files have mode 0600.
+/// A secrets directory. Only its owner can access it and its files.
 #[derive(Debug)]
 pub struct SecretDirectory(PathBuf);
 
@@ -28,8 +28,7 @@ impl SecretDirectory {
     /// # Errors
     /// Fails if the directory is missing, inaccessible or too permissive.
     pub fn open(path: &Path) -> Result<Self, SecretsError> {
-        let metadata = fs::metadata(path).map_err(io_error(path))?;
-        check_permissions(path, &metadata, DIRECTORY_MODE)?;
+        check_permissions(path, path_mode(path), PRIVATE_DIRECTORY_MODE)?;
         Ok(SecretDirectory(path.to_owned()))
     }
 
@@ -55,9 +54,7 @@ impl SecretDirectory {
     /// the lock.
     pub fn lock(&self) -> Result<File, SecretsError> {
         let path = self.path("lock");
-        let mut options = OpenOptions::new();
-        let file = options.create(true).truncate(false).write(true).mode(FILE_MODE).open(&path);
-        let file = file.map_err(io_error(&path))?;
+        let file = open_private_file(&path).map_err(io_error(&path))?;
         file.lock().map_err(io_error(&path))?;
         Ok(file)
     }
@@ -86,16 +83,18 @@ impl SecretDirectory {
         let path = self.path(name);
         let temp_path = self.path(&format!("{name}.new"));
         let write = || {
-            if let Err(error) = fs::remove_file(&temp_path)
+            if let Err(error) = remove_file(&temp_path)
                 && error.kind() != ErrorKind::NotFound
             {
                 return Err(error);
             }
-            let mut file = OpenOptions::new().create_new(true).write(true).mode(FILE_MODE).open(&temp_path)?;
+            let mut file = create_private_file(&temp_path)?;
             file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temp_path, &path)?;
-            File::open(&self.0)?.sync_all()
+            sync_file(&file)?;
+            // On Windows, readers cannot open the file before it is closed.
+            drop(file);
+            rename(&temp_path, &path)?;
+            sync_directory(&self.0)
         };
         write().map_err(io_error(&path))
     }
@@ -103,14 +102,14 @@ impl SecretDirectory {
     /// Renames a file durably, overwriting the destination if it exists.
     pub fn rename(&self, from: &str, to: &str) -> Result<(), SecretsError> {
         let from = self.path(from);
-        fs::rename(&from, self.path(to)).map_err(io_error(&from))?;
+        rename(&from, &self.path(to)).map_err(io_error(&from))?;
         self.sync()
     }
 
     /// Removes a file durably. A missing file is not an error.
     pub fn remove(&self, name: &str) -> Result<(), SecretsError> {
         let path = self.path(name);
-        match fs::remove_file(&path) {
+        match remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error(&path)(error)),
             _ => self.sync(),
         }
@@ -132,14 +131,11 @@ impl SecretDirectory {
     pub fn open_locked(&self, name: &str) -> Result<File, SecretsError> {
         let path = self.path(name);
         loop {
-            let mut options = OpenOptions::new();
-            let options = options.create(true).truncate(false).read(true).write(true).mode(FILE_MODE);
-            let file = options.open(&path).map_err(io_error(&path))?;
+            let file = open_private_file(&path).map_err(io_error(&path))?;
             file.lock().map_err(io_error(&path))?;
-            let metadata = file.metadata().map_err(io_error(&path))?;
-            check_permissions(&path, &metadata, FILE_MODE)?;
-            let is_same_file = fs::metadata(&path).is_ok_and(|current| current.ino() == metadata.ino());
-            if is_same_file {
+            let id = open_file_id(&file).map_err(io_error(&path))?;
+            if file_id(&path).is_ok_and(|current| current == id) {
+                check_permissions(&path, file_mode(&file), PRIVATE_FILE_MODE)?;
                 self.sync()?;
                 return Ok(file);
             }
@@ -147,17 +143,17 @@ impl SecretDirectory {
     }
 
     fn sync(&self) -> Result<(), SecretsError> {
-        File::open(&self.0).and_then(|directory| directory.sync_all()).map_err(io_error(&self.0))
+        sync_directory(&self.0).map_err(io_error(&self.0))
     }
 }
 
-/// Reads a secret file with mode 0600, truncated to `MAX_FILE_BYTES` bytes.
+/// Reads a secret file that only its owner can access, truncated to `MAX_FILE_BYTES` bytes.
 ///
 /// # Errors
 /// Fails if the file is missing, inaccessible, too permissive or not text.
 pub fn read(path: &Path) -> Result<String, SecretsError> {
     let file = File::open(path).map_err(io_error(path))?;
-    check_permissions(path, &file.metadata().map_err(io_error(path))?, FILE_MODE)?;
+    check_permissions(path, file_mode(&file), PRIVATE_FILE_MODE)?;
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).map_err(io_error(path))?;
     decode_text_file::decode(&bytes).map_err(|source| SecretsError::NotText { path: path.to_owned(), source })
@@ -183,9 +179,8 @@ pub(super) fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> SecretsErr
     |source| SecretsError::Unusable { path, source }
 }
 
-/// Rejects permission bits beyond `wanted`. Special bits are ignored: for example, a directory inherits the setgid bit,
-/// and `chmod 700` does not clear it.
-fn check_permissions(path: &Path, metadata: &fs::Metadata, wanted: u32) -> Result<(), SecretsError> {
-    let mode = metadata.mode() & 0o777;
+/// Rejects permission bits beyond `wanted`.
+fn check_permissions(path: &Path, mode: std::io::Result<u32>, wanted: u32) -> Result<(), SecretsError> {
+    let mode = mode.map_err(io_error(path))?;
     if mode & !wanted == 0 { Ok(()) } else { Err(SecretsError::TooOpen { path: path.to_owned(), mode, wanted }) }
 }

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 
@@ -187,8 +187,8 @@ pub fn list(directory: &Path) -> Result<Vec<ClusterKeyMetadata>, SecretsError> {
 
 /// Returns the key file's modification time, which is the only timestamp for a key that predates `old-keys.toml`.
 fn modified_ms(path: &Path) -> Result<u64, SecretsError> {
-    let metadata = fs::metadata(path).map_err(files::io_error(path))?;
-    Ok(u64::try_from(metadata.mtime()).unwrap_or(0).saturating_mul(1000))
+    let modified = fs::metadata(path).and_then(|metadata| metadata.modified()).map_err(files::io_error(path))?;
+    Ok(modified.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().saturating_mul(1000))
 }
 
 /// The contents of `old-keys.toml`.
@@ -276,8 +276,6 @@ impl KeyRingFile {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     /// Creates a secrets directory with an initial key.
@@ -328,7 +326,7 @@ mod tests {
         assert!(matches!(states[2], (id, ClusterKeyState::Retired(_)) if id == first.id()));
         for entry in fs::read_dir(&directory).unwrap() {
             let entry = entry.unwrap();
-            assert_eq!(entry.metadata().unwrap().mode() & 0o777, 0o600, "{:?}", entry.file_name());
+            assert_eq!(crate::platform::fs::path_mode(&entry.path()).unwrap(), 0o600, "{:?}", entry.file_name());
         }
     }
 
@@ -385,7 +383,7 @@ mod tests {
             }
         }
         fs::write(&path, valid).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+        crate::platform::fs::set_mode(&path, 0o644).unwrap();
         assert!(matches!(list(&directory), Err(SecretsError::TooOpen { .. })));
     }
 }

@@ -1,4 +1,4 @@
-//! Node secrets: a directory with mode 0700 containing files with mode 0600. Looser permissions are rejected.
+//! Node secrets: a directory and files that only their owner can access. Looser permissions are rejected.
 //!
 //! | File | Contents |
 //! |---|---|
@@ -40,13 +40,14 @@ pub use node_certificate::{
 
 use crate::config::decode_text_file::TextEncodingError;
 use crate::id::{KeyId, NodeId};
+use crate::platform::fs::{describe_mode, restrict_hint};
+use crate::platform::process;
 use crate::protocol::address::HostAndPort;
 use crate::time::unix_millis;
 
 /// Disables core dumps, because process memory contains keys. Logs a warning on failure.
 pub fn disable_core_dumps() {
-    use rustix::process::{Resource, Rlimit, setrlimit};
-    if setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }).is_err() {
+    if process::disable_core_dumps().is_err() {
         log::warn!("cannot disable core dumps; a crash could write keys to disk");
     }
 }
@@ -60,7 +61,7 @@ const CA_KEY_FILE: &str = "ca.key";
 pub enum SecretsError {
     #[error("cannot access secrets at {path}: {source}")]
     Unusable { path: PathBuf, source: std::io::Error },
-    #[error("permissions {mode:04o} on {path} are too open; hint: run `chmod {wanted:o} {path}`")]
+    #[error("{} on {path} are too open; hint: {}", describe_mode(*.mode), restrict_hint(.path, *.wanted))]
     TooOpen { path: PathBuf, mode: u32, wanted: u32 },
     #[error("cannot read {path}: {source}, or restore it from a backup")]
     NotText { path: PathBuf, source: TextEncodingError },

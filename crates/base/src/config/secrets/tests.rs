@@ -1,16 +1,18 @@
 //! Tests for secret creation, permission checks, corruption handling and bundles.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use super::bundles::{self, BundleAction};
 use super::*;
 use crate::config::ClusterConfig;
+use crate::platform::fs::path_mode;
 
 const NODE: NodeId = NodeId(1);
+/// Parts of the hints for a file and for a directory.
+const HINTS: [&str; 2] = if cfg!(windows) { [":F\"`", ":(OI)(CI)F\"`"] } else { ["chmod 600", "chmod 700"] };
 
 fn set_mode(path: &Path, mode: u32) {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    crate::platform::fs::set_mode(path, mode).unwrap();
 }
 
 fn list_files(directory: &Path) -> Vec<String> {
@@ -39,9 +41,9 @@ fn concurrently_started_nodes_share_secrets() {
     }
     assert_ne!(secrets[0].credentials.certificate, secrets[1].credentials.certificate);
     for name in list_files(&directory) {
-        assert_eq!(fs::metadata(directory.join(&name)).unwrap().mode() & 0o777, 0o600, "{name}");
+        assert_eq!(path_mode(&directory.join(&name)).unwrap(), 0o600, "{name}");
     }
-    assert_eq!(fs::metadata(&directory).unwrap().mode() & 0o777, 0o700);
+    assert_eq!(path_mode(&directory).unwrap(), 0o700);
     let reloaded = load_or_create(&directory, NodeId(8)).unwrap();
     assert_eq!(
         reloaded.credentials.certificate, secrets[7].credentials.certificate,
@@ -62,7 +64,7 @@ fn debug_output_redacts_secrets() {
 }
 
 #[test]
-fn loose_permissions_are_rejected_with_chmod_hint() {
+fn loose_permissions_are_rejected_with_hint() {
     let temp_dir = tempfile::tempdir().unwrap();
     let directory = temp_dir.path().join("cluster");
     load_or_create(&directory, NODE).unwrap();
@@ -70,12 +72,12 @@ fn loose_permissions_are_rejected_with_chmod_hint() {
         let path = directory.join(&name);
         set_mode(&path, 0o640);
         let error = load_or_create(&directory, NODE).unwrap_err().to_string();
-        assert!(error.contains(&name) && error.contains("chmod 600"), "{error}");
+        assert!(error.contains(&name) && error.contains(HINTS[0]), "{error}");
         set_mode(&path, 0o600);
     }
     set_mode(&directory, 0o755);
     let error = load_or_create(&directory, NODE).unwrap_err().to_string();
-    assert!(error.contains("chmod 700"), "{error}");
+    assert!(error.contains(HINTS[1]), "{error}");
 }
 
 #[test]
@@ -97,6 +99,7 @@ fn corrupt_secrets_are_reported_and_not_overwritten() {
 
 /// A directory inherits the setgid bit from its parent, and `chmod 700` does not clear it.
 #[test]
+#[cfg(unix)]
 fn setgid_bit_is_allowed() {
     let temp_dir = tempfile::tempdir().unwrap();
     set_mode(temp_dir.path(), 0o2750);

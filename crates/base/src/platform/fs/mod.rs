@@ -17,16 +17,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use system::{
-    copy_permissions, create_private_directories, create_private_file, describe_mode, evict_from_cache, exchange,
-    file_id, file_mode, file_version, is_stream, link_directory, open_file_id, open_private_file, os_string_from_bytes,
-    ownership_hint, path_mode, preallocate, read_exact_at, remove_file, rename, restrict_directory, restrict_hint,
-    sync_data, sync_directory, sync_file, touch, user_data_directory, write_all_at,
+    copy_permissions, create_new_private_directory, create_private_directories, create_private_file, describe_mode,
+    evict_from_cache, exchange, file_id, file_mode, file_version, is_stream, link_directory, open_file_id,
+    open_private_file, os_string_from_bytes, ownership_hint, path_mode, preallocate, read_exact_at, remove_file,
+    rename, restrict_directory, restrict_hint, set_mode, sync_data, sync_directory, sync_file, touch,
+    user_data_directory, write_all_at,
 };
 
 /// The mode of a directory that only its owner can access.
 pub const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
 /// The mode of a file that only its owner can access.
 pub const PRIVATE_FILE_MODE: u32 = 0o600;
+
+/// Whether every file in a directory must be closed before the directory can be renamed.
+pub const OPEN_FILES_PREVENT_DIRECTORY_RENAME: bool = cfg!(windows);
 
 /// Identifies a file or directory, whatever its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,10 +7,13 @@ use std::path::Path;
 /// SYSTEM and Administrators can read any file anyway, like root. CREATOR OWNER and OWNER RIGHTS stand for the owner.
 const TRUSTED_ACCOUNTS: [&str; 5] = ["SY", "BA", "CO", "OW", "S-1-3-4"];
 
-/// Returns an access list that inherits nothing and admits only `user`, SYSTEM and Administrators.
-pub(super) fn private_access_list(user: &str, is_directory: bool) -> String {
+/// Returns an access list that inherits nothing and admits `user`, SYSTEM and Administrators. Everybody else may read
+/// if `mode` has any bit for the group or for others.
+pub(super) fn access_list(user: &str, mode: u32, is_directory: bool) -> String {
     let inheritance = if is_directory { "OICI" } else { "" };
-    format!("D:P{}", [user, "SY", "BA"].map(|account| format!("(A;{inheritance};FA;;;{account})")).concat())
+    let owners = [user, "SY", "BA"].map(|account| format!("(A;{inheritance};FA;;;{account})")).concat();
+    let others = if mode & 0o077 == 0 { "" } else { "(A;;FR;;;WD)" };
+    format!("D:P{owners}{others}")
 }
 
 /// Without an access list, as on FAT, everybody has access.
@@ -81,9 +84,10 @@ mod tests {
             assert_eq!(is_private(&descriptor.replace("{user}", USER), USER), expected, "{descriptor}");
         }
         for is_directory in [false, true] {
-            let descriptor = format!("O:{USER}{}", private_access_list(USER, is_directory));
+            let descriptor = format!("O:{USER}{}", access_list(USER, 0o700, is_directory));
             assert!(is_private(&descriptor, USER), "{descriptor}");
             assert!(!is_private(&descriptor, "S-1-5-21-1-2-3-1002"), "{descriptor}");
+            assert!(!is_private(&format!("O:{USER}{}", access_list(USER, 0o740, is_directory)), USER));
         }
     }
 

@@ -14,6 +14,10 @@ fn new_files_and_directories_are_private() {
     assert_eq!(path_mode(&root.path().join("a")).unwrap(), PRIVATE_DIRECTORY_MODE);
     assert_eq!(path_mode(&directory).unwrap(), PRIVATE_DIRECTORY_MODE);
 
+    assert_eq!(create_new_private_directory(&directory).unwrap_err().kind(), ErrorKind::AlreadyExists);
+    create_new_private_directory(&root.path().join("c")).unwrap();
+    assert_eq!(path_mode(&root.path().join("c")).unwrap(), PRIVATE_DIRECTORY_MODE);
+
     let path = directory.join("key");
     create_private_file(&path).unwrap().write_all(b"secret").unwrap();
     assert_eq!(path_mode(&path).unwrap(), PRIVATE_FILE_MODE);

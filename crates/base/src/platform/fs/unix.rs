@@ -19,6 +19,11 @@ pub fn create_private_directories(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY_MODE).create(path)
 }
 
+/// Creates a directory that only this user can access. Fails if it exists, or if its parent does not.
+pub fn create_new_private_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(PRIVATE_DIRECTORY_MODE).create(path)
+}
+
 /// Creates a file that only this user can access, and opens it for reading and writing. Fails if it exists. On Windows,
 /// the file cannot be opened again until the handle is dropped.
 pub fn create_private_file(path: &Path) -> io::Result<File> {
@@ -32,13 +37,21 @@ pub fn open_private_file(path: &Path) -> io::Result<File> {
 
 /// Revokes other users' access to a directory. Some file systems silently ignore this.
 pub fn restrict_directory(path: &Path) -> io::Result<()> {
-    fs::set_permissions(path, Permissions::from_mode(fs::metadata(path)?.mode() & !0o077))
+    set_mode(path, fs::metadata(path)?.mode() & !0o077)
+}
+
+/// Sets the permission bits. On Windows, any bit for the group or for others lets everybody read.
+pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
 /// Returns the permission bits. Special bits are left out: for example, a directory inherits the setgid bit, and
 /// `chmod 700` does not clear it.
 pub fn file_mode(file: &File) -> io::Result<u32> {
-    Ok(file.metadata()?.mode() & 0o777)
+    let metadata = file.metadata()?;
+    // Nobody else can open an anonymous pipe, although macOS reports mode 0660.
+    let is_anonymous_pipe = metadata.file_type().is_fifo() && metadata.nlink() == 0;
+    Ok(if is_anonymous_pipe { PRIVATE_FILE_MODE } else { metadata.mode() & 0o777 })
 }
 
 /// Like [`file_mode`], for the path of a file or directory.

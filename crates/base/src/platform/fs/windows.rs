@@ -50,12 +50,17 @@ pub fn create_private_directories(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
+pub fn create_new_private_directory(path: &Path) -> io::Result<()> {
+    fs::create_dir(path)?;
+    restrict_directory(path).inspect_err(|_| _ = fs::remove_dir(path))
+}
+
 /// The file is not shared for reading, so nobody can obtain a handle under the access list that it first inherits.
 pub fn create_private_file(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.create_new(true).write(true).access_mode(GENERIC_READ | GENERIC_WRITE | WRITE_DAC);
     let mut file = options.share_mode(FILE_SHARE_DELETE).open(path)?;
-    restrict(&mut file, false).inspect_err(|_| _ = fs::remove_file(path))?;
+    set_file_mode(&mut file, PRIVATE_FILE_MODE).inspect_err(|_| _ = fs::remove_file(path))?;
     Ok(file)
 }
 
@@ -76,15 +81,24 @@ pub fn open_private_file(path: &Path) -> io::Result<File> {
 }
 
 pub fn restrict_directory(path: &Path) -> io::Result<()> {
-    restrict(&mut open_with_access(path, READ_CONTROL | WRITE_DAC)?, true)
+    set_mode(path, PRIVATE_DIRECTORY_MODE)
 }
 
-fn restrict(file: &mut File, is_directory: bool) -> io::Result<()> {
-    set_access_list(file, &sddl::private_access_list(&current_user()?, is_directory))
+pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    set_file_mode(&mut open_with_access(path, READ_CONTROL | WRITE_DAC)?, mode)
+}
+
+fn set_file_mode(file: &mut File, mode: u32) -> io::Result<()> {
+    let list = sddl::access_list(&current_user()?, mode, file.metadata()?.is_dir());
+    set_access_list(file, &list)
 }
 
 /// Returns the private mode if the access list is private, and otherwise a mode that admits everybody.
 pub fn file_mode(file: &File) -> io::Result<u32> {
+    // A pipe or the console stores nothing.
+    if !winapi_util::file::typ(file)?.is_disk() {
+        return Ok(PRIVATE_FILE_MODE);
+    }
     let descriptor = read_descriptor(file, SecurityInformation::Owner | SecurityInformation::Dacl)?;
     Ok(match (sddl::is_private(&descriptor, &current_user()?), file.metadata()?.is_dir()) {
         (true, true) => PRIVATE_DIRECTORY_MODE,
