@@ -18,11 +18,13 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
+use image_cloud_base::platform::fs::{
+    OPEN_FILES_PREVENT_DIRECTORY_RENAME, PRIVATE_DIRECTORY_MODE, exchange, rename, restrict_hint, sync_file,
+};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::log_tail::LogTail;
 use image_cloud_base::protocol::status::StaleData;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
-use rustix::io::Errno;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -47,7 +49,7 @@ pub struct DataDir {
     path: PathBuf,
     member: MemberId,
     version: AtomicU16,
-    _lock: File,
+    lock: Mutex<Option<File>>,
 }
 
 /// An error accessing a data directory.
@@ -56,12 +58,13 @@ pub enum DataDirError {
     #[error("{path} is not a node's data directory; hint: pass a data directory, e.g. data/node-1")]
     NoDataDirectory { path: PathBuf },
     #[error(
-        "{path} is in use by process {pid}; hint: stop that node first (run `cloud-node down` if it was started by \
-         `cloud-node up`)"
+        "{path} is in use by {}; hint: stop that node first (run `cloud-node down` if it was started by \
+         `cloud-node up`)",
+        describe_process(.pid)
     )]
     AlreadyRunning {
         path: PathBuf,
-        /// The PID from the lock file, or `?` if the file is empty.
+        /// The PID from the lock file, or `?` if the file is empty or, as on Windows, unreadable while locked.
         pid: String,
     },
     #[error(
@@ -120,8 +123,9 @@ impl DataDir {
         if !create_private_directory(path).map_err(io_error)? {
             log::warn!(
                 "node {node}: {} contains the key-value store and is accessible to other users of this machine; \
-                 hint: run `chmod 700 {0}` as its owner, or use a file system that supports permissions",
-                path.display()
+                 hint: {} as its owner, or use a file system that supports permissions",
+                path.display(),
+                restrict_hint(path, PRIVATE_DIRECTORY_MODE)
             );
         }
         let lock = acquire_lock(path)?;
@@ -140,7 +144,7 @@ impl DataDir {
             }
             Err(error) => return Err(DataDirError::Io { what: "read", path: identity_path, error }),
         };
-        Ok(DataDir { path: path.to_owned(), member, version: AtomicU16::new(version.0), _lock: lock })
+        Ok(DataDir { path: path.to_owned(), member, version: AtomicU16::new(version.0), lock: Mutex::new(Some(lock)) })
     }
 
     /// Opens the data directory of `node` if it exists. Modifies only the lock file and the directory's permissions.
@@ -218,31 +222,34 @@ impl DataDir {
     }
 
     /// Swaps the two directories. If the file system supports atomic exchange, both paths are valid at all times.
+    /// Otherwise a crash can leave `other` under the name of `self` plus `.aside`. On Windows, both locks are released.
     pub fn swap_names(&self, other: &DataDir) -> Result<(), DataDirError> {
         let io_error = |operation| move |error| DataDirError::Io { what: operation, path: self.path.clone(), error };
-        let swap_error = io_error("swap in");
-        match renameat_with(CWD, &self.path, CWD, &other.path, RenameFlags::EXCHANGE) {
-            // The file system has no atomic exchange, so fall back to three renames.
-            Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {
-                let temp_path = self.path.with_added_extension("aside");
-                fs::rename(&other.path, &temp_path).map_err(&swap_error)?;
-                if let Err(error) = fs::rename(&self.path, &other.path) {
-                    // Roll back the first rename. If that also fails, report the original error.
-                    let _ = fs::rename(&temp_path, &other.path);
-                    return Err(swap_error(error));
-                }
-                fs::rename(&temp_path, &self.path).map_err(swap_error)?;
-            }
-            result => result.map_err(|error| swap_error(error.into()))?,
+        self.prepare_rename();
+        other.prepare_rename();
+        if !exchange(&self.path, &other.path).map_err(io_error("swap in"))? {
+            swap_by_renaming(&self.path, &other.path).map_err(io_error("swap in"))?;
         }
         sync_parent_directory(&self.path).map_err(io_error("sync the parent of"))
     }
 
-    /// Renames the directory and syncs its parent.
+    /// Renames the directory and syncs its parent. `to` must be missing or empty. On Windows, the lock is released.
     pub fn rename(&self, to: &Path) -> Result<(), DataDirError> {
         let io_error = |operation| move |error| DataDirError::Io { what: operation, path: self.path.clone(), error };
-        fs::rename(&self.path, to).map_err(io_error("move"))?;
+        self.prepare_rename();
+        if !to.is_symlink() {
+            // Not every file system can rename onto an empty directory.
+            let _ = fs::remove_dir(to);
+        }
+        rename(&self.path, to).map_err(io_error("move"))?;
         sync_parent_directory(&self.path).map_err(io_error("sync the parent of"))
+    }
+
+    /// Closes the lock file where it would prevent renaming. If a node then starts, its own lock file prevents it.
+    fn prepare_rename(&self) {
+        if OPEN_FILES_PREVENT_DIRECTORY_RENAME {
+            *self.lock.lock() = None;
+        }
     }
 
     /// Deletes the directory. It is renamed first, so that a node cannot start from a partially deleted one.
@@ -304,6 +311,19 @@ impl DataDir {
     pub fn raft(&self) -> PathBuf {
         self.path.join(RAFT_DIRECTORY)
     }
+}
+
+/// Describes the holder of a lock from the `pid` of [`DataDirError::AlreadyRunning`].
+pub(crate) fn describe_process(pid: &str) -> String {
+    if pid == "?" { "another process".to_owned() } else { format!("process {pid}") }
+}
+
+fn swap_by_renaming(first: &Path, second: &Path) -> io::Result<()> {
+    let temp_path = first.with_added_extension("aside");
+    rename(second, &temp_path)?;
+    // Roll back the first rename. If that also fails, report the original error.
+    rename(first, second).inspect_err(|_| _ = rename(&temp_path, second))?;
+    rename(&temp_path, first)
 }
 
 fn remove_dir_if_exists(directory: &Path) -> Result<(), DataDirError> {
@@ -413,17 +433,16 @@ fn write_atomically(directory: &Path, name: &str, text: &str) -> io::Result<()> 
     let temporary = directory.join(format!("{name}.new"));
     let mut file = File::create(&temporary)?;
     file.write_all(text.as_bytes())?;
-    file.sync_all()?;
+    sync_file(&file)?;
     let path = directory.join(name);
-    fs::rename(&temporary, &path)?;
+    rename(&temporary, &path)?;
     sync_parent_directory(&path)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use image_cloud_base::id::{LogPosition, Term};
+    use image_cloud_base::platform::fs::{path_mode, set_mode};
 
     use super::*;
 
@@ -444,10 +463,10 @@ mod tests {
     fn directory_is_private_to_owner() {
         let root = tempfile::tempdir().unwrap();
         let (data, path) = (root.path().join("data"), root.path().join("data/node-1"));
-        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        let mode = |path: &Path| path_mode(path).unwrap();
         DataDir::open(&path, NodeId(1)).unwrap();
         assert_eq!((mode(&data), mode(&path)), (0o700, 0o700));
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        set_mode(&path, 0o755).unwrap();
         DataDir::open(&path, NodeId(1)).unwrap();
         assert_eq!(mode(&path), 0o700);
     }
@@ -469,9 +488,31 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let _guard = DataDir::open(root.path(), NodeId(1)).unwrap();
         match DataDir::open(root.path(), NodeId(1)) {
-            Err(DataDirError::AlreadyRunning { pid, .. }) => assert_eq!(pid, std::process::id().to_string()),
+            Err(DataDirError::AlreadyRunning { pid, .. }) => {
+                assert!(pid == std::process::id().to_string() || cfg!(windows) && pid == "?", "{pid}")
+            }
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn directories_are_swapped_and_renamed() {
+        let root = tempfile::tempdir().unwrap();
+        let [path, empty] = ["node-1", "empty"].map(|name| root.path().join(name));
+        let old = DataDir::open(&path, NodeId(1)).unwrap();
+        let new = DataDir::create_beside(&path, "new", NodeId(1)).unwrap();
+        let members = || [old.path(), new.path()].map(|path| DataDir::member_at(path, NodeId(1)).unwrap());
+        new.swap_names(&old).unwrap();
+        assert_eq!(members(), [new.member(), old.member()]);
+        swap_by_renaming(new.path(), old.path()).unwrap();
+        assert_eq!(members(), [old.member(), new.member()]);
+        swap_by_renaming(&root.path().join("missing"), old.path()).unwrap_err();
+        assert_eq!(members(), [old.member(), new.member()], "a failed swap should be rolled back");
+
+        fs::create_dir(&empty).unwrap();
+        new.rename(&empty).unwrap();
+        assert_eq!(DataDir::member_at(&empty, NodeId(1)), Some(new.member()));
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 2);
     }
 
     #[test]

@@ -59,8 +59,8 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
          DIR\n"
     ));
     line(
-        "Copy each directory to its own machine only, preserving permissions (0700 for the directory, 0600 for its \
-         files):"
+        "Copy each directory to its own machine only, preserving permissions (on Linux and macOS, 0700 for the \
+         directory and 0600 for its files):"
             .to_owned(),
     );
     for ((id, path), node) in bundles.nodes.iter().zip(&config.nodes) {

@@ -22,7 +22,7 @@ use super::backup_file::BackupFile;
 use super::error::NodeError;
 use super::restore_error::DisasterRecoveryError;
 use super::restore_images::{BackupImageReport, BackupImages, ImageRestoreOptions};
-use crate::data_dir::{DataDir, DataDirError};
+use crate::data_dir::{DataDir, DataDirError, describe_process};
 use crate::raft::{ExportedState, RaftError};
 
 /// A validated plan for restarting a cluster as a single node.
@@ -211,7 +211,7 @@ impl DisasterRecoveryPlan {
                     if DataDir::member_at(&path, id)
                         .is_some_and(|member| self.former_members().contains_key(&member)) =>
                 {
-                    let nodes = format!("node {id} is running on this machine as process {pid}");
+                    let nodes = format!("node {id} is running on this machine as {}", describe_process(&pid));
                     return Err(DisasterRecoveryError::Lives { nodes }.into());
                 }
                 // Data in a newer format may also be more recent.

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use image_cloud_base::id::MemberId;
+use image_cloud_base::platform::fs::disk_space;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_core::disk_headroom::PeerDiskHeadroom;
 use parking_lot::Mutex;
-use rustix::fs::statvfs;
 
 /// Size of the reserve, capped at a quarter of the disk.
 const RESERVED_BYTES: u64 = 64 << 20;
@@ -67,10 +67,9 @@ impl DiskSpace {
         sample.spare_bytes.saturating_sub(ledger_bytes) > bytes && self.peers.lock().admit(now, voters, bytes)
     }
 
-    /// Returns the free space above the reserve. If `statvfs` fails, the log is left to detect a full disk.
+    /// Returns the free space above the reserve. If measuring fails, the log is left to detect a full disk.
     fn measure(&self) -> u64 {
-        statvfs(&self.directory).map_or(u64::MAX, |disk| {
-            (disk.f_bavail * disk.f_frsize).saturating_sub(reserved_bytes(disk.f_blocks * disk.f_frsize))
-        })
+        disk_space(&self.directory)
+            .map_or(u64::MAX, |disk| disk.free_bytes.saturating_sub(reserved_bytes(disk.total_bytes)))
     }
 }

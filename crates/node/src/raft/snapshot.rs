@@ -1,8 +1,10 @@
 //! Snapshot storage: a single file that is replaced atomically and synced before the log it covers is purged.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+
+use image_cloud_base::platform::fs::{remove_file, rename, sync_directory, sync_file};
 
 /// Magic bytes at the start of a snapshot file. The last byte is the format version. They are followed by the
 /// BLAKE3-256 hash of the rest of the file, the metadata length (big-endian `u32`), the metadata and the state.
@@ -42,13 +44,13 @@ impl FileSnapshotStore {
     pub fn open(directory: &Path) -> io::Result<Self> {
         let store = FileSnapshotStore { directory: directory.to_owned() };
         // Remove any partially written snapshot to reclaim its space.
-        match fs::remove_file(store.temp_path()) {
+        match remove_file(&store.temp_path()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
         // A killed process may have renamed a snapshot into place without syncing the directory. Sync it before the log
         // relies on that snapshot.
-        File::open(directory)?.sync_all()?;
+        sync_directory(directory)?;
         Ok(store)
     }
 
@@ -76,9 +78,9 @@ impl SnapshotStore for FileSnapshotStore {
         for part in parts {
             file.write_all(part)?;
         }
-        file.sync_all()?;
-        fs::rename(self.temp_path(), self.path())?;
-        File::open(&self.directory)?.sync_all()
+        sync_file(&file)?;
+        rename(&self.temp_path(), &self.path())?;
+        sync_directory(&self.directory)
     }
 
     fn load(&self) -> io::Result<Option<StoredSnapshot>> {
@@ -113,6 +115,8 @@ impl SnapshotStore for FileSnapshotStore {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -1,8 +1,6 @@
 //! An in-memory cache of the cluster keys that reloads when the key files change.
 
-use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +9,7 @@ use image_cloud_base::config::secrets::{
     CLUSTER_KEY_FILE, ClusterKeyRing, OLD_KEYS_FILE, SecretsError, key_ring, read_cluster_keys,
 };
 use image_cloud_base::id::KeyId;
+use image_cloud_base::platform::fs::{FileVersion, file_version};
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_image::{ClusterKey, ImageError, ImageKeyWrap, KeyRing, SealedImageHeader};
 use parking_lot::Mutex;
@@ -40,21 +39,18 @@ struct CachedClusterKeys {
     ring: Arc<KeyRing>,
 }
 
-/// File metadata for change detection: a rename changes the inode, and a write changes the ctime.
+/// File metadata for change detection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileChangeStamp {
     Missing,
     Unknown,
-    Present { inode: u64, bytes: u64, ctime: (i64, i64) },
+    Present(FileVersion),
 }
 
 impl FileChangeStamp {
     fn stat(path: &Path) -> FileChangeStamp {
-        match fs::metadata(path) {
-            Ok(metadata) => {
-                let ctime = (metadata.ctime(), metadata.ctime_nsec());
-                FileChangeStamp::Present { inode: metadata.ino(), bytes: metadata.len(), ctime }
-            }
+        match file_version(path) {
+            Ok(version) => FileChangeStamp::Present(version),
             Err(error) if error.kind() == ErrorKind::NotFound => FileChangeStamp::Missing,
             Err(_) => FileChangeStamp::Unknown,
         }
@@ -144,6 +140,8 @@ fn read_ring(directory: &Path) -> Result<KeyRing, SecretsError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use image_cloud_base::config::secrets::{self, key_ring};
     use image_cloud_base::id::{ClusterId, NodeId};
     use image_cloud_image::{

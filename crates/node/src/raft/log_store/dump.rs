@@ -1,8 +1,9 @@
 //! Read-only access to the log files for `cloud-node log`. Safe to use while the node is running.
 
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
+
+use image_cloud_base::platform::fs::read_exact_at;
 
 use super::frame::{invalid_data, read_entry};
 use super::index::LogPayloadLookup;
@@ -36,7 +37,7 @@ pub fn read_files(directory: &Path) -> io::Result<LogDump> {
                 let segment = segments.iter().find(|segment| segment.number == segment_number);
                 let segment = segment.ok_or_else(|| invalid_data(format!("segment {segment_number} not found")))?;
                 let mut record = vec![0; range.len()];
-                segment.file.read_exact_at(&mut record, range.start as u64)?;
+                read_exact_at(&segment.file, &mut record, range.start as u64)?;
                 read_entry(&record, &log_id)?
             }
         };

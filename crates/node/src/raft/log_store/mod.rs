@@ -40,11 +40,11 @@ use std::fmt::Debug;
 use std::fs::File;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
+use image_cloud_base::platform::fs::{read_exact_at, sync_directory, sync_file};
 use image_cloud_base::protocol::codec;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -98,9 +98,9 @@ impl VoteMarkerFile {
     fn mark(&self) -> io::Result<()> {
         let mut marked = self.marked.lock();
         if !*marked {
-            File::create(&self.path)?.sync_all()?;
+            sync_file(&File::create(&self.path)?)?;
             if let Some(directory) = self.path.parent() {
-                File::open(directory)?.sync_all()?;
+                sync_directory(directory)?;
             }
             *marked = true;
         }
@@ -253,7 +253,7 @@ impl LogStore {
                 LogPayloadSource::Memory(payload) => payload,
                 LogPayloadSource::Disk(file, range) => {
                     let mut record = vec![0; range.len()];
-                    file.read_exact_at(&mut record, range.start as u64)?;
+                    read_exact_at(&file, &mut record, range.start as u64)?;
                     frame::read_entry(&record, &log_id)?
                 }
             };

@@ -6,9 +6,10 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use image_cloud_base::platform::fs::{remove_file, sync_directory, sync_file, write_all_at};
 
 use super::frame::{self, FRAME_HEADER_BYTES, LogFrameAuthKey, LogSegmentMetadata, SEGMENT_HEADER_BYTES, invalid_data};
 use super::index::InMemoryLogIndex;
@@ -65,7 +66,7 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
     recovered.contents.check_first_index()?;
     if let Some((_, path)) = &unfinished {
         log::warn!("{}: deleting incomplete segment left by a crash", path.display());
-        fs::remove_file(path)?;
+        remove_file(path)?;
     }
     if let (Some((_, path)), Some(last)) = (files.last(), recovered.segments.last()) {
         if let Some(bytes) = torn_bytes {
@@ -77,10 +78,10 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
         // Syncing alone is not enough: after a failed fsync, the page cache may hold pages that will never reach the
         // disk. Rewrite them.
         let bytes = fs::read(path)?;
-        last.file.write_all_at(&bytes[..last.end], 0)?;
-        last.file.sync_all()?;
+        write_all_at(&last.file, &bytes[..last.end], 0)?;
+        sync_file(&last.file)?;
     }
-    File::open(directory)?.sync_all()?;
+    sync_directory(directory)?;
     Ok(recovered)
 }
 
@@ -175,9 +176,9 @@ pub fn create(
         OpenOptions::new().read(true).write(true).create_new(true).open(segment_path(directory, segment_number))?;
     // Set the full length up front so that later syncs do not have to update the file size.
     file.set_len(segment_bytes as u64)?;
-    file.write_all_at(&head, 0)?;
-    file.sync_all()?;
-    File::open(directory)?.sync_all()?;
+    write_all_at(&file, &head, 0)?;
+    sync_file(&file)?;
+    sync_directory(directory)?;
     Ok(LogSegmentFile {
         number: segment_number,
         file: Arc::new(file),
@@ -195,12 +196,12 @@ impl LogSegmentFile {
     /// blocks, zeros are written after it (within the segment size) to preallocate blocks for later frames. This is
     /// skipped for frames of `PREALLOC_BYTES` or more, since frames of that size need new blocks anyway.
     pub fn write(&mut self, frame: &[u8], segment_bytes: usize) -> io::Result<()> {
-        self.file.write_all_at(frame, self.end as u64)?;
+        write_all_at(&self.file, frame, self.end as u64)?;
         let end = self.end + frame.len();
         if end > self.allocated {
             let prealloc_bytes = if frame.len() < PREALLOC_BYTES { PREALLOC_BYTES } else { 0 };
             let zeros = vec![0; prealloc_bytes.min(segment_bytes.saturating_sub(end))];
-            self.file.write_all_at(&zeros, end as u64)?;
+            write_all_at(&self.file, &zeros, end as u64)?;
             self.allocated = end + zeros.len();
         }
         Ok(())
@@ -210,9 +211,9 @@ impl LogSegmentFile {
 /// Deletes segments and syncs the directory, so that the deletion survives a power loss.
 pub fn delete(directory: &Path, segments: &[LogSegmentFile]) -> io::Result<()> {
     for segment in segments {
-        fs::remove_file(segment_path(directory, segment.number))?;
+        remove_file(&segment_path(directory, segment.number))?;
     }
-    if segments.is_empty() { Ok(()) } else { File::open(directory)?.sync_all() }
+    if segments.is_empty() { Ok(()) } else { sync_directory(directory) }
 }
 
 fn segment_path(directory: &Path, segment_number: u64) -> PathBuf {

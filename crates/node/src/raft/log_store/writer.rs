@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::{io, mem};
 
+use image_cloud_base::platform::fs::sync_data;
 use image_cloud_base::time;
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -217,7 +218,7 @@ impl LogWriter {
             segment.key.finish_frame(&mut frame.bytes, segment.end);
             segment.write(&frame.bytes, self.segment_bytes)?;
         }
-        segment.file.sync_data()
+        sync_data(&segment.file)
     }
 
     /// Updates the state after a write, or records the disk error.

@@ -1,6 +1,6 @@
 //! Tests for disk block preallocation.
 
-use std::os::unix::fs::{FileExt, MetadataExt};
+use image_cloud_base::platform::fs::read_exact_at;
 
 use super::*;
 use crate::raft::types::{Entry, Payload};
@@ -29,13 +29,16 @@ fn first_frame_preallocates_blocks_for_later_frames() {
     write_entry(&log, 0);
     let segment = log.state().segments[0].clone();
     assert_eq!(segment.allocated, segment.end + (128 << 10));
-    assert!(segment.file.metadata().unwrap().blocks() * 512 >= segment.allocated as u64);
+    #[cfg(target_os = "linux")]
+    assert!(
+        std::os::unix::fs::MetadataExt::blocks(&segment.file.metadata().unwrap()) * 512 >= segment.allocated as u64
+    );
 
     write_entry(&log, 1);
     let updated = log.state().segments[0].clone();
     assert_eq!(updated.allocated, segment.allocated, "the second frame should not allocate blocks");
     let mut padding = vec![1; (1 << 20) - updated.end];
-    updated.file.read_exact_at(&mut padding, updated.end as u64).unwrap();
+    read_exact_at(&updated.file, &mut padding, updated.end as u64).unwrap();
     assert!(padding.iter().all(|byte| *byte == 0));
     assert_eq!(updated.file.metadata().unwrap().len(), 1 << 20);
 }
