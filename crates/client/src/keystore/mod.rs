@@ -27,6 +27,8 @@ use image_cloud_base::id::{ClusterId, UserId};
 use image_cloud_base::identity::UserPrivateKeys;
 use image_cloud_base::protocol::user::UserPublicKeys;
 use image_cloud_base::time::unix_millis;
+use image_cloud_image::file_name::safe_stem;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::api::UserRequestSigner;
 
@@ -74,10 +76,18 @@ impl KeyStore {
     }
 
     fn user_directory(&self, cluster: ClusterId, name: &str) -> Result<SecretDirectory, SecretsError> {
-        // Prevent path traversal through user names such as "..".
+        let parent = self.0.child(&KeyStore::cluster_dir_name(cluster))?;
+        if safe_stem(name) == name {
+            return parent.child(name);
+        }
+        // Names such as `..`, `bob.` and `aux` are not usable file names on every system. Earlier releases escaped
+        // fewer names, and their directories remain valid.
         let is_dots = name.chars().all(|c| c == '.');
-        let name = if is_dots { format!("dots-{}", name.len()) } else { name.replace('/', "_") };
-        self.0.child(&KeyStore::cluster_dir_name(cluster))?.child(&name)
+        let earlier_name = if is_dots { format!("dots-{}", name.len()) } else { name.replace('/', "_") };
+        if parent.names()?.contains(&earlier_name) {
+            return parent.child(&earlier_name);
+        }
+        parent.child(&format!("%{}", utf8_percent_encode(name, NON_ALPHANUMERIC)))
     }
 
     /// Returns the names of the users who have keys for `cluster`.

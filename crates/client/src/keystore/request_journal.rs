@@ -7,6 +7,7 @@ use std::io::{Read, Seek, Write};
 
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError};
 use image_cloud_base::id::{ImageId, RequestId};
+use image_cloud_base::platform::fs::sync_file;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +28,7 @@ pub struct RequestJournalEntry {
     /// Whether the request may have been sent before.
     pub is_repeated: bool,
     /// Holds the file lock.
-    _file: File,
+    file: File,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -54,7 +55,7 @@ impl RequestJournalEntry {
         let io_error = |source| SecretsError::Unusable { path: directory.path(&name), source };
         // Entries are written before the request is sent, so a torn entry was never used and can be overwritten.
         if let Some(RequestJournalRecord { id, action }) = read_record(&mut file).map_err(io_error)? {
-            return Ok(RequestJournalEntry { directory, name, id, action, is_repeated: true, _file: file });
+            return Ok(RequestJournalEntry { directory, name, id, action, is_repeated: true, file });
         }
         let mut line = serde_json::to_vec(&RequestJournalRecord { id: new_id, action })
             .expect("journal record should serialize to JSON");
@@ -63,10 +64,10 @@ impl RequestJournalEntry {
             file.set_len(0)?;
             file.rewind()?;
             file.write_all(&line)?;
-            file.sync_all()
+            sync_file(file)
         };
         write(&mut file).map_err(io_error)?;
-        Ok(RequestJournalEntry { directory, name, id: new_id, action, is_repeated: false, _file: file })
+        Ok(RequestJournalEntry { directory, name, id: new_id, action, is_repeated: false, file })
     }
 
     /// Whether a view of `image` was requested but the image has not been displayed or saved yet.
@@ -77,6 +78,8 @@ impl RequestJournalEntry {
 
     /// Removes the entry. Call this once the request has completed or been rejected.
     pub fn close(self) -> Result<(), SecretsError> {
+        // On some file systems, a removed file remains visible to the processes that are waiting for its lock.
+        let _ = self.file.set_len(0);
         self.directory.remove(&self.name)
     }
 }

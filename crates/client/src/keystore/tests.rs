@@ -1,8 +1,8 @@
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::identity::ViewKey;
+use image_cloud_base::platform::fs::{path_mode, set_mode};
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::user::UnixMillis;
 
@@ -38,12 +38,12 @@ fn keys_are_private_and_never_overwritten() {
     assert!(matches!(error, SecretsError::KeysExist { .. }), "{error}");
 
     let user_dir = directory.path().join("keys/abababababababab/alice");
-    let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
+    let mode = |path: &Path| path_mode(path).unwrap();
     assert_eq!((mode(&user_dir), mode(&user_dir.join(IDENTITY_FILE))), (0o700, 0o600));
-    fs::set_permissions(user_dir.join(IDENTITY_FILE), fs::Permissions::from_mode(0o640)).unwrap();
+    set_mode(&user_dir.join(IDENTITY_FILE), 0o640).unwrap();
     assert!(matches!(store.load(CLUSTER, "alice", &no_passphrase), Err(SecretsError::TooOpen { .. })));
-    fs::set_permissions(user_dir.join(IDENTITY_FILE), fs::Permissions::from_mode(0o600)).unwrap();
-    fs::set_permissions(&user_dir, fs::Permissions::from_mode(0o750)).unwrap();
+    set_mode(&user_dir.join(IDENTITY_FILE), 0o600).unwrap();
+    set_mode(&user_dir, 0o750).unwrap();
     assert!(matches!(store.load(CLUSTER, "alice", &no_passphrase), Err(SecretsError::TooOpen { .. })));
 }
 
@@ -56,6 +56,27 @@ fn pending_registration_reuses_keys() {
     assert_eq!(first.user(), second.user());
     second.abandon_registration().unwrap();
     assert_ne!(store.prepare(CLUSTER, "alice", None, &no_passphrase).unwrap().user(), first.user());
+}
+
+#[test]
+fn user_directories_have_portable_names() {
+    let (directory, store) = temp_store();
+    let names = ["Bob", "Bob.", "aux", "Com1.x", "C:a", r"..\a", "a.b@c.org"];
+    for user in names.map(|name| register_user(&store, name)) {
+        assert_eq!(store.load(CLUSTER, user.name(), &no_passphrase).unwrap().user(), user.user());
+    }
+    let parent = SecretDirectory::open(&directory.path().join("keys/abababababababab")).unwrap();
+    assert_eq!(parent.names().unwrap(), ["%%2E%2E%5Ca", "%Bob%2E", "%C%3Aa", "%Com1%2Ex", "%aux", "Bob", "a.b@c.org"]);
+}
+
+#[test]
+#[cfg_attr(windows, ignore = "needs a directory named aux")]
+fn unescaped_user_directory_is_still_found() {
+    let (directory, store) = temp_store();
+    let user = register_user(&store, "aux").user();
+    let parent = directory.path().join("keys/abababababababab");
+    fs::rename(parent.join("%aux"), parent.join("aux")).unwrap();
+    assert_eq!(store.load(CLUSTER, "aux", &no_passphrase).unwrap().user(), user);
 }
 
 #[test]
@@ -117,7 +138,7 @@ fn exported_keys_can_be_imported_once() {
     let alice = register_user(&source, "alice");
     let export_path = directory.path().join("copy.toml");
     fs::write(&export_path, alice.file().text()).unwrap();
-    fs::set_permissions(&export_path, fs::Permissions::from_mode(0o600)).unwrap();
+    set_mode(&export_path, 0o600).unwrap();
     target.import(&export_path).unwrap();
     assert_eq!(target.load(CLUSTER, "alice", &no_passphrase).unwrap().user(), alice.user());
     assert!(matches!(target.import(&export_path), Err(SecretsError::KeysExist { .. })));

@@ -1,10 +1,11 @@
 //! Resumable downloads. A partial file is stored next to its destination, with a prefix of the expected hash in its
 //! name, so that a later attempt can find and resume it.
 
-use std::fs::{File, OpenOptions, TryLockError, remove_file};
-use std::io::{self, BufWriter, Read, Write};
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{self, BufWriter, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::platform::fs::remove_file;
 use image_cloud_base::protocol::inbox::FileHash;
 use image_cloud_base::units::format;
 
@@ -33,7 +34,9 @@ impl PartialDownload {
         name.push(format!(".{}.part", &hash.to_string()[..HASH_PREFIX_LEN]));
         let path = destination.with_file_name(name);
         let io_error = |source| disk_error(&path, total_bytes, source);
-        let mut file = OpenOptions::new().create(true).read(true).append(true).open(&path).map_err(io_error)?;
+        // Not in append mode, in which Windows cannot truncate.
+        let mut file =
+            OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path).map_err(io_error)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(P2pTransferError::Twice { path }),
@@ -53,7 +56,7 @@ impl PartialDownload {
         }
         if received > total_bytes {
             // The partial file is larger than expected, so it is invalid. Start over.
-            file.set_len(0).map_err(io_error)?;
+            file.rewind().and_then(|()| file.set_len(0)).map_err(io_error)?;
             (hasher, received) = (blake3::Hasher::new(), 0);
         }
         Ok(PartialDownload { file: BufWriter::with_capacity(BUFFER_BYTES, file), path, hasher, received, total_bytes })
@@ -78,7 +81,8 @@ impl PartialDownload {
     /// Discards the received data.
     pub fn reset(&mut self) -> Result<(), P2pTransferError> {
         (self.hasher, self.received) = (blake3::Hasher::new(), 0);
-        self.file.get_ref().set_len(0).map_err(|source| disk_error(&self.path, self.total_bytes, source))
+        let result = self.file.rewind().and_then(|()| self.file.get_ref().set_len(0));
+        result.map_err(|source| disk_error(&self.path, self.total_bytes, source))
     }
 
     /// Whether the received data matches `hash`.
@@ -88,8 +92,10 @@ impl PartialDownload {
 
     /// Reads the received data into memory.
     pub fn read_contents(&mut self) -> Result<Vec<u8>, P2pTransferError> {
-        let result = self.file.flush().and_then(|()| std::fs::read(&self.path));
-        result.map_err(|source| disk_error(&self.path, self.total_bytes, source))
+        // On Windows, only the handle that holds the lock can read the file.
+        let mut contents = Vec::new();
+        let result = self.file.rewind().and_then(|()| self.file.get_mut().read_to_end(&mut contents));
+        result.map(|_| contents).map_err(|source| disk_error(&self.path, self.total_bytes, source))
     }
 
     /// Moves the completed file to `destination`, adding a numeric suffix if that name is taken.
@@ -108,4 +114,29 @@ impl PartialDownload {
 fn disk_error(path: &Path, total_bytes: u64, source: io::Error) -> P2pTransferError {
     let remaining = total_bytes.saturating_sub(path.metadata().map_or(0, |metadata| metadata.len()));
     P2pTransferError::Disk { path: path.to_owned(), source, missing: format::format_size(remaining) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn download_resumes_and_restarts() {
+        let directory = tempfile::tempdir().unwrap();
+        let destination = directory.path().join("a.png");
+        let open = |total_bytes| PartialDownload::open(&destination, FileHash([1; 32]), total_bytes).unwrap();
+        open(6).append(b"abc").unwrap();
+        let mut resumed = open(6);
+        resumed.append(b"def").unwrap();
+        assert_eq!(resumed.read_contents().unwrap(), b"abcdef");
+        drop(resumed);
+
+        let mut restarted = open(2);
+        restarted.append(b"g").unwrap();
+        assert_eq!(restarted.read_contents().unwrap(), b"g");
+        restarted.append(b"h").unwrap();
+        restarted.reset().unwrap();
+        restarted.append(b"ij").unwrap();
+        assert_eq!(std::fs::read(restarted.finish(&destination).unwrap()).unwrap(), b"ij");
+    }
 }

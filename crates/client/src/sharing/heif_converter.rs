@@ -1,8 +1,7 @@
 //! Converts HEIC and AVIF files with an installed program, so that the build needs no video codec.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Once;
@@ -11,6 +10,7 @@ use std::{env, thread};
 
 use data_encoding::HEXLOWER;
 use image_cloud_base::config::secrets::random_bytes;
+use image_cloud_base::platform::fs::create_new_private_directory;
 use image_cloud_base::time::now;
 use image_cloud_image::HeifFile;
 use thiserror::Error;
@@ -21,6 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const DIRECTORY_PREFIX: &str = "image-cloud-heif-";
 const INPUT_FILE: &str = "input.heic";
+const LOCK_FILE: &str = "lock";
 
 const MAX_OUTPUT_BYTES: u64 = 1 << 30;
 const MAX_LOG_BYTES: u64 = 4 << 10;
@@ -44,13 +45,16 @@ impl From<io::Error> for ConversionError {
 /// Converts the primary image to a JPEG, or to a PNG if it has transparency. The result may still have metadata.
 pub(super) fn convert(heif: &HeifFile<'_>) -> Result<Vec<u8>, ConversionError> {
     let (format, output) = if heif.has_alpha() { ("png", "output.png") } else { ("jpeg", "output.jpg") };
-    if cfg!(target_os = "macos") {
-        let arguments = ["-s", "format", format, INPUT_FILE, "--out", output];
-        return run(&["sips"], &arguments, heif.bytes(), output, CONVERSION_TIMEOUT);
-    }
     // libheif 1.18 renamed `heif-convert` to `heif-dec`.
     let arguments = ["-q", "95", INPUT_FILE, output];
-    run(&["heif-dec", "heif-convert"], &arguments, &heif.isolate_primary_image(), output, CONVERSION_TIMEOUT)
+    match run(&["heif-dec", "heif-convert"], &arguments, &heif.isolate_primary_image(), output, CONVERSION_TIMEOUT) {
+        // macOS includes `sips`.
+        Err(ConversionError::NotInstalled) => {
+            let arguments = ["-s", "format", format, INPUT_FILE, "--out", output];
+            run(&["sips"], &arguments, heif.bytes(), output, CONVERSION_TIMEOUT)
+        }
+        result => result,
+    }
 }
 
 /// Runs the first installed program in a private directory that contains [`INPUT_FILE`]. Returns the file `output`.
@@ -116,7 +120,7 @@ fn last_line(log: &[u8]) -> Option<String> {
 struct TemporaryDirectory {
     path: PathBuf,
     /// Marks the directory as in use.
-    _lock: Option<File>,
+    lock: Option<File>,
 }
 
 impl TemporaryDirectory {
@@ -126,15 +130,16 @@ impl TemporaryDirectory {
         let suffix = HEXLOWER.encode(&random_bytes::<12>().map_err(io::Error::other)?);
         let path = env::temp_dir().join(format!("{DIRECTORY_PREFIX}{suffix}"));
         let describe = |error: io::Error| io::Error::other(format!("cannot create {}: {error}", path.display()));
-        DirBuilder::new().mode(0o700).create(&path).map_err(describe)?;
+        create_new_private_directory(&path).map_err(describe)?;
         // Where locks are unsupported, no other process can lock and delete the directory either.
-        let lock = File::open(&path).ok().filter(|directory| directory.lock().is_ok());
-        Ok(TemporaryDirectory { path, _lock: lock })
+        let lock = File::create_new(path.join(LOCK_FILE)).ok().filter(|file| file.lock().is_ok());
+        Ok(TemporaryDirectory { path, lock })
     }
 }
 
 impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
+        self.lock = None;
         let _ = fs::remove_dir_all(&self.path);
     }
 }
@@ -146,8 +151,8 @@ fn remove_abandoned_directories(parent: &Path) {
         if entry.file_name().to_string_lossy().starts_with(DIRECTORY_PREFIX)
             && entry.file_type().is_ok_and(|kind| kind.is_dir())
             && entry.path().join(INPUT_FILE).exists()
-            && let Ok(directory) = File::open(entry.path())
-            && directory.try_lock().is_ok()
+            && entry.path().join(LOCK_FILE).is_file()
+            && File::open(entry.path().join(LOCK_FILE)).is_ok_and(|file| file.try_lock().is_ok())
         {
             let _ = fs::remove_dir_all(entry.path());
         }
@@ -164,6 +169,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(windows, ignore = "needs sh")]
     fn converter_runs_in_a_private_directory_that_is_deleted() {
         let output = run_script("{ cat input.heic; pwd; ls -ld .; } >out", CONVERSION_TIMEOUT).unwrap();
         let [input, directory, listing] = output.lines().collect::<Vec<_>>()[..] else { panic!("{output}") };
@@ -179,14 +185,16 @@ mod tests {
         for directory in &directories {
             fs::create_dir(directory).unwrap();
             fs::write(directory.join(INPUT_FILE), b"photo").unwrap();
+            fs::write(directory.join(LOCK_FILE), b"").unwrap();
         }
-        let in_use = File::open(&directories[1]).unwrap();
+        let in_use = File::open(directories[1].join(LOCK_FILE)).unwrap();
         in_use.lock().unwrap();
         remove_abandoned_directories(parent.path());
         assert_eq!(directories.map(|directory| directory.exists()), [false, true, true]);
     }
 
     #[test]
+    #[cfg_attr(windows, ignore = "needs sh")]
     fn converter_failures_are_reported() {
         let failure = |reason: &str| Err(ConversionError::Failed(reason.to_owned()));
         let script = r"echo partial >out; printf 'first\nno \033codec\n' >&2; exit 1";

@@ -174,7 +174,8 @@ impl fmt::Display for LinkImageWarning {
             WarningKind::Unconverted(error) => {
                 let hint = match error {
                     ConversionError::NotInstalled => {
-                        "install libheif-examples (Debian, Ubuntu) or libheif-tools (Fedora), then share it again"
+                        "install libheif-examples (Debian, Ubuntu) or libheif-tools (Fedora), or export the photo as a \
+                         JPEG, then share it again"
                     }
                     ConversionError::Failed(_) => {
                         "install libheif's HEVC decoder (libheif-plugin-libde265), or export the photo as a JPEG"

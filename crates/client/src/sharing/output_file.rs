@@ -3,12 +3,14 @@
 //! directory deletes.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, Metadata, OpenOptions, Permissions};
-use std::io::{self, ErrorKind, IsTerminal, Write};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
-use std::path::{Path, PathBuf};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, IsTerminal, Seek, Write};
+use std::path::{Path, PathBuf, is_separator};
 
 use image_cloud_base::fs::sync_parent_directory;
+use image_cloud_base::platform::fs::{
+    copy_permissions, create_private_file, is_stream, remove_file, rename, sync_file,
+};
 use parking_lot::Mutex;
 use thiserror::Error;
 
@@ -72,6 +74,11 @@ impl OutputDestination {
         if ["-", "/dev/stdout"].iter().any(|stdout| path == Path::new(stdout)) {
             return Ok(OutputDestination::Stdout);
         }
+        // Writing to a pipe or terminal is harmless. Writing to a block device destroys its contents, so it requires
+        // `OverwritePolicy::Replace`.
+        if is_stream(path) {
+            return Ok(OutputDestination::Stream(path.to_owned()));
+        }
         // `metadata` follows symlinks, so this is the target's file type.
         match fs::metadata(path).map(|metadata| metadata.file_type()) {
             Ok(file_type) if file_type.is_dir() => {
@@ -79,11 +86,6 @@ impl OutputDestination {
             }
             Err(error) if error.kind() == ErrorKind::NotFound && !has_parent_directory(path) => {
                 return Err(write_error(path)(error));
-            }
-            // Writing to a pipe or terminal is harmless. Writing to a block device destroys its contents, so it
-            // requires `OverwritePolicy::Replace`.
-            Ok(file_type) if file_type.is_fifo() || file_type.is_char_device() => {
-                return Ok(OutputDestination::Stream(path.to_owned()));
             }
             Ok(file_type) if !file_type.is_file() && overwrite == OverwritePolicy::Replace => {
                 return Ok(OutputDestination::Stream(path.to_owned()));
@@ -150,7 +152,7 @@ impl OutputDestination {
     pub fn roll_back(&self) {
         if let OutputDestination::New(path) = self {
             // Best effort: the caller is already reporting another error.
-            let _ = fs::remove_file(path);
+            let _ = remove_file(path);
         }
     }
 
@@ -236,12 +238,14 @@ impl PendingOutputWriter {
 impl TempFile {
     fn create_next_to(path: &Path, access: OutputFilePermissions) -> Result<TempFile, OutputWriteError> {
         remove_abandoned_temp_files(path);
-        let mode = if access == OutputFilePermissions::Private { 0o600 } else { 0o666 };
         loop {
             // The name omits the final name, which may already be at the length limit.
             let name = format!("{TEMP_FILE_PREFIX}{:016x}{TEMP_FILE_SUFFIX}", rand::random::<u64>());
             let temp_path = path.with_file_name(name);
-            let file = OpenOptions::new().create_new(true).write(true).mode(mode).open(&temp_path);
+            let file = match access {
+                OutputFilePermissions::Umask => File::create_new(&temp_path),
+                OutputFilePermissions::Private => create_private_file(&temp_path),
+            };
             let file = file.map_err(write_error(path))?;
             // The lock marks the file as in use. Another process may have deleted the file just before it was locked.
             if file.lock().is_err() || temp_path.exists() {
@@ -263,22 +267,20 @@ impl TempFile {
             // The default name is a symlink into another directory, so copy the partial contents to a temporary file
             // there.
             let mut relocated = TempFile::create_next_to(&target, self.access)?;
-            let result = File::open(&self.path).and_then(|mut partial| io::copy(&mut partial, &mut relocated.file));
+            let result = self.file.rewind().and_then(|()| io::copy(&mut self.file, &mut relocated.file));
             result.map_err(write_error(requested))?;
             self = relocated;
         }
         let mut commit = || {
-            if let (OutputDestination::Replace(_), OutputFilePermissions::Umask, Ok(metadata)) =
-                (sink, self.access, fs::metadata(&target))
-            {
-                copy_permissions(&self.file, &metadata)?;
+            if let (OutputDestination::Replace(_), OutputFilePermissions::Umask) = (sink, self.access) {
+                copy_permissions(&target, &self.file, &self.path)?;
             }
             self.file.write_all(bytes)?;
             if is_durable {
-                self.file.sync_all()?;
+                sync_file(&self.file)?;
             }
             let destination = match sink {
-                OutputDestination::Replace(_) => fs::rename(&self.path, &target).map(|()| sink.clone())?,
+                OutputDestination::Replace(_) => rename(&self.path, &target).map(|()| sink.clone())?,
                 OutputDestination::Numbered(_) => OutputDestination::New(claim_numbered_name(&self.path, &target)?),
                 _ => claim_name(&self.path, &target).map(|()| sink.clone())?,
             };
@@ -318,7 +320,7 @@ fn remove_abandoned_temp_files(path: &Path) {
 impl Drop for TempFile {
     fn drop(&mut self) {
         // After a rename there is nothing to remove.
-        let _ = fs::remove_file(&self.path);
+        let _ = remove_file(&self.path);
     }
 }
 
@@ -329,7 +331,7 @@ impl Drop for TempFile {
 pub fn persist_numbered(file: &Path, target: &Path) -> Result<PathBuf, OutputWriteError> {
     let name = claim_numbered_name(file, target).map_err(write_error(target))?;
     // After a rename there is nothing to remove.
-    let _ = fs::remove_file(file);
+    let _ = remove_file(file);
     Ok(name)
 }
 
@@ -349,14 +351,11 @@ fn claim_numbered_name(file: &Path, target: &Path) -> io::Result<PathBuf> {
 /// remain as a hard link.
 fn claim_name(file: &Path, name: &Path) -> io::Result<()> {
     match fs::hard_link(file, name) {
-        Ok(()) => return Ok(()),
-        // On file systems without hard links, reserve the name with an empty file.
-        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
-            OpenOptions::new().create_new(true).write(true).open(name)?;
-        }
-        Err(error) => return Err(error),
+        // File systems without hard links report various errors. Reserve the name with an empty file instead.
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => drop(File::create_new(name)?),
+        result => return result,
     }
-    fs::rename(file, name)
+    rename(file, name).inspect_err(|_| _ = remove_file(name))
 }
 
 /// Returns the default file name for the sealed version of `original`.
@@ -397,7 +396,7 @@ pub fn truncate_file_name(name: &str) -> String {
 /// Returns whether `path` denotes an output directory: either an existing directory, or a path with a trailing slash,
 /// which is created.
 pub fn ensure_output_directory(path: &Path) -> Result<bool, OutputWriteError> {
-    if !path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+    if !path.as_os_str().as_encoded_bytes().last().is_some_and(|byte| is_separator(char::from(*byte))) {
         return Ok(path.is_dir());
     }
     let create_error =
@@ -421,20 +420,6 @@ fn resolve_symlinks(path: &Path) -> PathBuf {
 fn has_parent_directory(path: &Path) -> bool {
     // An empty parent means the current directory.
     path.parent().is_none_or(|parent| parent.as_os_str().is_empty() || parent.is_dir())
-}
-
-/// Copies the group, mode and, if possible, owner of the old file, so that replacing a file never widens access.
-fn copy_permissions(file: &File, old: &Metadata) -> io::Result<()> {
-    let new = file.metadata()?;
-    let mut mode = old.mode() & 0o777;
-    if new.gid() != old.gid() && fchown(file, None, Some(old.gid())).is_err() {
-        mode &= 0o707;
-    }
-    if new.uid() != old.uid() {
-        // Only root can change a file's owner.
-        let _ = fchown(file, Some(old.uid()), None);
-    }
-    file.set_permissions(Permissions::from_mode(mode))
 }
 
 fn write_error(path: &Path) -> impl FnOnce(io::Error) -> OutputWriteError {

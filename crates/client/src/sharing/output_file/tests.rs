@@ -1,6 +1,6 @@
 //! Tests that an existing file keeps its type, its mode and, without `--force`, its contents.
 
-use rustix::fs::{CWD, FileType, Mode, mknodat};
+use image_cloud_base::platform::fs::{path_mode, set_mode};
 
 use super::*;
 
@@ -41,9 +41,9 @@ fn overwrite_preserves_file_mode() {
     let directory = temp_dir();
     let path = directory.path().join("a.png");
     fs::write(&path, "old").unwrap();
-    fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
+    set_mode(&path, 0o600).unwrap();
     overwriting_sink(&path).write(b"new").unwrap();
-    assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+    assert_eq!(path_mode(&path).unwrap(), 0o600);
 }
 
 /// Chunked output appears atomically and is readable only by its owner, even when it replaces a world-readable file.
@@ -54,7 +54,7 @@ fn chunked_private_output_is_atomic() {
     for old_contents in [None, Some("for all")] {
         if let Some(old_contents) = old_contents {
             fs::write(&path, old_contents).unwrap();
-            fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+            set_mode(&path, 0o644).unwrap();
         }
         let sink = overwriting_sink(&path);
         let mut output = sink.open_private().unwrap();
@@ -62,13 +62,14 @@ fn chunked_private_output_is_atomic() {
         assert_eq!(fs::read(&path).ok(), old_contents.map(|old_contents| old_contents.as_bytes().to_owned()));
         output.publish(b"two", &sink).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"one, two");
-        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+        assert_eq!(path_mode(&path).unwrap(), 0o600);
     }
     drop(overwriting_sink(&path).open_private().unwrap());
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
 #[test]
+#[cfg(unix)]
 fn overwrite_follows_symlinks() {
     let directory = temp_dir();
     let path_of = |name: &str| directory.path().join(name);
@@ -87,10 +88,11 @@ fn overwrite_follows_symlinks() {
 
 /// Writing to a pipe is not destructive, so it does not require `--force`.
 #[test]
+#[cfg(unix)]
 fn fifo_is_written_in_place() {
     let directory = temp_dir();
     let path = directory.path().join("pipe");
-    mknodat(CWD, &path, FileType::Fifo, Mode::from_raw_mode(0o600), 0).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
     for overwrite in [OverwritePolicy::Refuse, OverwritePolicy::Replace] {
         let reader = std::thread::spawn({
             let path = path.clone();
@@ -98,8 +100,16 @@ fn fifo_is_written_in_place() {
         });
         OutputDestination::check(&path, overwrite).unwrap().write(b"through").unwrap();
         assert_eq!(reader.join().unwrap(), b"through");
-        assert!(fs::metadata(&path).unwrap().file_type().is_fifo());
+        assert!(is_stream(&path));
     }
+}
+
+#[test]
+fn null_device_is_written_in_place() {
+    let path = Path::new(if cfg!(windows) { "nul" } else { "/dev/null" });
+    let destination = OutputDestination::check(path, OverwritePolicy::Refuse).unwrap();
+    assert_eq!(destination, OutputDestination::Stream(path.to_owned()));
+    destination.write(b"discarded").unwrap();
 }
 
 #[test]
