@@ -33,14 +33,24 @@ async fn restart_recovers_from_snapshot_and_log() {
         }
     });
     futures::future::join_all(writers).await;
-    let before = kv_client.state_hashes().await[0].1.clone().unwrap();
+    // A snapshot is due only once the log has outgrown the state, so overwrite one key until a snapshot has all keys.
     let snapshot = cluster.directory().join("data/node-1/raft/snapshot/snapshot");
-    testkit::wait_for("a snapshot is written", async || snapshot.exists().then_some(())).await;
+    let (padding, mut next_id) = (put("padding", &"x".repeat(60_000)), 2000..);
+    testkit::wait_for("a snapshot contains all keys", async || {
+        for id in next_id.by_ref().take(4) {
+            write_with_retries(&kv_client, request_id(id), &padding).await.unwrap();
+        }
+        let content = std::fs::read(&snapshot).unwrap_or_default();
+        content.windows(7).any(|window| window == b"padding").then_some(())
+    })
+    .await;
+    write_with_retries(&kv_client, request_id(1), &put("last", "write")).await.unwrap();
+    let before = kv_client.state_hashes().await[0].1.clone().unwrap();
     cluster.kill(1);
     cluster.spawn(1);
     let leadership = cluster.wait_until_stable().await;
     assert_eq!(leadership.node.0, 1);
-    for key in ["key-0-0", "key-127-199"] {
+    for key in ["key-0-0", "key-127-199", "last"] {
         assert!(kv_client.get_key(key, ReadConsistency::Linearizable).await.unwrap().is_some(), "{key}");
     }
     let after = kv_client.state_hashes().await[0].1.clone().unwrap();
