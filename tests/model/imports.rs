@@ -52,7 +52,7 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("indicatif::", &["demo"]),
     ("hdrhistogram::", &["demo"]),
     ("sysinfo::", &["node/actor/process_stats", "node/transport/lan_addresses", "demo"]),
-    ("thread_priority::", &["base/thread_scheduling"]),
+    ("thread_priority::", &["base/platform"]),
     ("toml::", &["base/config", "demo", "node/data_dir"]),
     ("png::", &["image"]),
     ("rustls::crypto::hpke", &["base/identity"]),
@@ -148,7 +148,11 @@ fn load_modules() -> Vec<SourceModule> {
         assert!(files.len() > 5, "no sources found in {}", root.display());
         for file in files {
             let relative = file.strip_prefix(&root).unwrap().with_extension("");
-            let segments = relative.to_str().unwrap().split('/').filter(|name| !["lib", "main", "mod"].contains(name));
+            let segments = relative
+                .to_str()
+                .unwrap()
+                .split(std::path::is_separator)
+                .filter(|name| !["lib", "main", "mod"].contains(name));
             let path: ModulePath = [*crate_name].into_iter().chain(segments).map(str::to_owned).collect();
             let source = read(&file);
             let before_tests = source.split("#[cfg(test)]\nmod tests {").next().unwrap();

@@ -14,6 +14,7 @@ mod blob_repair;
 mod browser;
 mod client_timeouts;
 mod clock_skew;
+mod closed_ports;
 mod demo_experiments;
 mod demo_report;
 mod disk_faults;

@@ -1,1 +1,183 @@
 //! Sockets and routes.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::time::Duration;
+
+use socket2::{Domain, SockRef, Socket, Type};
+use tokio::net::TcpStream;
+
+/// Time after which a loopback connection is overdue. An open port accepts it within microseconds.
+const LOOPBACK_CONNECT_DELAY: Duration = Duration::from_millis(2);
+
+/// Interval at which [`wait_until_unbound`] repeats its check.
+const UNBOUND_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+fn bind(address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    // Lets a server restart immediately. Windows does that by default; there, the option would allow taking over a port.
+    socket.set_reuse_address(cfg!(unix))?;
+    socket.bind(&address.into())?;
+    Ok(socket)
+}
+
+/// Listens with an accept queue of length `backlog`.
+///
+/// # Errors
+/// Fails if the address is in use or is not local.
+pub fn listen(address: SocketAddr, backlog: i32) -> io::Result<TcpListener> {
+    let mut result = bind(address);
+    // `is_unbound` in another process holds the port for a moment.
+    for _ in 0..3 {
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
+            std::thread::sleep(Duration::from_millis(5));
+            result = bind(address);
+        }
+    }
+    let socket = result?;
+    socket.listen(backlog)?;
+    Ok(socket.into())
+}
+
+/// Whether `address` is a loopback address on which no socket of this machine listens.
+fn is_unbound(address: SocketAddr) -> bool {
+    let is_in_use =
+        |ip: IpAddr| bind((ip, address.port()).into()).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+    // On macOS and Windows, a socket on the wildcard address does not conflict with one on a specific address.
+    let others = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::LOCALHOST.into()];
+    address.ip().is_loopback() && bind(address).is_ok() && !others.into_iter().any(is_in_use)
+}
+
+/// Resolves once a connection to `address` is overdue and no local socket listens there. Never resolves for
+/// other than loopback addresses.
+pub async fn wait_until_unbound(address: SocketAddr) {
+    if !address.ip().is_loopback() {
+        return std::future::pending().await;
+    }
+    tokio::time::sleep(LOOPBACK_CONNECT_DELAY).await;
+    while !is_unbound(address) {
+        tokio::time::sleep(UNBOUND_POLL_INTERVAL).await;
+    }
+}
+
+/// Connects to `address`. A closed loopback port fails within milliseconds, even on Windows, which retries a refused
+/// connection for two seconds.
+///
+/// # Errors
+/// Fails like [`TcpStream::connect`].
+pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    tokio::select! {
+        biased;
+        result = TcpStream::connect(address) => result,
+        () = wait_until_unbound(address) => Err(ErrorKind::ConnectionRefused.into()),
+    }
+}
+
+/// Like [`connect`], but blocks for up to `timeout`.
+///
+/// # Errors
+/// Fails like [`std::net::TcpStream::connect_timeout`].
+pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<std::net::TcpStream> {
+    if address.ip().is_loopback() {
+        match std::net::TcpStream::connect_timeout(&address, 5 * LOOPBACK_CONNECT_DELAY) {
+            Err(error) if error.kind() != ErrorKind::TimedOut => return Err(error),
+            Err(_) if is_unbound(address) => return Err(ErrorKind::ConnectionRefused.into()),
+            Err(_) => {}
+            Ok(stream) => return Ok(stream),
+        }
+    }
+    std::net::TcpStream::connect_timeout(&address, timeout)
+}
+
+/// Returns a second handle to the stream's socket.
+///
+/// # Errors
+/// Fails if the process has too many open files.
+pub fn duplicate(stream: &TcpStream) -> io::Result<std::net::TcpStream> {
+    let socket = SockRef::from(stream).try_clone()?;
+    #[cfg(windows)]
+    socket.set_nonblocking(true)?;
+    Ok(socket.into())
+}
+
+/// Makes Linux close the connection when sent data remains unacknowledged for `timeout`. Elsewhere it has no effect, so
+/// callers also need a limit of their own.
+///
+/// # Errors
+/// Fails if the socket rejects the option.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+pub fn set_user_timeout(stream: &TcpStream, timeout: Duration) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    SockRef::from(stream).set_tcp_user_timeout(Some(timeout))?;
+    Ok(())
+}
+
+/// Whether the peer of a non-blocking socket has closed its sending side. Only Linux detects this while received data
+/// is still unread.
+pub fn has_peer_closed(socket: &std::net::TcpStream) -> bool {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::event::{PollFd, PollFlags, Timespec, poll};
+        poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+    }
+    #[cfg(not(target_os = "linux"))]
+    match socket.peek(&mut [0]) {
+        Ok(length) => length == 0,
+        Err(error) => !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted),
+    }
+}
+
+/// What the system reveals about its default IPv4 route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DefaultRoute {
+    /// The names of the interfaces that have a default route in the main routing table.
+    Interfaces(Vec<String>),
+    /// The source address of traffic to the internet, if there is a route. It may belong to a VPN.
+    Source(Option<IpAddr>),
+}
+
+/// Looks up the default route, without sending any packets.
+pub fn default_route() -> DefaultRoute {
+    if cfg!(target_os = "linux") {
+        let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+        return DefaultRoute::Interfaces(parse_default_interfaces(&routes));
+    }
+    // Connecting a UDP socket only selects a route. The address is reserved for documentation (RFC 5737).
+    let source = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
+        socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
+        socket.local_addr()
+    });
+    DefaultRoute::Source(source.ok().map(|address| address.ip()))
+}
+
+fn parse_default_interfaces(routes: &str) -> Vec<String> {
+    let default_interface = |line: &str| {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        // The columns are interface, destination, gateway, flags, three counters, and the mask.
+        let is_default = columns.get(1) == Some(&"00000000") && columns.get(7) == Some(&"00000000");
+        is_default.then(|| columns[0].to_owned())
+    };
+    routes.lines().filter_map(default_interface).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_default_routes_are_parsed() {
+        let routes = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT\n\
+                      wlan0\t00000000\t0101A8C0\t0003\t0\t0\t600\t00000000\t0\t0\t0\n\
+                      tun0\t00000000\t0100080A\t0003\t0\t0\t0\t00000080\t0\t0\t0\n\
+                      docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0\n";
+        assert_eq!(parse_default_interfaces(routes), ["wlan0"]);
+    }
+
+    #[test]
+    fn listening_port_is_bound() {
+        let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), 8).unwrap();
+        let address = listener.local_addr().unwrap();
+        assert!(!is_unbound(address));
+        assert_eq!(listen(address, 8).unwrap_err().kind(), ErrorKind::AddrInUse);
+    }
+}

@@ -11,7 +11,9 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tower::util::MapFutureLayer;
 
+use super::closed_ports;
 use super::error::{ClientError, NodeRequestError};
 use super::settings::ClientSettings;
 
@@ -34,6 +36,7 @@ pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, Cli
         .redirect(reqwest::redirect::Policy::none())
         .tcp_nodelay(true)
         .connect_timeout(CONNECT_TIMEOUT)
+        .connector_layer(MapFutureLayer::new(closed_ports::fail_if_closed))
         .pool_idle_timeout(Duration::from_secs(30))
         // A smaller pool would close connections that the next burst of uploads has to reopen.
         .pool_max_idle_per_host(settings.upload_limit.max(128))
@@ -54,7 +57,7 @@ fn tls_config(ca_certs: &[CertificateDer<'static>]) -> Result<ClientConfig, rust
 /// Sends a request and returns the response if it has a success status. Dropping the future, e.g. on timeout, closes
 /// the connection.
 pub(crate) async fn send(request: RequestBuilder) -> Result<Response, NodeRequestError> {
-    let response = request.send().await.map_err(|error| NodeRequestError::from_transport(&error))?;
+    let response = closed_ports::send(request).await.map_err(|error| NodeRequestError::from_transport(&error))?;
     let status = response.status();
     if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
         return Ok(response);

@@ -8,7 +8,8 @@
 mod backup;
 mod backup_archive;
 mod blobs;
-pub(crate) mod cluster_client;
+pub(crate) mod closed_ports;
+mod cluster_client;
 mod error;
 pub(crate) mod http;
 mod inbox;

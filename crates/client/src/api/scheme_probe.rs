@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
+use image_cloud_base::platform::net;
 use image_cloud_base::protocol::job::route::LIVEZ;
 
 use super::settings::NodeAddress;
@@ -61,7 +62,7 @@ fn send_liveness_probe(host: &str) -> Option<TcpStream> {
 fn connect(host: &str) -> Option<TcpStream> {
     // `localhost` may resolve to two addresses, and the node may listen on only one.
     let mut addresses = host.to_socket_addrs().ok()?;
-    addresses.find_map(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).ok())
+    addresses.find_map(|address| net::connect_blocking(address, PROBE_TIMEOUT).ok())
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::net;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_core::election::BootstrapMode;
@@ -34,18 +35,16 @@ pub struct NodeOptions {
 /// Length of the accept queue.
 const BACKLOG: i32 = 1024;
 
-/// Binds `address`. If a host name resolves to several IP addresses, the first local one is used. The standard library
-/// sets `SO_REUSEADDR`, so a node can restart immediately.
+/// Binds `address`. If a host name resolves to several IP addresses, the first local one is used.
 pub(super) fn bind(node: NodeId, address: &HostAndPort, flag: &'static str) -> Result<TcpListener, NodeError> {
     let candidates =
         resolve_blocking(address).map_err(|source| NodeError::NoAddress { address: address.clone(), flag, source })?;
     let is_nonlocal = |error: &io::Error| error.kind() == io::ErrorKind::AddrNotAvailable;
-    let result = candidates.into_iter().map(TcpListener::bind).find(|result| !result.as_ref().is_err_and(is_nonlocal));
+    let listen = |address| net::listen(address, BACKLOG);
+    let result = candidates.into_iter().map(listen).find(|result| !result.as_ref().is_err_and(is_nonlocal));
     let socket = result
         .unwrap_or_else(|| Err(io::ErrorKind::AddrNotAvailable.into()))
         .map_err(|source| NodeError::PortInUse { address: address.clone(), flag, source })?;
-    // Best effort: on failure, the standard library's backlog of 128 remains in effect.
-    let _ = rustix::net::listen(&socket, BACKLOG);
     // Some systems map their own host name to a loopback address in /etc/hosts.
     if !address.is_loopback()
         && let Ok(local_addr) = socket.local_addr()

@@ -27,12 +27,14 @@ impl InboundPeerHandler {
 
 impl PeerMessageHandler for InboundPeerHandler {
     fn heartbeat(&self, heartbeat: Heartbeat) {
+        self.0.membership.links.record_heartbeat(heartbeat.member);
         if self.0.actor.try_send(HeartbeatReceived { heartbeat, at: time::now() }).is_err() {
             self.log_dropped("a heartbeat");
         }
     }
 
     fn heartbeat_with_load(&self, heartbeat: Heartbeat, report: LoadReport) {
+        self.0.membership.links.record_heartbeat(heartbeat.member);
         if let Some(bytes) = report.disk_headroom_bytes {
             self.0.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
         }

@@ -7,7 +7,6 @@
 use std::any::Any;
 use std::io;
 use std::net::{Shutdown, TcpListener};
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,10 +15,9 @@ use actix_web::body::MessageBody;
 use actix_web::dev::{ServerHandle, ServiceFactory, ServiceRequest, ServiceResponse};
 use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::{App, Error, HttpRequest, HttpServer, rt};
+use image_cloud_base::platform::net;
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::Mutex;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::sockopt;
 use rustls::ServerConfig;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
@@ -126,9 +124,9 @@ impl ConnectionDeadline {
         let plaintext = connection.downcast_ref::<TcpStream>();
         let tls = || connection.downcast_ref::<TlsStream<TcpStream>>().map(|tls| tls.get_ref().0);
         let stream = plaintext.or_else(tls)?;
-        // Otherwise, a client that stops reading would hold its connection slot indefinitely.
-        let _ = sockopt::set_tcp_user_timeout(stream, IDLE_TIMEOUT.as_millis() as u32);
-        let socket = Arc::new(std::net::TcpStream::from(stream.as_fd().try_clone_to_owned().ok()?));
+        // Otherwise, a client that stops reading would hold its connection slot until `close_task` ends.
+        let _ = net::set_user_timeout(stream, IDLE_TIMEOUT);
+        let socket = Arc::new(net::duplicate(stream).ok()?);
         let expiring_socket = socket.clone();
         let close_task = rt::spawn(async move {
             sleep(2 * ttl).await;
@@ -148,10 +146,7 @@ impl Drop for ConnectionDeadline {
 /// Resolves once the client has closed its sending side. actix-web keeps running the handler then, because a client
 /// that half-closes still expects its response.
 pub async fn peer_closed(request: &HttpRequest) {
-    let is_closed = |connection: &ConnectionDeadline| {
-        let mut sockets = [PollFd::new(&connection.socket, PollFlags::RDHUP)];
-        poll(&mut sockets, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
-    };
+    let is_closed = |connection: &ConnectionDeadline| net::has_peer_closed(&connection.socket);
     while !request.conn_data::<ConnectionDeadline>().is_some_and(is_closed) {
         sleep(CLOSE_POLL_INTERVAL).await;
     }

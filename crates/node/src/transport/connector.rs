@@ -18,6 +18,7 @@ use crate::transport::framing::PeerProtocolError;
 use crate::transport::handshake_state::PeerRegistry;
 use crate::transport::log_position::LogPositionSource;
 use crate::transport::tls::NodeTlsConfig;
+use crate::transport::watchdog::PeerWatchdog;
 
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(20);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(200);
@@ -33,6 +34,8 @@ pub(crate) struct PeerConnector {
     /// The peer's incarnation, set once it appears in a membership.
     incarnation: Arc<OnceLock<Incarnation>>,
     dial_error: Arc<Mutex<Option<String>>>,
+    watchdog: Arc<PeerWatchdog>,
+    connected_at: MonotonicTime,
     failures: u32,
     next_attempt: MonotonicTime,
     /// The last logged error, used to suppress repeats.
@@ -105,6 +108,7 @@ pub(crate) struct PeerEndpoint {
     /// The error of the last attempt to open the heartbeat connection. It is not stored by node ID, because a replaced
     /// incarnation's error says nothing about its successor.
     pub dial_error: Arc<Mutex<Option<String>>>,
+    pub watchdog: Arc<PeerWatchdog>,
 }
 
 /// The candidate addresses of a peer. Its identity is verified by certificate and incarnation, not by address.
@@ -149,7 +153,7 @@ impl PeerConnector {
         purpose: PeerTrafficClass,
         faults: NetworkFaults,
     ) -> Self {
-        let PeerEndpoint { node, addresses, incarnation, dial_error } = peer.clone();
+        let PeerEndpoint { node, addresses, incarnation, dial_error, watchdog } = peer.clone();
         PeerConnector {
             peer_id: node,
             purpose,
@@ -158,6 +162,8 @@ impl PeerConnector {
             addresses,
             incarnation,
             dial_error,
+            watchdog,
+            connected_at: MonotonicTime(0),
             failures: 0,
             next_attempt: MonotonicTime(0),
             last_logged_error: None,
@@ -172,6 +178,11 @@ impl PeerConnector {
     /// Returns the time remaining until the next attempt is allowed.
     pub fn retry_delay(&self) -> Duration {
         self.next_attempt.since(time::now())
+    }
+
+    /// Resolves once the peer's host has become unreachable since the last successful [`connect`](Self::connect).
+    pub async fn wait_until_unreachable(&self) {
+        self.watchdog.wait_until_unreachable(self.connected_at).await;
     }
 
     /// Makes a single connection attempt.
@@ -213,6 +224,7 @@ impl PeerConnector {
         match &result {
             Ok(connection) => {
                 self.failures = 0;
+                self.connected_at = time::now();
                 self.addresses.last_index.store(index, Ordering::Relaxed);
                 // Delay reconnects even after a success. If two processes run as the same node, each one's connection
                 // evicts the other's, and they would otherwise reconnect in a tight loop.

@@ -1,7 +1,4 @@
 //! Opens a connection to a peer: TCP, TLS, preamble, hello, and verification of the peer's identity.
-//!
-//! Replication connections are opened before a node becomes leader and stay idle until then. If the peer's host has
-//! disappeared in the meantime, the connection closes after 2 s without an acknowledgment.
 
 use std::io;
 use std::time::Duration;
@@ -9,6 +6,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
+use image_cloud_base::platform::net;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::HandshakeNodeStatus;
@@ -17,7 +15,6 @@ use image_cloud_base::protocol::peer_frame::{
     VersionMismatchError,
 };
 use image_cloud_core::failure_detector::PortProbeOutcome;
-use rustix::net::sockopt;
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
@@ -86,10 +83,9 @@ pub struct DialTarget {
 /// Time to wait for a connection attempt before also trying the host's next IP address.
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// How long sent data may remain unacknowledged before the connection is closed. By default, TCP would keep a
-/// connection broken by a power loss or a firewall open for many minutes, and after a long partition its backoff would
-/// delay the next retransmission by as long as the partition lasted.
-const TCP_USER_TIMEOUT_MS: u32 = 2_000;
+/// How long sent data may remain unacknowledged before Linux closes the connection. Unlike `watchdog.rs`, this also
+/// detects a single broken connection, e.g. one that a firewall has forgotten.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connects and completes the handshake within `timeout`.
 ///
@@ -126,8 +122,7 @@ async fn handshake(
     let wire_error = |error: PeerProtocolError| DialError::Wire { address: address.clone(), error };
     let stream = connect(&address).await?;
     stream.set_nodelay(true).map_err(|error| wire_error(error.into()))?;
-    sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS)
-        .map_err(|error| wire_error(io::Error::from(error).into()))?;
+    net::set_user_timeout(&stream, TCP_USER_TIMEOUT).map_err(|error| wire_error(error.into()))?;
     let stream = tls.connect(node, stream).await.map_err(|error| wire_error(error.into()))?;
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = FrameReader::new(reader);
@@ -176,7 +171,7 @@ async fn connect(address: &HostAndPort) -> Result<TcpStream, DialError> {
     let (mut attempts, mut first_error) = (FuturesUnordered::new(), None);
     loop {
         match socket_addrs.next() {
-            Some(socket_addr) => attempts.push(TcpStream::connect(socket_addr)),
+            Some(socket_addr) => attempts.push(net::connect(socket_addr)),
             None if attempts.is_empty() => break,
             None => {}
         }

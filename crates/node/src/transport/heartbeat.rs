@@ -27,7 +27,10 @@ pub(crate) async fn run(
         gate.wait_until_open().await;
         tokio::time::sleep(connector.retry_delay()).await;
         if let Ok(connection) = connector.connect().await {
-            send_heartbeats(connection, &gate, connector.fault_injector(), &mut latest).await;
+            tokio::select! {
+                () = send_heartbeats(connection, &gate, connector.fault_injector(), &mut latest) => {}
+                () = connector.wait_until_unreachable() => {}
+            }
         }
     }
 }

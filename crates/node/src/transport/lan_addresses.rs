@@ -1,71 +1,84 @@
 //! Detects this machine's LAN addresses.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use image_cloud_base::platform::net::{DefaultRoute, default_route};
 use sysinfo::Networks;
 
-/// The kernel's IPv4 routing table.
-const ROUTE_TABLE_PATH: &str = "/proc/net/route";
+struct NetworkInterface {
+    name: String,
+    /// Most VPN tunnels have none.
+    has_mac_address: bool,
+    addresses: Vec<IpAddr>,
+}
 
 /// Returns this machine's private IPv4 addresses on the LAN. Empty if it is not on one.
 pub fn addresses() -> Vec<IpAddr> {
-    // Without a routing table, all interfaces are considered.
-    let routes = std::fs::read_to_string(ROUTE_TABLE_PATH).unwrap_or_default();
     let networks = Networks::new_with_refreshed_list();
-    let interfaces = networks.iter().map(|(name, network)| {
-        let addresses = network.ip_networks().iter().map(|network| network.addr).collect();
-        (name.clone(), addresses)
+    let interfaces = networks.iter().map(|(name, network)| NetworkInterface {
+        name: name.clone(),
+        has_mac_address: !network.mac_address().is_unspecified(),
+        addresses: network.ip_networks().iter().map(|network| network.addr).collect(),
     });
-    select_lan_addresses(&interfaces.collect(), &routes)
+    select_lan_addresses(interfaces.collect(), &default_route())
 }
 
 /// Selects the private addresses of interfaces with a default route, because a home router is on the LAN. This excludes
 /// container, VM and tunnel interfaces. If there is no default route, all interfaces are considered.
-fn select_lan_addresses(interfaces: &BTreeMap<String, Vec<IpAddr>>, routes: &str) -> Vec<IpAddr> {
-    let default_interfaces = routes.lines().filter_map(|line| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        // The columns are interface, destination, gateway, flags, three counters, and the mask.
-        let is_default = columns.get(1) == Some(&"00000000") && columns.get(7) == Some(&"00000000");
-        is_default.then(|| columns[0])
-    });
-    let default_interfaces: Vec<&str> = default_interfaces.collect();
-    let is_selected = |name: &str| default_interfaces.is_empty() || default_interfaces.contains(&name);
+fn select_lan_addresses(mut interfaces: Vec<NetworkInterface>, route: &DefaultRoute) -> Vec<IpAddr> {
+    match route {
+        DefaultRoute::Interfaces(names) => {
+            interfaces.retain(|interface| names.is_empty() || names.contains(&interface.name));
+        }
+        DefaultRoute::Source(source) => {
+            interfaces.retain(|interface| interface.has_mac_address);
+            let has_route = |interface: &NetworkInterface| source.is_some_and(|ip| interface.addresses.contains(&ip));
+            if interfaces.iter().any(has_route) {
+                interfaces.retain(has_route);
+            }
+        }
+    }
+    interfaces.sort_by(|a, b| a.name.cmp(&b.name));
     let is_private = |address: &IpAddr| matches!(address, IpAddr::V4(address) if address.is_private());
-    let addresses = interfaces.iter().filter(|(name, _)| is_selected(name)).flat_map(|(_, addresses)| addresses);
-    addresses.copied().filter(is_private).collect()
+    interfaces.into_iter().flat_map(|interface| interface.addresses).filter(is_private).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const HEADER: &str = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT\n";
+    const HOME_HOST: &[(&str, bool, &str)] = &[
+        ("wlan0", true, "192.168.1.10 fe80::1 fd00::1"),
+        ("docker0", true, "172.17.0.1"),
+        ("lo", false, "127.0.0.1 ::1"),
+        ("tun0", false, "10.8.0.2"),
+    ];
+
+    fn select(interfaces: &[(&str, bool, &str)], route: &DefaultRoute) -> String {
+        let interfaces = interfaces.iter().map(|&(name, has_mac_address, addresses)| NetworkInterface {
+            name: name.to_owned(),
+            has_mac_address,
+            addresses: addresses.split(' ').map(|address| address.parse().unwrap()).collect(),
+        });
+        let selected = select_lan_addresses(interfaces.collect(), route);
+        selected.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    }
 
     #[test]
     fn only_default_route_interfaces_are_selected() {
-        let interfaces = |list: &[(&str, &str)]| -> BTreeMap<String, Vec<IpAddr>> {
-            let parse = |text: &str| text.split(' ').map(|address| address.parse().unwrap()).collect();
-            list.iter().map(|(name, addresses)| ((*name).to_owned(), parse(addresses))).collect()
-        };
-        let home_host = interfaces(&[
-            ("docker0", "172.17.0.1"),
-            ("lo", "127.0.0.1 ::1"),
-            ("wlan0", "192.168.1.10 fe80::1 fd00::1"),
-        ]);
-        let join = |addresses: Vec<IpAddr>| addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-        let default_route = "wlan0\t00000000\t0101A8C0\t0003\t0\t0\t600\t00000000\t0\t0\t0\n";
-        let docker_route = "docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0\n";
-        assert_eq!(
-            join(select_lan_addresses(&home_host, &format!("{HEADER}{default_route}{docker_route}"))),
-            "192.168.1.10"
-        );
-        assert_eq!(
-            join(select_lan_addresses(&home_host, HEADER)),
-            "172.17.0.1 192.168.1.10",
-            "without a default route, all interfaces apply"
-        );
-        let public_host = interfaces(&[("docker0", "172.17.0.1"), ("wlan0", "203.0.113.9")]);
-        assert_eq!(join(select_lan_addresses(&public_host, default_route)), "", "public addresses must be excluded");
+        let wlan = DefaultRoute::Interfaces(vec!["wlan0".to_owned()]);
+        assert_eq!(select(HOME_HOST, &wlan), "192.168.1.10");
+        let all = select(HOME_HOST, &DefaultRoute::Interfaces(Vec::new()));
+        assert_eq!(all, "172.17.0.1 10.8.0.2 192.168.1.10", "without a default route, all interfaces apply");
+        let public_host = [("docker0", true, "172.17.0.1"), ("wlan0", true, "203.0.113.9")];
+        assert_eq!(select(&public_host, &wlan), "", "public addresses must be excluded");
+    }
+
+    #[test]
+    fn vpn_source_address_is_not_selected() {
+        let select_for = |source: &str| select(HOME_HOST, &DefaultRoute::Source(source.parse().ok()));
+        assert_eq!(select_for("192.168.1.10"), "192.168.1.10");
+        assert_eq!(select_for("10.8.0.2"), "172.17.0.1 192.168.1.10");
+        assert_eq!(select_for("no route"), "172.17.0.1 192.168.1.10");
     }
 }

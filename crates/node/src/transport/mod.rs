@@ -20,6 +20,7 @@ pub mod listener;
 mod rpc;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 
 pub use self::dial::{DialError, probe};
 pub use self::failure_gate::FailureGate;
@@ -56,6 +58,7 @@ use self::dial::DialTarget;
 use self::handshake_state::PeerRegistry;
 use self::log_position::LogPositionSource;
 use self::rpc::{OutgoingFrame, SEND_QUEUE_CAPACITY};
+use self::watchdog::PeerWatchdog;
 
 /// Heartbeat interval while the node is muted (see [`PeerPool::set_muted`]). Heartbeats must not stop entirely, or two
 /// nodes that muted themselves after losing contact would never reconnect. One second is enough for the other nodes to
@@ -118,15 +121,8 @@ type PeerIncarnationKey = (NodeId, Option<Incarnation>);
 struct PeerConnections {
     peer: PeerEndpoint,
     queues: BTreeMap<PeerTrafficClass, mpsc::Sender<OutgoingFrame>>,
-    /// The heartbeat task must be aborted, because its channel is shared by all peers. The other tasks exit when their
-    /// queue closes.
-    heartbeat_task: tokio::task::AbortHandle,
-}
-
-impl Drop for PeerConnections {
-    fn drop(&mut self) {
-        self.heartbeat_task.abort();
-    }
+    /// The heartbeat and watchdog tasks. The other tasks exit when their queue closes.
+    _tasks: JoinSet<()>,
 }
 
 impl PeerPoolState {
@@ -136,11 +132,18 @@ impl PeerPoolState {
             addresses: Arc::new(PeerAddresses::new(address.clone(), self.configured_addresses.get(&node))),
             incarnation: Arc::new(incarnation.map_or_else(OnceLock::new, OnceLock::from)),
             dial_error: Arc::default(),
+            watchdog: Arc::default(),
         };
         let connector = |purpose| PeerConnector::new(&self.dialer, &peer, purpose, self.faults.clone());
-        let heartbeat_task =
-            heartbeat::run(connector(PeerTrafficClass::Heartbeat), self.gate.clone(), self.heartbeat.subscribe());
-        let heartbeat_task = tokio::spawn(heartbeat_task).abort_handle();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(heartbeat::run(
+            connector(PeerTrafficClass::Heartbeat),
+            self.gate.clone(),
+            self.heartbeat.subscribe(),
+        ));
+        let (watchdog, addresses, timeout) =
+            (peer.watchdog.clone(), peer.addresses.clone(), self.dialer.connect_timeout);
+        tasks.spawn(async move { watchdog.run(timeout, || probe(addresses.last_reached(), timeout)).await });
         let mut queues = BTreeMap::new();
         for purpose in RaftConnectionKind::ALL.map(PeerTrafficClass::Raft).into_iter().chain([
             PeerTrafficClass::Control,
@@ -151,7 +154,7 @@ impl PeerPoolState {
             tokio::spawn(rpc::run(connector(purpose), self.gate.clone(), receiver));
             queues.insert(purpose, sender);
         }
-        PeerConnections { peer, queues, heartbeat_task }
+        PeerConnections { peer, queues, _tasks: tasks }
     }
 
     fn peers(&self) -> RwLockReadGuard<'_, PeerConnectionTable> {
@@ -257,6 +260,14 @@ impl PeerPool {
     /// Marks this node's data as stale, as detected by a previous run.
     pub fn mark_stale(&self, stale_data: StaleData) {
         self.shared.dialer.registry.report_status(OwnMembershipStatus::OldCopy(stale_data));
+    }
+
+    /// Records a heartbeat from `member`, which shows that its host is reachable.
+    pub(crate) fn record_heartbeat(&self, member: MemberId) {
+        let peers = self.shared.peers();
+        if let Some(entry) = peers.connections.get(&peers.key(MessageDestination::Member(member))) {
+            entry.peer.watchdog.record_heartbeat();
+        }
     }
 
     /// Broadcasts a heartbeat, limited to about one per second while muted. A slow peer receives only the latest one.

@@ -77,6 +77,7 @@ pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut que
                 send(&mut connector, &gate, &mut injector, &mut connection, &mut waiters, outgoing).await
             }
             () = connector.faults.wait_until_healed(&gate, connector.peer_id), if has_dropped_frames => Some("messages were lost".to_owned()),
+            () = connector.wait_until_unreachable(), if connection.is_some() => Some("the peer is unreachable".to_owned()),
             delayed = injector.next_delayed() => match &mut connection {
                 Some(connection) if !gate.is_closed() => {
                     write(connection, &delayed, DELAYED_WRITE_TIMEOUT + max_transfer_time(delayed.len())).await

@@ -44,6 +44,14 @@ fn open_pool_with_tls(tls: NodeTlsConfig, address: std::net::SocketAddr) -> Peer
     PeerPool::open(&config, FailureGate::default(), NetworkFaults::new([NodeId(2)], 1))
 }
 
+/// Returns the handshake response of node 2.
+fn welcome(address: std::net::SocketAddr) -> Vec<u8> {
+    let place = MemberAddresses::new(address, address);
+    let introduction = HandshakeNodeStatus { member: member(2), place, last_log: LogPosition::default() };
+    let frame = encode_frame(&PeerHandshakeResponse::Accepted(introduction)).unwrap();
+    [&peer_frame::preamble(ClusterVersion::OLDEST)[..], &frame].concat()
+}
+
 #[tokio::test]
 async fn messages_survive_split_writes_and_canceled_reads() {
     let (mut writer, reader) = tokio::io::duplex(64);
@@ -110,13 +118,7 @@ async fn reconnects_are_throttled_when_peer_closes_immediately() {
     const EAGER_CONNECTIONS: usize = 5;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (ca, mut welcome) = (new_ca(), peer_frame::preamble(ClusterVersion::OLDEST).to_vec());
-    let introduction = HandshakeNodeStatus {
-        member: member(2),
-        place: MemberAddresses::new(address, address),
-        last_log: LogPosition::default(),
-    };
-    welcome.extend(encode_frame(&PeerHandshakeResponse::Accepted(introduction)).unwrap());
+    let (ca, welcome) = (new_ca(), welcome(address));
     let server_tls = node_tls(&ca, 2);
     let _pool = open_pool_with_tls(node_tls(&ca, 1), address);
 
@@ -138,6 +140,39 @@ async fn reconnects_are_throttled_when_peer_closes_immediately() {
     };
     assert!(tokio::time::timeout(Duration::from_secs(1), accept_loop).await.is_err());
     assert!((1..=10 * EAGER_CONNECTIONS).contains(&connections), "{connections} connections in one second");
+}
+
+/// The connections are idle, so `TCP_USER_TIMEOUT` cannot close them. Only Linux ignores connections to a full backlog.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn connections_to_unreachable_peer_are_closed() {
+    const EAGER_CONNECTIONS: usize = 5;
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let listener = socket.listen(8).unwrap();
+    let (address, ca) = (listener.local_addr().unwrap(), new_ca());
+    let config = TransportConfig {
+        me: member(1),
+        peers: BTreeMap::from([(NodeId(2), address.into())]),
+        connect_timeout: Duration::from_millis(500),
+        tls: node_tls(&ca, 1),
+        logs: Arc::new(EmptyLogStub),
+    };
+    let server_tls = node_tls(&ca, 2);
+    let _pool = PeerPool::open(&config, FailureGate::default(), NetworkFaults::new([NodeId(2)], 1));
+    let mut connections = Vec::new();
+    while connections.len() < EAGER_CONNECTIONS {
+        let (stream, _) = listener.accept().await.unwrap();
+        if let Ok(Some(AuthenticatedStream { mut stream, .. })) = server_tls.accept(stream).await {
+            let _ = stream.write_all(&welcome(address)).await;
+            connections.push(stream);
+        }
+    }
+    while probe(&address.into(), Duration::from_millis(50)).await == PortProbeOutcome::Connected {}
+    for mut connection in connections {
+        let closed = tokio::time::timeout(TEST_TIMEOUT, tokio::io::copy(&mut connection, &mut tokio::io::sink())).await;
+        assert!(closed.is_ok(), "a connection is still open");
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,79 @@
+//! Detects that a peer's host is unreachable, so that the connections to it are closed and reopened.
+//!
+//! TCP would keep a connection to a powered-off host open for many minutes, and after a partition its backoff would
+//! delay the next retransmission by as long as the partition lasted. Missing heartbeats alone prove nothing, because a
+//! hung or Failed node has working connections. Such a node still accepts new ones, so the watchdog probes its port.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_core::failure_detector::PortProbeOutcome;
+use tokio::sync::watch;
+
+#[derive(Debug, Default)]
+pub(crate) struct PeerWatchdog {
+    /// Whether a heartbeat has arrived since the last check.
+    has_heartbeat: AtomicBool,
+    /// When the last unanswered probe started.
+    unreachable_at: watch::Sender<Option<MonotonicTime>>,
+}
+
+impl PeerWatchdog {
+    pub fn record_heartbeat(&self) {
+        self.has_heartbeat.store(true, Ordering::Relaxed);
+    }
+
+    /// Probes the peer after each `interval` without a heartbeat. Never returns.
+    pub async fn run<F: Future<Output = PortProbeOutcome>>(&self, interval: Duration, probe: impl Fn() -> F) {
+        loop {
+            tokio::time::sleep(interval).await;
+            if self.has_heartbeat.swap(false, Ordering::Relaxed) {
+                continue;
+            }
+            let started_at = time::now();
+            if probe().await == PortProbeOutcome::NoAnswer && !self.has_heartbeat.load(Ordering::Relaxed) {
+                self.unreachable_at.send_replace(Some(started_at));
+            }
+        }
+    }
+
+    /// Resolves once a probe that started after `connected_at` has gone unanswered.
+    pub async fn wait_until_unreachable(&self, connected_at: MonotonicTime) {
+        // The sender is part of `self`, so the channel cannot close.
+        let _ = self.unreachable_at.subscribe().wait_for(|at| at.is_some_and(|at| at > connected_at)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// Whether a connection is closed within three probes that all have the given outcome.
+    async fn is_closed(outcome: PortProbeOutcome, during_probe: fn(&PeerWatchdog)) -> bool {
+        let (watchdog, probes, done) = (PeerWatchdog::default(), Cell::new(0), tokio::sync::Notify::new());
+        let probe = || {
+            during_probe(&watchdog);
+            if probes.replace(probes.get() + 1) == 3 {
+                done.notify_one();
+            }
+            std::future::ready(outcome)
+        };
+        let connected_at = time::now();
+        tokio::select! {
+            biased;
+            () = watchdog.wait_until_unreachable(connected_at) => true,
+            () = done.notified() => false,
+            () = watchdog.run(Duration::from_millis(2), probe) => unreachable!(),
+        }
+    }
+
+    #[tokio::test]
+    async fn only_silent_and_unreachable_peer_is_disconnected() {
+        assert!(is_closed(PortProbeOutcome::NoAnswer, |_| {}).await);
+        assert!(!is_closed(PortProbeOutcome::Connected, |_| {}).await, "a hung node keeps its connections");
+        assert!(!is_closed(PortProbeOutcome::NoAnswer, PeerWatchdog::record_heartbeat).await);
+    }
+}
