@@ -52,12 +52,31 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("indicatif::", &["demo"]),
     ("hdrhistogram::", &["demo"]),
     ("sysinfo::", &["node/actor/process_stats", "node/transport/lan_addresses", "demo"]),
-    ("thread_priority::", &["base/platform"]),
     ("toml::", &["base/config", "demo", "node/data_dir"]),
     ("png::", &["image"]),
     ("rustls::crypto::hpke", &["base/identity"]),
     ("Instant::now", &["base/time"]),
     ("SystemTime::now", &["base/time"]),
+];
+
+/// Text that marks code as specific to an operating system, which belongs in `base/platform`.
+const OS_SPECIFIC: &[&str] = &[
+    "rustix::",
+    "thread_priority::",
+    "socket2::",
+    "os::unix",
+    "os::fd",
+    "os::windows",
+    "signal::unix",
+    "signal::windows",
+    "UnixListener",
+    "UnixStream",
+    "named_pipe",
+    "\"/proc/",
+    "\"/dev/",
+    "(unix",
+    "(windows",
+    "target_os",
 ];
 
 const PURE_MODULES: &[&str] = &[
@@ -90,6 +109,8 @@ const IMPURE: &[&str] = &[
     "crate::config",
     "image_cloud_base::config",
     "image_cloud_base::fs",
+    "image_cloud_base::platform",
+    "crate::platform",
 ];
 
 type ModulePath = Vec<String>;
@@ -291,6 +312,16 @@ fn frameworks_and_clocks_are_confined() {
                 violations.push(format!("{} uses {word}, which belongs in {}", module.name(), places.join(", ")));
             }
         }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+#[test]
+fn operating_system_code_is_confined() {
+    let mut violations = Vec::new();
+    for module in load_modules().iter().filter(|module| !module.is_within(&["base/platform"])) {
+        let uses = OS_SPECIFIC.iter().filter(|text| module.code.contains(*text));
+        violations.extend(uses.map(|text| format!("{} uses {text}, which belongs in base/platform", module.name())));
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
