@@ -1,4 +1,6 @@
-//! Conventions that all binaries share: the error format, shell completions and man pages.
+//! Conventions that all binaries share: the error format, quoting, shell completions and man pages.
+
+mod shell_syntax;
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -7,6 +9,8 @@ use std::process::ExitCode;
 
 use clap::{Command, FromArgMatches, Subcommand};
 use clap_complete::aot::Shell;
+
+pub use shell_syntax::ShellSyntax;
 
 /// Separates a message from its next step. Messages stay on one line in logs and JSON.
 const HINT_SEPARATOR: &str = "; hint: ";
@@ -30,7 +34,9 @@ pub fn split_hints(message: impl Display) -> String {
 #[derive(Subcommand)]
 enum GeneratorSubcommand {
     /// Print a shell completion script
-    #[command(after_help = "Save the script where your shell looks for completions, or load it with `source`.")]
+    #[command(
+        after_help = "Save the script where your shell looks for completions, or load it from your shell's profile."
+    )]
     Completions {
         /// Shell to generate the script for
         shell: Shell,

@@ -11,7 +11,8 @@ mod support;
 use std::process::ExitCode;
 
 use image_cloud_base::logging::filters_from_env;
-use tokio::signal::unix::SignalKind;
+use image_cloud_base::platform::console::run_main;
+use image_cloud_base::platform::process::SignalKind;
 
 use args::{ClientCli, ClientSubcommand};
 use commands::sharing::subcommand::SharingSubcommand;
@@ -20,6 +21,10 @@ use support::report::Reporter;
 use support::signals::{force_exit_after_signal, listen_for_signal};
 
 fn main() -> ExitCode {
+    run_main(run)
+}
+
+fn run() -> ExitCode {
     env_logger::Builder::from_default_env().parse_filters(&filters_from_env("error")).init();
     image_cloud_base::config::secrets::disable_core_dumps();
     // The generators do not print JSON, so let the parser reject `--json`.
@@ -61,12 +66,12 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
         return shell::run_interactive(arguments, &cli.target, reporter).await;
     }
     let (mut interrupt, mut terminate) =
-        (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
+        (listen_for_signal(SignalKind::Interrupt)?, listen_for_signal(SignalKind::Terminate)?);
     // `client serve` handles signals itself so that it can deregister from the cluster.
     let handles_signals = matches!(cli.command, ClientSubcommand::Sharing(SharingSubcommand::Serve(_)));
     tokio::spawn(force_exit_after_signal(
-        listen_for_signal(SignalKind::interrupt())?,
-        listen_for_signal(SignalKind::terminate())?,
+        listen_for_signal(SignalKind::Interrupt)?,
+        listen_for_signal(SignalKind::Terminate)?,
     ));
     let runs_until_interrupted = match &cli.command {
         ClientSubcommand::Status(status) => status.watch,
@@ -83,10 +88,10 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
     };
     tokio::select! {
         result = command => result,
-        _ = interrupt.recv(), if !handles_signals => match runs_until_interrupted {
+        () = interrupt.recv(), if !handles_signals => match runs_until_interrupted {
             true => Ok(()),
             false => Err(CommandError::silent(CliExitCode::Interrupted)),
         },
-        _ = terminate.recv(), if !handles_signals => Err(CommandError::silent(CliExitCode::Terminated)),
+        () = terminate.recv(), if !handles_signals => Err(CommandError::silent(CliExitCode::Terminated)),
     }
 }

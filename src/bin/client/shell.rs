@@ -5,8 +5,10 @@ mod terminal;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, BufRead, IsTerminal};
-use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
+
+use image_cloud_base::cli::ShellSyntax;
+use image_cloud_base::platform::fs::os_string_from_bytes;
 
 use crate::commands::shell::ShellArguments;
 
@@ -99,8 +101,9 @@ impl InteractiveShell {
             }
             ShellLineOutcome::Failed(error.exit)
         };
-        let Some(mut words) = split_words(line) else {
-            return fail(CommandError::new(CliExitCode::Usage, "unterminated quote"), self.format);
+        let mut words = match split_words(line, ShellSyntax::NATIVE) {
+            Ok(words) => words,
+            Err(message) => return fail(CommandError::new(CliExitCode::Usage, message), self.format),
         };
         // Accept an optional leading `client`, as in the documentation's examples.
         if words.first().is_none_or(|word| word != "client") {
@@ -130,11 +133,16 @@ impl InteractiveShell {
     }
 }
 
-/// Splits a line into words like `sh`. Returns `None` on an unterminated quote.
-fn split_words(line: &[u8]) -> Option<Vec<OsString>> {
+/// Splits a line into arguments, or returns an error message.
+fn split_words(line: &[u8], syntax: ShellSyntax) -> Result<Vec<OsString>, &'static str> {
     // Accept Windows line endings.
     let line = line.strip_suffix(b"\r\n").unwrap_or(line);
-    Some(shlex::bytes::split(line)?.into_iter().map(OsString::from_vec).collect())
+    let words = syntax.split(line).ok_or("unterminated quote")?;
+    // On Windows, the conversion replaces invalid UTF-8.
+    let convert =
+        |word: Vec<u8>| Some(os_string_from_bytes(word.clone())).filter(|text| text.as_encoded_bytes() == word);
+    let arguments: Option<_> = words.into_iter().map(convert).collect();
+    arguments.ok_or("the input is not UTF-8; hint: save the commands as UTF-8")
 }
 
 /// Applies `defaults` to the matching flags of `command` and its subcommands.
@@ -164,10 +172,11 @@ mod tests {
             ("# it's a comment\n", &[]),
             (" \t\n", &[]),
         ] {
-            assert_eq!(split_words(line.as_bytes()).unwrap(), expected, "{line}");
+            assert_eq!(split_words(line.as_bytes(), ShellSyntax::Posix).unwrap(), expected, "{line}");
         }
-        assert_eq!(split_words(b"set color 'blue\n"), None);
-        assert_eq!(split_words(b"view caf\xe9.png").unwrap()[1], OsString::from_vec(b"caf\xe9.png".to_vec()));
+        assert_eq!(split_words(b"set color 'blue\n", ShellSyntax::Posix), Err("unterminated quote"));
+        let latin1 = split_words(b"view caf\xe9.png", ShellSyntax::Posix).ok();
+        assert_eq!(latin1.map(|words| words[1].as_encoded_bytes().to_vec()), cfg!(unix).then(|| b"caf\xe9.png".into()));
     }
 
     #[test]

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use image_cloud_base::cli::{format_warning, split_hints};
+use image_cloud_base::cli::{ShellSyntax, format_warning, split_hints};
 use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::platform::console::HAS_POSIX_SHELL;
 use image_cloud_client::node_runner::{
     CaddyfileUpdate, LinkAddress, NodeRunnerError, caddyfile_path, update_caddyfile,
 };
@@ -42,13 +43,14 @@ pub fn startup_notice(config: &ClusterConfig) -> Option<String> {
     let address = LinkAddress::for_proxy(config).ok()??;
     let path = caddyfile_path(config);
     let name = path.to_string_lossy();
-    let file = shlex::try_quote(&name).ok()?;
+    let file = ShellSyntax::NATIVE.quote(&name);
     let command = match fs::read(SERVICE_CADDYFILE) {
         Ok(installed) if fs::read(&path).is_ok_and(|current| current == installed) => {
             return Some(format!("share links: {address}/"));
         }
         Ok(_) => format!("sudo cp -b {file} {SERVICE_CADDYFILE} && sudo systemctl reload caddy"),
-        Err(_) => format!("sudo caddy run --config {file}"),
+        Err(_) if HAS_POSIX_SHELL => format!("sudo caddy run --config {file}"),
+        Err(_) => format!("caddy run --config {file}"),
     };
     Some(format!(
         "share links: {address}/\nto publish them (see docs/links.md):\n  1. point {} to your router's public IP \

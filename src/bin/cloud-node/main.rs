@@ -259,6 +259,10 @@ fn print_output(text: &str) {
 }
 
 fn main() -> ExitCode {
+    image_cloud_base::platform::console::run_main(parse_and_run)
+}
+
+fn parse_and_run() -> ExitCode {
     let build_command = || with_generators(NodeCli::command());
     if let Some(exit_code) = run_generator(build_command) {
         return exit_code;

@@ -19,6 +19,7 @@ mod validate;
 
 pub use build_id::with_build_id;
 pub use cluster_version::max_supported_version;
+pub use decode_text_file::decode as decode_text;
 pub use effective_settings::{SettingWithOrigin, SettingsByKey, format_settings};
 pub use file::{ClusterConfig, ConfigError, ConfiguredNode, DEFAULT_CONFIG};
 pub use http::{HttpConfig, HttpTlsMode};

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::load::PlannedTransfer;
@@ -204,10 +205,11 @@ impl ClusterOverview {
         let former = self.nodes.iter().filter(|row| self.is_former_member(row)).filter_map(|row| row.node);
         let reachable_addresses = self.nodes.iter().filter(|row| row.answers).filter_map(|row| row.address.as_deref());
         let reachable_addresses = reachable_addresses.collect::<Vec<_>>().join(",");
+        let command = ShellSyntax::NATIVE.set_variable("CLOUD_NODES", &reachable_addresses);
         former.map(move |node| {
             format!(
                 "node {node} is configured but is not a member; hint: if it was removed, delete its address from the \
-                 configuration or run `export CLOUD_NODES={reachable_addresses}`"
+                 configuration or run `{command}`"
             )
         })
     }

@@ -5,7 +5,7 @@ use crate::support::user_identity::UserIdentityArguments;
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  client shell\n  client shell --nodes 10.0.0.1,10.0.0.2 --user alice     set default \
-     flags\n  printf 'set a 1\\nget a\\n' | client shell\n\nAccepts any `client` command, with or without the leading \
+     flags\n  cat commands.txt | client shell\n\nAccepts any `client` command, with or without the leading \
      `client`. Tab completes, Ctrl-C cancels the running command, and Ctrl-D exits. With piped input, each line is a \
      command, and the exit code is that of the last failed command."
 )]

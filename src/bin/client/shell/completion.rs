@@ -1,8 +1,9 @@
 //! Tab completion for the shell, using candidates that clap derives from the CLI definition.
 
-use std::path::Path;
+use std::path::{Path, is_separator};
 
 use clap_complete::engine::{CompletionCandidate, complete};
+use image_cloud_base::cli::ShellSyntax;
 use rustyline::completion::{Completer, Pair, Quote, escape};
 use rustyline::highlight::Highlighter;
 use rustyline::hint::Hinter;
@@ -11,16 +12,25 @@ use rustyline::{Context, Helper};
 
 use crate::args;
 
-pub struct ShellCompleter;
+pub struct ShellCompleter(pub ShellSyntax);
 
 impl Completer for ShellCompleter {
     type Candidate = Pair;
 
     fn complete(&self, line: &str, position: usize, _: &Context<'_>) -> rustyline::Result<(usize, Vec<Pair>)> {
-        let start = start_of_last_word(&line[..position]);
-        let candidates = find_candidates(&line[..start], &line[start..position]).unwrap_or_default();
-        let suffix = |text: &str| if candidates.len() == 1 && !text.ends_with('/') { " " } else { "" };
-        let pair = |text: &String| Pair { display: text.clone(), replacement: escape_word(text) + suffix(text) };
+        let start = start_of_last_word(&line[..position], self.0);
+        let candidates = find_candidates(&line[..start], &line[start..position], self.0).unwrap_or_default();
+        let suffix = |text: &str| if candidates.len() == 1 && !text.ends_with(is_separator) { " " } else { "" };
+        // Tab inserts the common prefix of the replacements, so they must all be quoted or all be plain.
+        let is_quoted = candidates.iter().any(|text| text.contains(is_special));
+        let replacement = |text: &str| match self.0 {
+            ShellSyntax::Posix => {
+                escape(text.to_owned(), Some('\\'), |next| is_special(next) || next == '\\', Quote::None)
+            }
+            ShellSyntax::Windows if is_quoted => format!("\"{}\"", text.replace('"', "\"\"")),
+            ShellSyntax::Windows => text.to_owned(),
+        };
+        let pair = |text: &String| Pair { display: text.clone(), replacement: replacement(text) + suffix(text) };
         Ok((start, candidates.iter().map(pair).collect()))
     }
 }
@@ -34,19 +44,19 @@ impl Validator for ShellCompleter {}
 impl Helper for ShellCompleter {}
 
 /// Returns the byte offset of the last word.
-fn start_of_last_word(line: &str) -> usize {
+fn start_of_last_word(line: &str, syntax: ShellSyntax) -> usize {
     // Quoted or escaped whitespace is part of the word.
-    let is_separator = |index: &usize| shlex::split(&line[..*index]).is_some();
-    line.rmatch_indices([' ', '\t', '\n']).map(|(index, _)| index).find(is_separator).map_or(0, |index| index + 1)
+    let ends_word = |index: &usize| split(&line[..*index], syntax).is_some();
+    line.rmatch_indices([' ', '\t', '\n']).map(|(index, _)| index).find(ends_word).map_or(0, |index| index + 1)
 }
 
 /// Returns the completions for `prefix`, or `None` if the line cannot be parsed.
-fn find_candidates(preceding: &str, prefix: &str) -> Option<Vec<String>> {
-    let mut words = shlex::split(preceding)?;
+fn find_candidates(preceding: &str, prefix: &str, syntax: ShellSyntax) -> Option<Vec<String>> {
+    let mut words = split(preceding, syntax)?;
     if words.first().is_none_or(|word| word != "client") {
         words.insert(0, "client".to_owned());
     }
-    let prefix_words = ["", "\"", "'"].iter().find_map(|quote| shlex::split(&format!("{prefix}{quote}")));
+    let prefix_words = ["", "\"", "'"].iter().find_map(|quote| split(&format!("{prefix}{quote}"), syntax));
     let prefix = prefix_words?.pop().unwrap_or_default();
     let word_index = words.len();
     words.push(prefix.clone());
@@ -70,9 +80,13 @@ fn command_line() -> clap::Command {
     args::build_command().subcommand(exit).mut_subcommand("shell", hide).mut_subcommand("completions", hide)
 }
 
-/// Escapes `text` so that it parses as a single word.
-fn escape_word(text: &str) -> String {
-    escape(text.to_owned(), Some('\\'), |character| matches!(character, ' ' | '"' | '\'' | '\\' | '#'), Quote::None)
+fn split(line: &str, syntax: ShellSyntax) -> Option<Vec<String>> {
+    syntax.split(line.as_bytes())?.into_iter().map(|word| String::from_utf8(word).ok()).collect()
+}
+
+/// Whether a word that contains `character` needs quotes or escapes.
+fn is_special(character: char) -> bool {
+    matches!(character, ' ' | '"' | '\'' | '#')
 }
 
 #[cfg(test)]
@@ -84,14 +98,19 @@ mod tests {
     /// Returns the suggestions for Tab at the end of `line`.
     fn suggestions(line: &str) -> Vec<String> {
         let history = MemHistory::new();
-        let (_, pairs) = ShellCompleter.complete(line, line.len(), &Context::new(&history)).unwrap();
+        let (_, pairs) =
+            ShellCompleter(ShellSyntax::NATIVE).complete(line, line.len(), &Context::new(&history)).unwrap();
         pairs.into_iter().map(|pair| pair.display).collect()
     }
 
     /// Returns `line` after completing its only candidate.
     fn complete_line(line: &str) -> String {
+        complete_with(line, ShellSyntax::NATIVE)
+    }
+
+    fn complete_with(line: &str, syntax: ShellSyntax) -> String {
         let history = MemHistory::new();
-        let (start, pairs) = ShellCompleter.complete(line, line.len(), &Context::new(&history)).unwrap();
+        let (start, pairs) = ShellCompleter(syntax).complete(line, line.len(), &Context::new(&history)).unwrap();
         assert_eq!(pairs.len(), 1, "{line}");
         format!("{}{}", &line[..start], pairs[0].replacement)
     }
@@ -119,6 +138,23 @@ mod tests {
     }
 
     #[test]
+    fn windows_paths_are_quoted_instead_of_escaped() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name).display().to_string();
+        std::fs::create_dir(path("My Photos")).unwrap();
+        let photos = path("My Photos") + std::path::MAIN_SEPARATOR_STR;
+        std::fs::write(format!("{photos}cat.jpg"), "").unwrap();
+        for (typed, expected) in [
+            (format!("\"{}", path("My P")), format!("\"{photos}\"")),
+            (format!("\"{photos}\"c"), format!("\"{photos}cat.jpg\" ")),
+            (format!("'{photos}c"), format!("\"{photos}cat.jpg\" ")),
+        ] {
+            assert_eq!(complete_with(&format!("share {typed}"), ShellSyntax::Windows), format!("share {expected}"));
+        }
+    }
+
+    #[test]
+    #[cfg_attr(windows, ignore = "needs Unix file names")]
     fn file_names_are_completed_where_a_path_is_expected() {
         let directory = tempfile::tempdir().unwrap();
         let dir_path = directory.path().to_str().unwrap();

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use image_cloud_base::cli::ShellSyntax;
+use image_cloud_base::platform::process::{Signal, SignalKind};
 use image_cloud_base::time::now;
 use image_cloud_client::{ClientError, Cluster};
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{CompletionType, Config, Editor};
-use tokio::signal::unix::{Signal, SignalKind};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -38,7 +39,7 @@ pub async fn run_interactive(
     let shell = InteractiveShell::new(arguments, target, reporter);
     // Once a command installs a SIGTERM handler, the default action is gone, so the shell must handle the signal
     // itself.
-    tokio::spawn(exit_on_sigterm(crate::support::signals::listen_for_signal(SignalKind::terminate())?));
+    tokio::spawn(exit_on_sigterm(crate::support::signals::listen_for_signal(SignalKind::Terminate)?));
     let (sender, mut prompt) = watch::channel("client> ".to_owned());
     let poll_now = Arc::new(Notify::new());
     tokio::spawn(watch_leader(target.clone(), sender, poll_now.clone()));
@@ -107,14 +108,14 @@ async fn watch_leader(target: ClusterConnectionArguments, prompt: watch::Sender<
 
 /// Runs a line until it completes or the user presses Ctrl-C.
 async fn run_until_interrupted(shell: &InteractiveShell, line: &str) -> Result<ShellLineOutcome, CommandError> {
-    let mut interrupt = crate::support::signals::listen_for_signal(SignalKind::interrupt())?;
+    let mut interrupt = crate::support::signals::listen_for_signal(SignalKind::Interrupt)?;
     let watchdog =
-        tokio::spawn(exit_on_second_interrupt(crate::support::signals::listen_for_signal(SignalKind::interrupt())?));
+        tokio::spawn(exit_on_second_interrupt(crate::support::signals::listen_for_signal(SignalKind::Interrupt)?));
     let running = shell.run(line.as_bytes(), "");
     tokio::pin!(running);
     let outcome = tokio::select! {
         outcome = &mut running => outcome,
-        _ = interrupt.recv() => {
+        () = interrupt.recv() => {
             // Move past the `^C` echoed by the terminal.
             eprintln!();
             if crate::support::signals::IS_SERVING.load(Ordering::Relaxed) {
@@ -152,7 +153,7 @@ async fn exit_on_second_interrupt(mut interrupt: Signal) {
 fn new_editor() -> rustyline::Result<Editor<ShellCompleter, FileHistory>> {
     let config = Config::builder().max_history_size(MAX_HISTORY_LINES)?.history_ignore_space(true);
     let mut editor = Editor::with_config(config.completion_type(CompletionType::List).build())?;
-    editor.set_helper(Some(ShellCompleter));
+    editor.set_helper(Some(ShellCompleter(ShellSyntax::NATIVE)));
     Ok(editor)
 }
 

@@ -1,15 +1,25 @@
-//! Interactive confirmation prompt.
+//! Interactive prompts that Ctrl-C can interrupt.
 
-use std::io::{IsTerminal, stdin};
+use std::io::{self, IsTerminal, stdin};
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use image_cloud_base::platform::console::TerminalLineReader;
 use tokio::time::sleep;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
 
 /// Interval for polling stdin.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Waits for a line from the terminal. Polls, because Ctrl-C can interrupt the sleep, but not a blocking read.
+pub async fn read_line(terminal: &mut TerminalLineReader) -> io::Result<Vec<u8>> {
+    loop {
+        match terminal.try_read_line()? {
+            Some(line) => return Ok(line),
+            None => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
 
 /// Prompts for confirmation and fails unless the user confirms. If stdin is not a terminal, fails with an error that
 /// states `consequence` and suggests `--yes`.
@@ -18,15 +28,9 @@ pub async fn confirm(consequence: &str, prompt: &str) -> Result<(), CommandError
         return Err(CommandError::new(CliExitCode::Failure, format!("{consequence}; hint: pass --yes to confirm")));
     }
     eprint!("{consequence}. {prompt} [y/N] ");
-    // Poll before reading: Ctrl-C can interrupt the sleep, but not a blocking read.
-    let zero_timeout = Timespec::default();
-    while poll(&mut [PollFd::new(&stdin(), PollFlags::IN)], Some(&zero_timeout)).is_ok_and(|ready| ready == 0) {
-        sleep(POLL_INTERVAL).await;
-    }
-    let mut input = String::new();
-    // A failed read leaves the input empty, which counts as "no".
-    let _ = stdin().read_line(&mut input);
-    match input.trim().to_lowercase().as_str() {
+    // A failed read counts as "no".
+    let input = read_line(&mut TerminalLineReader::default()).await.unwrap_or_default();
+    match String::from_utf8_lossy(&input).trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(CommandError::new(CliExitCode::Failure, "aborted: no changes were made")),
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
-use image_cloud_base::cli::format_error;
+use image_cloud_base::cli::{ShellSyntax, format_error};
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::RequestId;
@@ -96,7 +96,7 @@ const USER_COMMANDS: &str =
 
 /// Adds `--user` to each quoted `client` command in `message` that needs it.
 pub fn with_user_flag(message: &str, user: Option<&str>) -> String {
-    let Some(user) = user.and_then(|user| shlex::try_quote(user).ok()) else { return message.to_owned() };
+    let Some(user) = user.map(|user| ShellSyntax::NATIVE.quote(user)) else { return message.to_owned() };
     let add_flag = |part: &str| {
         let command = part.strip_prefix("client ").and_then(|rest| rest.split(' ').next());
         let needs_flag = command.is_some_and(|command| USER_COMMANDS.split(' ').any(|known| known == command));

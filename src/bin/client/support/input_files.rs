@@ -3,12 +3,14 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use image_cloud_client::sharing::output_file::OutputDestination;
 use image_cloud_image::{ImageFileFormat, ImageSizeLimits, has_sealed_prefix};
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::wildcards;
 
 /// The path that denotes stdin.
 const STDIN: &str = "-";
@@ -134,12 +136,15 @@ pub struct InputImagesArgument {
     /// Input images (alternative to the positional arguments)
     #[arg(short, long, value_name = "FILE", num_args = 1..)]
     input: Vec<PathBuf>,
+    /// Expanded once, so that a pattern never matches the command's own output.
+    #[arg(skip)]
+    expanded: OnceLock<Vec<PathBuf>>,
 }
 
 impl InputImagesArgument {
-    /// Returns the files and directories as given.
+    /// Returns the files and directories as given, with wildcards expanded.
     pub fn raw_paths(&self) -> &[PathBuf] {
-        if self.images.is_empty() { &self.input } else { &self.images }
+        self.expanded.get_or_init(|| wildcards::expand(if self.images.is_empty() { &self.input } else { &self.images }))
     }
 
     /// Returns the input if it is a single path and not a directory.

@@ -2,15 +2,20 @@
 
 use std::path::PathBuf;
 
+use image_cloud_base::platform::console::HAS_POSIX_SHELL;
+use image_cloud_base::platform::fs::user_data_directory;
 use image_cloud_client::keystore::KeyStore;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
 
+const DEFAULT_DIRECTORY: &str =
+    if HAS_POSIX_SHELL { "~/.local/share/image-cloud" } else { r"%LOCALAPPDATA%\image-cloud" };
+
 /// The location of the key store.
 #[derive(Clone, Debug, clap::Args)]
 pub struct KeyStorePathArguments {
-    /// Key directory [default: $XDG_DATA_HOME/image-cloud, or ~/.local/share/image-cloud]
     #[arg(long, env = "CLOUD_KEYS", value_name = "DIR", help_heading = "Keys")]
+    #[arg(help = format!("Key directory [default: $XDG_DATA_HOME/image-cloud, or {DEFAULT_DIRECTORY}]"))]
     pub keys: Option<PathBuf>,
 }
 
@@ -20,10 +25,7 @@ impl KeyStorePathArguments {
     }
 
     pub fn directory(&self) -> Result<PathBuf, CommandError> {
-        let env_path = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let xdg_data_home = || env_path("XDG_DATA_HOME").filter(|path| path.is_absolute());
-        let data_home = || xdg_data_home().or_else(|| Some(env_path("HOME")?.join(".local/share")));
-        let directory = self.keys.clone().or_else(|| Some(data_home()?.join("image-cloud")));
+        let directory = self.keys.clone().or_else(|| Some(user_data_directory()?.join("image-cloud")));
         directory.ok_or_else(|| {
             CommandError::new(CliExitCode::Usage, "cannot determine the key directory; hint: specify it with --keys")
         })

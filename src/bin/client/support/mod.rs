@@ -15,3 +15,4 @@ pub mod seal;
 pub mod sealed_files;
 pub mod signals;
 pub mod user_identity;
+pub mod wildcards;

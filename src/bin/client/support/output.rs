@@ -25,6 +25,8 @@ pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
         io::ErrorKind::BrokenPipe => CommandError::silent(CliExitCode::Failure),
+        // The Windows console accepts only text.
+        io::ErrorKind::InvalidData => CommandError::from_io("cannot write to stdout", &error, "redirect it to a file"),
         _ => CommandError::new(CliExitCode::Failure, format!("cannot write to stdout: {error}")),
     })
 }

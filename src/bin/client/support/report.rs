@@ -2,10 +2,10 @@
 //! as text or, with `--json`, as one line of JSON.
 
 use std::fmt::Display;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use image_cloud_base::cli::split_hints;
+use image_cloud_base::platform::console;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -134,12 +134,9 @@ impl Reporter {
     }
 }
 
-/// Whether `path` is `-` or another name for stdout, such as /dev/fd/1.
+/// Whether `path` is `-` or another name for stdout, such as the file that it is redirected to.
 fn is_stdout(path: &Path) -> bool {
-    let inode = |path: &Path| path.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
-    let is_same_file = || inode(path).is_some_and(|file| Some(file) == inode(Path::new("/dev/stdout")));
-    // Discarding both the data and the JSON mixes nothing.
-    path == Path::new("-") || path == Path::new("/dev/stdout") || (path != Path::new("/dev/null") && is_same_file())
+    path == Path::new("-") || path == Path::new(console::STDOUT_PATH) || console::is_stdout(path)
 }
 
 #[cfg(test)]

@@ -63,12 +63,15 @@ pub fn resolve_outputs(
             }
         }
     };
-    // Inputs from different directories may share a name, so duplicates get a numeric suffix.
+    // Inputs from different directories may share a name, so duplicates get a numeric suffix. Many file systems
+    // ignore case.
     let mut used_names = BTreeSet::new();
     let resolve = |input: &PathBuf| {
         let default = default_path(input);
         let name = directory.map_or_else(|| default.clone(), |path| path.join(default.file_name().unwrap_or_default()));
-        let unique_name = (1..).map(|number| numbered_path(&name, number)).find(|name| used_names.insert(name.clone()));
+        let unique_name = (1..)
+            .map(|number| numbered_path(&name, number))
+            .find(|name| used_names.insert(name.to_string_lossy().to_lowercase()));
         (input.clone(), OutputDestination::for_default_name(unique_name.unwrap_or(name), existing))
     };
     Ok(inputs.iter().map(resolve).collect())

@@ -13,6 +13,7 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::input_files;
 use crate::support::keystore::KeyStorePathArguments;
 use crate::support::user_identity::KeyUnlockArguments;
+use crate::support::wildcards;
 
 /// Minimum length of an ID prefix. A shorter argument is treated as a mistyped file name.
 const MIN_ID_DIGITS: usize = 4;
@@ -28,7 +29,7 @@ pub struct EncryptedImagesArgument {
 impl EncryptedImagesArgument {
     /// Returns the image paths. Never empty.
     pub fn paths(&self) -> Result<Vec<PathBuf>, CommandError> {
-        input_files::collect_sealed(&self.images)
+        input_files::collect_sealed(&wildcards::expand(&self.images))
     }
 }
 
@@ -49,7 +50,7 @@ impl ImagesAndUserArgument {
     /// Returns the image paths (never empty) and the user.
     pub fn parts(&self) -> Result<(Vec<PathBuf>, String), CommandError> {
         let (user, others) = self.others_and_user.split_last().expect("clap requires the user argument");
-        let images = [slice::from_ref(&self.image), others].concat();
+        let images = wildcards::expand(&[slice::from_ref(&self.image), others].concat());
         Ok((input_files::collect_sealed(&images)?, user.to_string_lossy().into_owned()))
     }
 }

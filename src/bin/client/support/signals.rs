@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use image_cloud_base::platform::console::enable_echo;
+use image_cloud_base::platform::process::{Signal, SignalKind};
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
 
@@ -22,8 +22,8 @@ pub static IS_SERVING: AtomicBool = AtomicBool::new(false);
 /// thread, e.g. on a passphrase prompt or a full pipe, cannot handle signals.
 pub async fn force_exit_after_signal(mut interrupt: Signal, mut terminate: Signal) {
     let exit = tokio::select! {
-        _ = interrupt.recv() => CliExitCode::Interrupted,
-        _ = terminate.recv() => CliExitCode::Terminated,
+        () = interrupt.recv() => CliExitCode::Interrupted,
+        () = terminate.recv() => CliExitCode::Terminated,
     };
     tokio::time::sleep(if IS_SERVING.load(Ordering::Relaxed) { SERVE_EXIT_TIMEOUT } else { EXIT_TIMEOUT }).await;
     // The passphrase prompt may have disabled terminal echo.
@@ -31,16 +31,7 @@ pub async fn force_exit_after_signal(mut interrupt: Signal, mut terminate: Signa
     std::process::exit(exit as i32);
 }
 
-fn enable_echo() {
-    let Ok(terminal) = std::fs::File::open("/dev/tty") else { return };
-    if let Ok(mut settings) = tcgetattr(&terminal) {
-        settings.local_modes |= LocalModes::ECHO;
-        // Best effort: there is nothing to restore without a terminal.
-        let _ = tcsetattr(&terminal, OptionalActions::Now, &settings);
-    }
-}
-
 pub fn listen_for_signal(kind: SignalKind) -> Result<Signal, CommandError> {
-    signal(kind)
+    Signal::listen(kind)
         .map_err(|error| CommandError::new(CliExitCode::Failure, format!("cannot install signal handler: {error}")))
 }

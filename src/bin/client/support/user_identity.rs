@@ -24,7 +24,7 @@ const CLOCK_SKEW_WARNING_MS: u64 = MAX_SIGNATURE_SKEW_MS / 2;
 pub struct KeyUnlockArguments {
     #[command(flatten)]
     pub store: KeyStorePathArguments,
-    /// Read the key passphrase from this file (mode 0600) instead of prompting
+    /// Read the key passphrase from this file (readable only by you) instead of prompting
     #[arg(long, value_name = "FILE", help_heading = "Keys")]
     pub passphrase_file: Option<PathBuf>,
 }

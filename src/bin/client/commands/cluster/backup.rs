@@ -21,7 +21,7 @@ Examples:
   client backup cluster.icb --with-images        Include the shared images
   client backup cluster.icb                      Save only the ledger
   client backup cluster.icb --force -o json      Overwrite the previous backup
-  client backup - | ssh nas 'cat > cluster.icb'
+  client backup - | ssh nas \"cat > cluster.icb\"
 
 The backup is a point-in-time snapshot of users, permissions, view counts and the key-value store, taken while the \
 cluster keeps running. Shared images are included only with --with-images. Restore it with `cloud-node restore`. It \

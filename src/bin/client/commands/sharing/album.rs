@@ -21,6 +21,7 @@ use crate::support::output::{OutputFormat, json_line, new_table, print_line, pri
 use crate::support::report::{Reporter, notify};
 use crate::support::seal::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::user_identity::UserIdentityArguments;
+use crate::support::wildcards;
 
 /// The length of the ID prefix in an album's listing.
 const ID_PREFIX_DIGITS: usize = 8;
@@ -77,6 +78,7 @@ pub async fn run(
 ) -> Result<(), CommandError> {
     let AlbumArguments { name, images, directories, to, link, expires, remove, delete, preview, user, output } =
         arguments;
+    let images = wildcards::expand(&images);
     if let Some(missing) = images.iter().find(|path| !path.exists()) {
         let message = format!(
             "file not found: {}; hint: if this is part of the album name, put the name in quotes",

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use image_cloud_base::platform::process::SignalKind;
 use image_cloud_client::p2p::P2pServer;
 use image_cloud_client::sharing::DecryptedInboxItem;
 use image_cloud_client::web::gallery::GalleryAppState;
 use serde_json::json;
-use tokio::signal::unix::SignalKind;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
@@ -46,7 +46,7 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let (mut interrupt, mut terminate) =
-        (listen_for_signal(SignalKind::interrupt())?, listen_for_signal(SignalKind::terminate())?);
+        (listen_for_signal(SignalKind::Interrupt)?, listen_for_signal(SignalKind::Terminate)?);
     let ServeImagesArguments { port, page_port, image_directory: pictures, user } = arguments;
     let directory_error = |error| {
         let text = format!(
@@ -81,8 +81,8 @@ pub async fn run(
     reporter.print(&report.warnings(warning))?;
     let result = tokio::select! {
         error = server.run() => Err(error.into()),
-        _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Err(CommandError::silent(CliExitCode::Terminated)),
+        () = interrupt.recv() => Ok(()),
+        () = terminate.recv() => Err(CommandError::silent(CliExitCode::Terminated)),
     };
     server.close().await;
     IS_SERVING.store(false, Ordering::Relaxed);

@@ -1,20 +1,22 @@
 //! `client join`: registers with a remote cluster using an invitation code from `client invite NAME`.
 
-use std::io::{self, BufRead, IsTerminal, Read, stdin};
+use std::io::{self, IsTerminal, Read, stdin};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use image_cloud_base::config::decode_text;
 use image_cloud_base::config::secrets::read_secret;
 use image_cloud_base::id::ClusterId;
+use image_cloud_base::platform::console::TerminalLineReader;
 use image_cloud_base::protocol::invitation::{CODE_PREFIX, InvitationCode, ParseInvitationError, encode_secret};
 use image_cloud_client::sharing::{self, RegistrationOptions};
 use image_cloud_client::{ClientSettings, Cluster};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::termios::{QueueSelector, tcflush};
 use serde_json::json;
+use tokio::time::timeout;
 
 use crate::commands::users::register::backup_hint;
 use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::confirm::read_line;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::report::{Report, Reporter, warn_waiting};
 use crate::support::user_identity::{KeyUnlockArguments, fetch_cluster_identity};
@@ -29,7 +31,7 @@ Examples:
 The invitation code contains the cluster's addresses and your user name. Your keys are generated locally and never \
 leave this machine. After you join, `client` finds the cluster automatically.")]
 pub struct RedeemInvitationArguments {
-    /// File (mode 0600) containing the invitation code, or - for stdin [default: prompt, or read piped input]
+    /// File (readable only by you) containing the invitation code, or - for stdin [default: prompt, or read piped input]
     #[arg(value_name = "FILE")]
     pub file: Option<PathBuf>,
     /// Protect the keys with a passphrase
@@ -42,6 +44,9 @@ pub struct RedeemInvitationArguments {
 /// The maximum amount of input searched for an invitation code.
 const MAX_INPUT_BYTES: u64 = 64 << 10;
 
+/// The longest pause between the lines of one paste.
+const PASTE_WINDOW: Duration = Duration::from_millis(100);
+
 /// How long to wait for the default cluster to identify itself.
 const DEFAULT_CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -50,7 +55,7 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let invitation = read_invitation(arguments.file.as_deref())?;
+    let invitation = read_invitation(arguments.file.as_deref()).await?;
     let settings = target.with_timeout(ClientSettings::from_invitation(&invitation).await?);
     let cluster = Cluster::new(ClientSettings { on_wait: warn_waiting, ..settings })?;
     let cluster_identity = fetch_cluster_identity(&cluster).await?;
@@ -95,10 +100,10 @@ async fn connection_warning(joined: ClusterId, urls: &[String], target: &Cluster
 }
 
 /// Reads the invitation from a file, a pipe or the terminal.
-fn read_invitation(file: Option<&Path>) -> Result<InvitationCode, CommandError> {
+async fn read_invitation(file: Option<&Path>) -> Result<InvitationCode, CommandError> {
     let explicit_path = file.filter(|path| *path != Path::new("-"));
     let Some(path) = explicit_path else {
-        return if file.is_none() && stdin().is_terminal() { prompt_for_invitation() } else { read_piped() };
+        return if file.is_none() && stdin().is_terminal() { prompt_for_invitation().await } else { read_piped() };
     };
     if path.to_string_lossy().parse::<InvitationCode>() != Err(ParseInvitationError::Missing) {
         let message = "an invitation code on the command line is visible to other users and saved in your shell history; hint: \
@@ -126,24 +131,35 @@ fn stdin_error(error: io::Error) -> CommandError {
 fn read_piped() -> Result<InvitationCode, CommandError> {
     let mut input = Vec::new();
     stdin().lock().take(MAX_INPUT_BYTES).read_to_end(&mut input).map_err(stdin_error)?;
-    String::from_utf8_lossy(&input).parse().map_err(invitation_error)
+    // The code is ASCII, so the text around it may have any encoding.
+    let text = decode_text(&input).unwrap_or_else(|_| String::from_utf8_lossy(&input).into_owned());
+    text.parse().map_err(invitation_error)
 }
 
 /// Prompts for the invitation code. The pasted text may be an entire email with the code wrapped across lines, so this
 /// reads until the code is complete.
-fn prompt_for_invitation() -> Result<InvitationCode, CommandError> {
+async fn prompt_for_invitation() -> Result<InvitationCode, CommandError> {
     eprint!("Paste your invitation code: ");
-    let mut input = Vec::new();
+    let mut terminal = TerminalLineReader::default();
+    let (mut input, mut pasted) = (Vec::new(), None);
     let parsed = loop {
-        let previous_len = input.len();
-        stdin().lock().take(MAX_INPUT_BYTES).read_until(b'\n', &mut input).map_err(stdin_error)?;
+        let line = match pasted.take() {
+            Some(line) => line,
+            None => read_line(&mut terminal).await,
+        };
+        let line = line.map_err(stdin_error)?;
+        input.extend_from_slice(&line);
         let parsed = String::from_utf8_lossy(&input).parse();
-        let is_exhausted = input.len() == previous_len || input.len() as u64 > MAX_INPUT_BYTES;
+        let is_exhausted = line.is_empty() || input.len() as u64 > MAX_INPUT_BYTES;
         // Consume the rest of the paste before prompting again.
-        if parsed.is_err() && !is_exhausted && has_pending_input() {
+        if parsed.is_err()
+            && !is_exhausted
+            && let Ok(next) = timeout(PASTE_WINDOW, read_line(&mut terminal)).await
+        {
+            pasted = Some(next);
             continue;
         }
-        let is_last = is_exhausted || input[previous_len..].trim_ascii().is_empty();
+        let is_last = is_exhausted || line.trim_ascii().is_empty();
         let retry_prompt = match &parsed {
             Err(ParseInvitationError::Missing) if !is_last => {
                 format!("The code starts with \"{CODE_PREFIX}\". Paste it")
@@ -153,13 +169,7 @@ fn prompt_for_invitation() -> Result<InvitationCode, CommandError> {
         };
         eprint!("{retry_prompt}, or press Enter to cancel: ");
     };
-    // Discard unread input, so that the shell does not execute the rest of a pasted email. Best effort.
-    let _ = tcflush(stdin(), QueueSelector::IFlush);
+    // Otherwise the shell would execute the rest of a pasted email.
+    terminal.discard_input();
     parsed.map_err(invitation_error)
-}
-
-/// Whether more pasted input is waiting on stdin.
-fn has_pending_input() -> bool {
-    let timeout = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-    poll(&mut [PollFd::new(&stdin(), PollFlags::IN)], Some(&timeout)).is_ok_and(|ready| ready > 0)
 }

@@ -1,11 +1,11 @@
 //! `client keys`: rotates, exports, imports and resets a user's keys.
 
-use std::fs::{File, OpenOptions};
 use std::io::{IsTerminal, Write, stdin};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::fs::sync_parent_directory;
+use image_cloud_base::platform::console::STDIN_PATH;
+use image_cloud_base::platform::fs::{create_private_file, sync_file};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::observe::ClusterOverview;
@@ -106,7 +106,7 @@ pub async fn run(
             reporter.print(&report.warnings(secrecy_warning).warnings(name_warning))
         }
         UserKeysSubcommand::Import { input, keys } => {
-            let input = if input == Path::new("-") { Path::new("/dev/stdin") } else { input };
+            let input = if input == Path::new("-") { Path::new(STDIN_PATH) } else { input };
             let file = keys.store()?.import(input)?;
             let fields = json!({ "name": file.name, "user": file.user, "cluster": file.cluster });
             let message =
@@ -171,9 +171,9 @@ async fn rotate(
 
 fn write_private_file(path: &Path, contents: &str) -> Result<(), CommandError> {
     let write = || {
-        let mut file: File = OpenOptions::new().create_new(true).write(true).mode(0o600).open(path)?;
+        let mut file = create_private_file(path)?;
         file.write_all(contents.as_bytes())?;
-        file.sync_all()?;
+        sync_file(&file)?;
         sync_parent_directory(path)
     };
     write().map_err(|error: std::io::Error| {

@@ -142,7 +142,7 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
     }
     print_line(&invitation.invitation)?;
     eprintln!(
-        "Anyone who has this secret can register once, until {}. Give it to one person, in a file with mode 0600.",
+        "Anyone who has this secret can register once, until {}. Give it to one person, in a file that only they can read.",
         date(invitation.until)
     );
     Ok(())

@@ -28,7 +28,7 @@ pub struct RegisterUserArguments {
     /// User name (first come, first served)
     #[arg(value_name = "NAME", value_parser = parse_name)]
     pub name: String,
-    /// File (mode 0600) containing the secret printed by `client invite`
+    /// File (readable only by you) containing the secret printed by `client invite`
     #[arg(long, value_name = "FILE")]
     pub invitation_file: Option<PathBuf>,
     /// Protect the keys with a passphrase

@@ -1,0 +1,123 @@
+//! Splits and quotes command lines the way the user's shell does.
+
+use std::borrow::Cow;
+
+use crate::platform::console::HAS_POSIX_SHELL;
+
+/// The quoting rules of a family of shells.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShellSyntax {
+    /// The rules of `sh`.
+    Posix,
+    /// The rules of PowerShell and cmd.exe, as far as paths need them: a backslash is an ordinary character, and a
+    /// doubled quote inside quotes is a literal one. A single quote is special only at the start of a word or flag value,
+    /// because paths such as `C:\Users\O'Brien` are pasted without quotes.
+    Windows,
+}
+
+impl ShellSyntax {
+    /// The syntax of this system's shells.
+    pub const NATIVE: ShellSyntax = if HAS_POSIX_SHELL { ShellSyntax::Posix } else { ShellSyntax::Windows };
+
+    /// Splits a line into words, up to a `#` comment. Returns `None` on an unterminated quote.
+    pub fn split(self, line: &[u8]) -> Option<Vec<Vec<u8>>> {
+        match self {
+            ShellSyntax::Posix => shlex::bytes::split(line),
+            ShellSyntax::Windows => split_windows(line),
+        }
+    }
+
+    /// Quotes `word` for a suggested command, if necessary.
+    pub fn quote(self, word: &str) -> Cow<'_, str> {
+        let punctuation = if self == ShellSyntax::Posix { "._-/=," } else { r"._-/=:\" };
+        let is_plain = |character: char| character.is_alphanumeric() || punctuation.contains(character);
+        match self {
+            _ if !word.is_empty() && word.chars().all(is_plain) => word.into(),
+            ShellSyntax::Posix => format!("'{}'", word.replace('\'', r"'\''")).into(),
+            // PowerShell would evaluate these characters inside double quotes.
+            ShellSyntax::Windows if word.contains(['$', '`', '“', '”', '„']) => {
+                let is_quote = |character: char| "'‘’‚‛".contains(character);
+                let doubled = word.chars().flat_map(|next| std::iter::repeat_n(next, 1 + usize::from(is_quote(next))));
+                format!("'{}'", doubled.collect::<String>()).into()
+            }
+            ShellSyntax::Windows => format!("\"{}\"", word.replace('"', "\"\"")).into(),
+        }
+    }
+
+    /// Returns the command that sets an environment variable. On Windows, the command is for PowerShell.
+    pub fn set_variable(self, name: &str, value: &str) -> String {
+        match self {
+            ShellSyntax::Posix => format!("export {name}={value}"),
+            ShellSyntax::Windows => format!("$env:{name} = \"{value}\""),
+        }
+    }
+}
+
+fn split_windows(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let mut words = Vec::new();
+    let mut bytes = line.iter().copied().peekable();
+    loop {
+        while bytes.next_if(u8::is_ascii_whitespace).is_some() {}
+        let first = match bytes.peek() {
+            None | Some(b'#') => return Some(words),
+            Some(first) => *first,
+        };
+        let mut word = Vec::new();
+        while let Some(byte) = bytes.next_if(|byte| !byte.is_ascii_whitespace()) {
+            let allows_single_quote = first == b'\'' || (first == b'-' && word.ends_with(b"="));
+            if byte != b'"' && !(byte == b'\'' && allows_single_quote) {
+                word.push(byte);
+                continue;
+            }
+            loop {
+                match bytes.next()? {
+                    quoted if quoted == byte && bytes.next_if_eq(&byte).is_none() => break,
+                    quoted => word.push(quoted),
+                }
+            }
+        }
+        words.push(word);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn split(syntax: ShellSyntax, line: &str) -> Option<Vec<String>> {
+        Some(syntax.split(line.as_bytes())?.into_iter().map(|word| String::from_utf8(word).unwrap()).collect())
+    }
+
+    #[test]
+    fn windows_syntax_keeps_backslashes() {
+        for (line, expected) in [
+            (r"share C:\Users\a.jpg \\nas\photos\", &["share", r"C:\Users\a.jpg", r"\\nas\photos\"][..]),
+            (r#"share "C:\My Photos\" 'D:\a b.jpg'"#, &["share", r"C:\My Photos\", r"D:\a b.jpg"]),
+            (r#"view --input="C:\My Photos\"a.png"#, &["view", r"--input=C:\My Photos\a.png"]),
+            (r"share C:\Users\O'Brien\#1.jpg # it's a comment", &["share", r"C:\Users\O'Brien\#1.jpg"]),
+            (r#"set "" '' "say ""hi""" 'it''s "x"'"#, &["set", "", "", r#"say "hi""#, r#"it's "x""#]),
+            (r"view --input='C:\a b.png'", &["view", r"--input=C:\a b.png"]),
+            (" \t\r\n", &[]),
+        ] {
+            assert_eq!(split(ShellSyntax::Windows, line).unwrap(), expected, "{line}");
+        }
+        for line in [r#"share "C:\a.jpg"#, "set a 'b", r#"set a "b"""#] {
+            assert_eq!(split(ShellSyntax::Windows, line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn quoted_words_split_to_themselves() {
+        for syntax in [ShellSyntax::Posix, ShellSyntax::Windows] {
+            for word in ["bob", "", "Zoë", r"C:\My Photos\", "it's", "'", "say \"hi\"", "#1", "$(it's)", "a`b"] {
+                assert_eq!(split(syntax, &syntax.quote(word)).unwrap(), [word], "{syntax:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn windows_quotes_suit_both_shells_unless_powershell_would_evaluate_them() {
+        let quoted = [r"C:\a.jpg", "my cat.jpg", "a&b", "$(calc)’"].map(|word| ShellSyntax::Windows.quote(word));
+        assert_eq!(quoted, [r"C:\a.jpg", "\"my cat.jpg\"", "\"a&b\"", "'$(calc)’’'"]);
+    }
+}

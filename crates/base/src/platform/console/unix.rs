@@ -1,0 +1,78 @@
+//! The terminal on Linux and macOS.
+
+use std::fs::File;
+use std::io::{self, BufRead, Read, stdin, stdout};
+use std::path::Path;
+use std::process::ExitCode;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{Stat, fstat, stat};
+use rustix::io::ioctl_fionread;
+use rustix::termios::{LocalModes, OptionalActions, QueueSelector, tcflush, tcgetattr, tcgetwinsize, tcsetattr};
+
+use super::MAX_LINE_LENGTH;
+
+/// Runs a binary's `main` with a stack of 8 MiB and a terminal that interprets ANSI escape sequences. Unix provides both.
+pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
+    main()
+}
+
+/// Returns the terminal width in columns, or `None` if stdout is not a terminal.
+pub fn terminal_width() -> Option<u16> {
+    let size = tcgetwinsize(stdout()).ok()?;
+    Some(size.ws_col).filter(|width| *width > 0)
+}
+
+/// Turns echo back on after an interrupted passphrase prompt. Does nothing without a terminal.
+pub fn enable_echo() {
+    let Ok(terminal) = File::open("/dev/tty") else { return };
+    if let Ok(mut settings) = tcgetattr(&terminal) {
+        settings.local_modes |= LocalModes::ECHO;
+        let _ = tcsetattr(&terminal, OptionalActions::Now, &settings);
+    }
+}
+
+/// Opens a file, or stdin for [`STDIN_PATH`](super::STDIN_PATH), for reading.
+pub fn open_input(path: &Path) -> io::Result<File> {
+    File::open(path)
+}
+
+/// Whether `path` names the file that stdout writes to, unless that is the null device.
+pub fn is_stdout(path: &Path) -> bool {
+    let identity = |file: rustix::io::Result<Stat>| file.ok().map(|file| (file.st_dev, file.st_ino));
+    path != Path::new("/dev/null") && identity(stat(path)).is_some_and(|file| Some(file) == identity(fstat(stdout())))
+}
+
+/// Reads lines from stdin, which must be a terminal, without blocking.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct TerminalLineReader {}
+
+impl TerminalLineReader {
+    /// Returns the next line with its line ending, or `None` if the user has not finished it. An empty result is the
+    /// end of input.
+    pub fn try_read_line(&mut self) -> io::Result<Option<Vec<u8>>> {
+        if !is_line_ready() {
+            return Ok(None);
+        }
+        let mut line = Vec::new();
+        stdin().lock().take(MAX_LINE_LENGTH as u64).read_until(b'\n', &mut line)?;
+        Ok(Some(line))
+    }
+
+    /// Discards unread input. Best effort.
+    pub fn discard_input(self) {
+        let _ = tcflush(stdin(), QueueSelector::IFlush);
+    }
+}
+
+/// Errors count as ready, so that the read reports them.
+fn is_line_ready() -> bool {
+    let stdin = stdin();
+    let mut descriptors = [PollFd::new(&stdin, PollFlags::IN)];
+    match poll(&mut descriptors, Some(&Timespec::default())) {
+        // macOS cannot poll some terminal devices, such as /dev/tty.
+        Ok(_) if descriptors[0].revents().contains(PollFlags::NVAL) => ioctl_fionread(&stdin) != Ok(0),
+        ready => ready != Ok(0),
+    }
+}

@@ -1,0 +1,121 @@
+//! The Windows console.
+
+use std::fs::File;
+use std::io::{self, BufRead, Read, stdin, stdout};
+use std::os::windows::io::AsHandle;
+use std::path::Path;
+use std::process::ExitCode;
+use std::{panic, thread};
+
+use crossterm_winapi::{Console, ConsoleMode, Handle, InputRecord};
+
+use super::{MAX_LINE_LENGTH, STDIN_PATH};
+
+/// The stack of the main thread on Linux and macOS. Windows reserves 1 MiB, which debug builds can exceed.
+const MAIN_STACK_BYTES: usize = 8 << 20;
+
+// Flags of `SetConsoleMode`.
+const ENABLE_LINE_INPUT: u32 = 0x2;
+const ENABLE_ECHO_INPUT: u32 = 0x4;
+const ENABLE_VIRTUAL_TERMINAL_PROCESSING: u32 = 0x4;
+
+/// Runs a binary's `main` with a stack of 8 MiB and a console that interprets ANSI escape sequences.
+pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
+    // Fails if the process has no console.
+    let _ = add_mode(Handle::current_out_handle(), ENABLE_VIRTUAL_TERMINAL_PROCESSING);
+    match thread::Builder::new().name("main".to_owned()).stack_size(MAIN_STACK_BYTES).spawn(main) {
+        Ok(thread) => thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload)),
+        Err(_) => main(),
+    }
+}
+
+/// Returns the terminal width in columns, or `None` if stdout is not a terminal.
+pub fn terminal_width() -> Option<u16> {
+    terminal_size::terminal_size_of(stdout()).map(|(width, _)| width.0)
+}
+
+/// Turns echo back on after an interrupted passphrase prompt. Does nothing without a console.
+pub fn enable_echo() {
+    let _ = add_mode(Handle::current_in_handle(), ENABLE_LINE_INPUT | ENABLE_ECHO_INPUT);
+}
+
+fn add_mode(handle: io::Result<Handle>, flags: u32) -> io::Result<()> {
+    let console = ConsoleMode::from(handle?);
+    console.set_mode(console.mode()? | flags)
+}
+
+/// Opens a file, or stdin for [`STDIN_PATH`], for reading.
+pub fn open_input(path: &Path) -> io::Result<File> {
+    if path == Path::new(STDIN_PATH) {
+        stdin().as_handle().try_clone_to_owned().map(File::from)
+    } else {
+        File::open(path)
+    }
+}
+
+/// Whether `path` names the file that stdout writes to, unless that is the null device.
+pub fn is_stdout(path: &Path) -> bool {
+    path.is_file()
+        && same_file::Handle::from_path(path).is_ok_and(|file| Some(file) == same_file::Handle::stdout().ok())
+}
+
+/// Reads lines from stdin, which must be a terminal, without blocking.
+///
+/// The console's own line editor runs only inside a blocking read, so this collects and echoes key presses itself.
+#[derive(Debug, Default)]
+pub struct TerminalLineReader {
+    /// The unfinished line, in UTF-16.
+    line: Vec<u16>,
+}
+
+impl TerminalLineReader {
+    /// Returns the next line with its line ending, or `None` if the user has not finished it. An empty result is the
+    /// end of input.
+    pub fn try_read_line(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let input = Console::from(Handle::input_handle()?);
+        if input.number_of_console_input_events().is_err() {
+            // The terminals of Git Bash and Cygwin are pipes, which only have blocking reads.
+            let mut line = Vec::new();
+            stdin().lock().take(MAX_LINE_LENGTH as u64).read_until(b'\n', &mut line)?;
+            return Ok(Some(line));
+        }
+        let screen = Console::from(Handle::current_out_handle()?);
+        while input.number_of_console_input_events()? > 0 {
+            let InputRecord::KeyEvent(key) = input.read_single_input_event()? else { continue };
+            if key.key_down
+                && let Some(line) = self.press(key.u_char, &screen)?
+            {
+                return Ok(Some(line));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Applies one key press, and returns the line if the key ends it.
+    fn press(&mut self, unit: u16, screen: &Console) -> io::Result<Option<Vec<u8>>> {
+        let echo = |text: &str| screen.write_char_buffer(text.as_bytes()).map(drop);
+        match char::from_u32(unit.into()).unwrap_or(char::REPLACEMENT_CHARACTER) {
+            key if matches!(key, '\r' | '\n') || self.line.len() >= MAX_LINE_LENGTH => {
+                echo("\r\n")?;
+                return Ok(Some((String::from_utf16_lossy(&std::mem::take(&mut self.line)) + "\n").into_bytes()));
+            }
+            // Ctrl-D and Ctrl-Z.
+            '\u{4}' | '\u{1a}' if self.line.is_empty() => return Ok(Some(Vec::new())),
+            '\u{8}' if !self.line.is_empty() => {
+                self.line.pop();
+                echo("\u{8} \u{8}")?;
+            }
+            key if !key.is_control() || key == '\t' => {
+                self.line.push(unit);
+                echo(&key.to_string())?;
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    /// Discards unread input. Best effort.
+    pub fn discard_input(self) {
+        let _ = Handle::input_handle().and_then(|input| Console::from(input).read_console_input());
+    }
+}

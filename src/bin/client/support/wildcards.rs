@@ -1,0 +1,115 @@
+//! Expands `*` and `?` in image paths, because PowerShell, cmd.exe and `client shell` pass them on unchanged.
+
+use std::path::{Component, Path, PathBuf};
+
+use image_cloud_base::cli::ShellSyntax;
+
+/// Replaces each pattern with its sorted matches. As in `sh`, a pattern without matches stays, and hidden files match
+/// only a leading dot. The name of an existing file is never a pattern.
+pub fn expand(paths: &[PathBuf]) -> Vec<PathBuf> {
+    paths.iter().flat_map(|path| expand_one(path, ShellSyntax::NATIVE)).collect()
+}
+
+fn expand_one(path: &Path, syntax: ShellSyntax) -> Vec<PathBuf> {
+    let exists = |path: &Path| path.symlink_metadata().is_ok();
+    if !path.components().any(|component| as_pattern(component).is_some()) || exists(path) {
+        return vec![path.to_owned()];
+    }
+    let mut found = vec![PathBuf::new()];
+    for component in path.components() {
+        match as_pattern(component) {
+            Some(pattern) => found = found.iter().flat_map(|parent| find_matches(parent, pattern, syntax)).collect(),
+            None => found.iter_mut().for_each(|parent| parent.push(component)),
+        }
+    }
+    // `components` drops a trailing separator, which selects directories.
+    let is_directory = path.to_string_lossy().ends_with(std::path::is_separator);
+    found.retain(|path| if is_directory { path.is_dir() } else { exists(path) });
+    found.sort();
+    if found.is_empty() { vec![path.to_owned()] } else { found }
+}
+
+/// A prefix such as `\\?\C:` is not a pattern.
+fn as_pattern(component: Component<'_>) -> Option<&str> {
+    let Component::Normal(name) = component else { return None };
+    name.to_str().filter(|name| name.contains(['*', '?']))
+}
+
+fn find_matches(parent: &Path, pattern: &str, syntax: ShellSyntax) -> Vec<PathBuf> {
+    let characters = |text: &str| -> Vec<char> {
+        match syntax {
+            ShellSyntax::Posix => text.chars().collect(),
+            ShellSyntax::Windows => text.chars().flat_map(char::to_lowercase).collect(),
+        }
+    };
+    let pattern = characters(pattern);
+    let names = parent.join(".").read_dir().into_iter().flatten().flatten().map(|entry| entry.file_name());
+    names
+        .filter(|name| is_match(&pattern, &characters(&name.to_string_lossy())))
+        .map(|name| parent.join(name))
+        .collect()
+}
+
+/// Takes time proportional to the product of the two lengths.
+fn is_match(pattern: &[char], name: &[char]) -> bool {
+    if name.starts_with(&['.']) && !pattern.starts_with(&['.']) {
+        return false;
+    }
+    // Whether the pattern so far matches the prefix of `name` of each length.
+    let mut matched: Vec<bool> = (0..=name.len()).map(|length| length == 0).collect();
+    for &symbol in pattern {
+        let shortest = matched.iter().position(|is_matched| *is_matched).unwrap_or(usize::MAX);
+        let extends = |length: usize| match symbol {
+            '*' => length >= shortest,
+            _ => length > 0 && matched[length - 1] && (symbol == '?' || symbol == name[length - 1]),
+        };
+        matched = (0..=name.len()).map(extends).collect();
+    }
+    matched[name.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn patterns_expand_to_sorted_matches() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        fs::create_dir(path("trip")).unwrap();
+        for name in ["b.jpg", "a.jpg", "C.JPG", "é[1].png", ".hidden.jpg", "a.jpg.txt", "trip/d.jpg"] {
+            fs::write(path(name), "").unwrap();
+        }
+        for (pattern, syntax, expected) in [
+            ("*.jpg", ShellSyntax::Posix, &["a.jpg", "b.jpg"][..]),
+            ("*.jpg", ShellSyntax::Windows, &["C.JPG", "a.jpg", "b.jpg"]),
+            ("?[1].*", ShellSyntax::Windows, &["é[1].png"]),
+            (".*.jpg", ShellSyntax::Windows, &[".hidden.jpg"]),
+            ("*/d.jpg", ShellSyntax::Windows, &["trip/d.jpg"]),
+            ("t*/*", ShellSyntax::Windows, &["trip/d.jpg"]),
+            ("*/", ShellSyntax::Windows, &["trip"]),
+            ("*.gif", ShellSyntax::Windows, &["*.gif"]),
+            ("missing.jpg", ShellSyntax::Windows, &["missing.jpg"]),
+        ] {
+            let expected: Vec<PathBuf> = expected.iter().copied().map(path).collect();
+            assert_eq!(expand_one(&path(pattern), syntax), expected, "{pattern}");
+        }
+    }
+
+    #[test]
+    #[cfg_attr(windows, ignore = "file names cannot contain wildcards")]
+    fn existing_file_is_not_a_pattern() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = ["what?.jpg", "whats.jpg"].map(|name| directory.path().join(name));
+        paths.iter().for_each(|path| fs::write(path, "").unwrap());
+        assert_eq!(expand(&paths[..1]), paths[..1]);
+    }
+
+    #[test]
+    fn many_stars_do_not_backtrack() {
+        let pattern: Vec<char> = "*a".repeat(100).chars().collect();
+        assert!(is_match(&pattern, &['a'; 100]) && !is_match(&pattern, &['a'; 99]));
+    }
+}
