@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::ClusterId;
+use image_cloud_base::platform::fs::{rename, sync_directory, sync_file};
 use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::units::format::pluralize;
@@ -104,7 +105,7 @@ impl BackupImages {
         let directory = claim_blob_directory(&self.root, self.cluster, self.version, &self.reader.referenced)
             .map_err(write_error)?;
         let report = self.read_all(options, |reader, blob| write_blob(reader, blob, &directory))?;
-        File::open(&directory).and_then(|directory| directory.sync_all()).map_err(write_error)?;
+        sync_directory(&directory).map_err(write_error)?;
         Ok(report)
     }
 
@@ -173,7 +174,7 @@ fn write_blob(reader: &mut BackupBlobReader, blob: BlobRef, directory: &Path) ->
     let mut file = File::create_new(&temporary).map_err(BlobCopyError::Write)?;
     let result = reader.copy_content(blob, &mut file).and_then(|()| {
         let target = directory.join(blob.hash.to_string());
-        file.sync_all().and_then(|()| fs::rename(&temporary, target)).map_err(BlobCopyError::Write)
+        sync_file(&file).and_then(|()| rename(&temporary, &target)).map_err(BlobCopyError::Write)
     });
     result.inspect_err(|_| _ = fs::remove_file(&temporary))
 }

@@ -16,12 +16,12 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
 use image_cloud_base::id::ClusterId;
+use image_cloud_base::platform::fs::{FileId, file_id, read_exact_at, rename, sync_file, write_all_at};
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
@@ -35,9 +35,9 @@ const SCRUB_FILE: &str = "scrub.json";
 /// The coarsest resolution of modification times among common file systems, in milliseconds.
 const TIMESTAMP_RESOLUTION_MS: u64 = 2000;
 
-/// The device, inode and modification time of the blob directory and of its quarantine. Adding or removing a file
+/// The identity and modification time of the blob directory and of its quarantine. Adding or removing a file
 /// changes it.
-pub type DirectoryStamp = [Option<(u64, u64, UnixMillis)>; 2];
+pub type DirectoryStamp = [Option<(FileId, UnixMillis)>; 2];
 
 /// The directory in which a cluster stores its blobs.
 #[derive(Clone, Debug)]
@@ -101,7 +101,7 @@ impl BlobDirectory {
         }
         let quarantined = self.store.quarantine_dir().join(&name);
         let restored = if is_copy(&quarantined)? {
-            fs::rename(&quarantined, &target)
+            rename(&quarantined, &target)
         } else {
             // An operator may have copied this cluster's blobs into a directory that another cluster owns.
             let foreign = [self.root.join(&name), self.root.join(QUARANTINE_DIR).join(&name)];
@@ -131,10 +131,10 @@ impl BlobDirectory {
     pub fn stamp(&self) -> io::Result<Option<DirectoryStamp>> {
         let stamp = |path: &Path| -> io::Result<_> {
             let metadata = ignore_not_found(path.metadata())?;
-            metadata.map(|metadata| Ok((metadata.dev(), metadata.ino(), modified(&metadata)?))).transpose()
+            metadata.map(|metadata| Ok((file_id(path)?, modified(&metadata)?))).transpose()
         };
         let stamps = [stamp(&self.store.directory)?, stamp(&self.store.quarantine_dir())?];
-        let is_settled = stamps.iter().flatten().all(|(.., at)| at.0.abs_diff(unix_millis()) > TIMESTAMP_RESOLUTION_MS);
+        let is_settled = stamps.iter().flatten().all(|(_, at)| at.0.abs_diff(unix_millis()) > TIMESTAMP_RESOLUTION_MS);
         Ok(is_settled.then_some(stamps))
     }
 }
@@ -206,7 +206,7 @@ impl ScrubFile {
 
     pub fn load(&self) -> Option<ScrubProgress> {
         let mut json = [0; Self::BYTES];
-        self.0.read_exact_at(&mut json, 0).ok()?;
+        read_exact_at(&self.0, &mut json, 0).ok()?;
         serde_json::from_slice(&json).ok()
     }
 
@@ -214,7 +214,7 @@ impl ScrubFile {
     pub fn save(&self, progress: &ScrubProgress) -> io::Result<()> {
         let mut json = serde_json::to_vec(progress)?;
         json.resize(Self::BYTES, b' ');
-        self.0.write_all_at(&json, 0)
+        write_all_at(&self.0, &json, 0)
     }
 }
 
@@ -242,7 +242,7 @@ fn link_or_copy(source: &Path, target: &Path) -> io::Result<()> {
 fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     let temporary = path.with_extension(format!("{:016x}.part", rand::random::<u64>()));
     let mut file = File::create_new(&temporary)?;
-    let replaced = write(&mut file).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&temporary, path));
+    let replaced = write(&mut file).and_then(|()| sync_file(&file)).and_then(|()| rename(&temporary, path));
     replaced.inspect_err(|_| _ = fs::remove_file(&temporary))?;
     sync_parent_directory(path)
 }

@@ -6,9 +6,9 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use image_cloud_base::platform::fs::file_id;
 
 use super::directory::{OWNER_FILE, ignore_not_found, write_atomically};
 use super::store::{BlobStore, BlobStoreError};
@@ -33,16 +33,16 @@ impl BlobDiskGuard {
 
     /// Records that the directory is in use, unless it is the default one on the data disk, which cannot be unmounted.
     pub(super) fn arm(&self, root: &Path) -> io::Result<()> {
-        let Some(owner_file) = ignore_not_found(fs::metadata(root.join(OWNER_FILE)))? else { return Ok(()) };
-        let is_default = root.parent() == Some(&self.data) && owner_file.dev() == fs::metadata(&self.data)?.dev();
+        let Some(owner_file) = ignore_not_found(file_id(&root.join(OWNER_FILE)))? else { return Ok(()) };
+        let is_default = root.parent() == Some(&self.data) && owner_file.device == file_id(&self.data)?.device;
         if is_default || self.is_armed(root)? {
             return Ok(());
         }
-        write_atomically(&self.marker, root.as_os_str().as_bytes())
+        write_atomically(&self.marker, root.as_os_str().as_encoded_bytes())
     }
 
     fn is_armed(&self, root: &Path) -> io::Result<bool> {
-        Ok(ignore_not_found(fs::read(&self.marker))?.is_some_and(|path| path == root.as_os_str().as_bytes()))
+        Ok(ignore_not_found(fs::read(&self.marker))?.is_some_and(|path| path == root.as_os_str().as_encoded_bytes()))
     }
 }
 

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::fs::{remove_file, rename};
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
@@ -112,12 +113,12 @@ impl BlobStore {
         let reason = match action {
             BlobGcAction::Quarantine => {
                 create_private_directory(&self.quarantine_dir())?;
-                return fs::rename(path, quarantined);
+                return rename(&path, &quarantined);
             }
             BlobGcAction::DeleteWithdrawn => "withdrawn",
             BlobGcAction::DeleteAfterQuarantine => "quarantine expired",
         };
-        fs::remove_file(&path)?;
+        remove_file(&path)?;
         log::info!("deleted blob {} ({reason})", path.display());
         Ok(())
     }
@@ -147,7 +148,7 @@ mod tests {
         let hash = FileHash(*blake3::hash(content.as_bytes()).as_bytes());
         fs::create_dir_all(&store.directory).unwrap();
         fs::write(store.path(hash), content).unwrap();
-        File::open(store.path(hash)).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        File::options().write(true).open(store.path(hash)).unwrap().set_modified(UNIX_EPOCH).unwrap();
         BlobRef { hash, bytes: content.len() as u64 }
     }
 

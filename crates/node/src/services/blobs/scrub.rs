@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use image_cloud_base::platform::fs::evict_from_cache;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_core::blob_lifecycle::ScrubProgress;
@@ -10,7 +11,6 @@ use tokio::time::sleep;
 use super::BlobService;
 use super::directory::{BlobDirectory, ScrubFile};
 use super::monitor::BlobMonitor;
-use super::store::evict_from_cache;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -44,6 +44,7 @@ fn take_turn(
     let started = now();
     for &blob in &batch.blobs {
         if let Ok(file) = monitor.open(directory, blob) {
+            // Background work must not displace what clients read.
             evict_from_cache(&file);
         }
         monitor.counters.lock().scrubbed_bytes += blob.bytes;

@@ -1,14 +1,16 @@
 //! A content-addressed blob store in a local directory.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
+use image_cloud_base::platform::fs::{
+    disk_space, evict_from_cache, preallocate, remove_file, rename, sync_file, touch,
+};
 use image_cloud_base::protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash};
 use image_cloud_base::units::format::format_size;
-use rustix::fs::{Advice, FallocateFlags, Timespec, Timestamps, UTIME_NOW, fadvise, fallocate, futimens, statvfs};
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 
@@ -29,7 +31,8 @@ pub enum BlobStoreError {
     Disk { path: PathBuf, source: io::Error },
     #[error(
         "the disk of {path} seems not to be mounted, because cluster.id is gone; hint: mount it, or refill a new, \
-         empty disk with `mkdir -p {path} && touch {path}/cluster.id`"
+         empty disk by creating the empty file {}",
+        .path.join("cluster.id").display()
     )]
     Unmounted { path: PathBuf },
 }
@@ -83,9 +86,7 @@ impl BlobStore {
 
     /// Whether the blob exists. If so, updates its mtime, which restarts its garbage collection grace period.
     pub fn renew(&self, file: BlobRef) -> bool {
-        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
-        let times = Timestamps { last_access: now, last_modification: now };
-        self.has(file) && File::open(self.path(file.hash)).is_ok_and(|handle| futimens(handle, &times).is_ok())
+        self.has(file) && touch(&self.path(file.hash)).is_ok()
     }
 
     /// Opens a blob and verifies its hash. A corrupt blob is set aside, so that it is fetched again from a peer.
@@ -100,11 +101,11 @@ impl BlobStore {
             Some(handle) => handle,
             None => {
                 let set_aside =
-                    create_private_directory(&self.quarantine_dir()).and_then(|_| fs::rename(&path, corrupt_path()));
+                    create_private_directory(&self.quarantine_dir()).and_then(|_| rename(&path, &corrupt_path()));
                 // Read it again: an intact copy may have replaced it in the meantime, or the fault was transient.
                 let handle = set_aside.as_ref().ok().and_then(|()| open_if_intact(&corrupt_path(), file.hash).ok()?);
                 let handle = handle.ok_or(CopyError::Corrupt { is_set_aside: set_aside.is_ok() })?;
-                fs::rename(corrupt_path(), &path)?;
+                rename(&corrupt_path(), &path)?;
                 handle
             }
         };
@@ -113,7 +114,7 @@ impl BlobStore {
 
     /// Deletes the corrupt copy of a blob, if there is one. The caller has verified its replacement.
     pub(super) fn discard_corrupt(&self, hash: FileHash) {
-        if fs::remove_file(self.corrupt_path(hash)).is_ok() {
+        if remove_file(&self.corrupt_path(hash)).is_ok() {
             log::info!("replaced corrupt blob {}", self.path(hash).display());
         }
     }
@@ -130,8 +131,8 @@ impl BlobStore {
 
     /// The free space on the disk that has or will have the directory.
     pub(super) fn free_bytes(&self) -> io::Result<u64> {
-        let disk = statvfs(self.directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")))?;
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+        let disk = disk_space(self.directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")))?;
+        Ok(disk.free_bytes)
     }
 
     pub(super) fn check_space(&self, bytes: u64) -> Result<(), BlobStoreError> {
@@ -160,8 +161,8 @@ impl BlobStore {
             evict_from_cache(&file);
             written.push((*blob, temp_path));
         }
-        written.iter().try_for_each(|(_, temp_path)| File::open(&temp_path.0)?.sync_all())?;
-        written.iter().try_for_each(|(blob, temp_path)| fs::rename(&temp_path.0, self.path(blob.hash)))?;
+        written.iter().try_for_each(|(_, temp_path)| sync_file(&File::options().write(true).open(&temp_path.0)?))?;
+        written.iter().try_for_each(|(blob, temp_path)| rename(&temp_path.0, &self.path(blob.hash)))?;
         if let Some((_, temp_path)) = written.first() {
             sync_parent_directory(&temp_path.0)?;
         }
@@ -194,7 +195,7 @@ impl BlobStore {
         let path = self.temp_path(file.hash);
         let temp_file = File::create_new(&path).map_err(disk_error)?;
         // Preallocate, so that concurrent uploads see this space as used. Not all file systems support it.
-        let _ = fallocate(&temp_file, FallocateFlags::KEEP_SIZE, 0, file.bytes.max(1));
+        preallocate(&temp_file, file.bytes.max(1));
         Ok((path, temp_file))
     }
 
@@ -218,11 +219,6 @@ pub(super) fn read_chunk_at(mut file: File, offset: u64) -> io::Result<Vec<u8>> 
     Ok(chunk)
 }
 
-/// Drops a file from the page cache, so that background work does not displace what clients read. Best effort.
-pub(super) fn evict_from_cache(file: &File) {
-    let _ = fadvise(file, 0, None, Advice::DontNeed);
-}
-
 /// Writes an incoming blob and verifies its size and hash.
 pub struct BlobWriter {
     store: BlobStore,
@@ -239,7 +235,7 @@ struct TempFileGuard(PathBuf);
 impl Drop for TempFileGuard {
     fn drop(&mut self) {
         // No effect on a completed blob, which has already been renamed.
-        let _ = fs::remove_file(&self.0);
+        let _ = std::fs::remove_file(&self.0);
     }
 }
 
@@ -263,8 +259,8 @@ impl BlobWriter {
         let BlobWriter { temp_path, mut file, store, .. } = self;
         let commit = async move {
             file.flush().await?;
-            file.sync_all().await?;
-            let result = tokio::task::spawn_blocking(move || rename_and_sync(temp_path, &target)).await;
+            let file = file.into_std().await;
+            let result = tokio::task::spawn_blocking(move || sync_and_rename(file, temp_path, &target)).await;
             result.map_err(io::Error::other)?
         };
         commit.await.map_err(|source| store.disk_error(source))
@@ -272,13 +268,17 @@ impl BlobWriter {
 }
 
 /// Consumes the guard, because dropping it also blocks on the directory.
-fn rename_and_sync(temp_path: TempFileGuard, target: &Path) -> io::Result<()> {
-    fs::rename(&temp_path.0, target)?;
+fn sync_and_rename(file: File, temp_path: TempFileGuard, target: &Path) -> io::Result<()> {
+    sync_file(&file)?;
+    drop(file);
+    rename(&temp_path.0, target)?;
     sync_parent_directory(target)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn temp_store() -> (tempfile::TempDir, BlobStore) {
