@@ -4,6 +4,7 @@ mod env_args;
 mod lan;
 mod link_address;
 mod log_dump;
+mod migrate_images;
 mod node_args;
 mod ready;
 mod restore;
@@ -130,6 +131,8 @@ Stored images (data/kept) are never deleted, because a backup may need them.")]
     Restore(restore::RestoreBackupArguments),
     /// Recover the cluster from one node's data after losing a majority of the disks
     Rescue(restore::RescueClusterArguments),
+    /// Copy the stored images to an S3-compatible bucket, and verify them
+    MigrateImages(migrate_images::MigrateImagesArguments),
     /// Rotate, retire or list the cluster keys that encrypt images
     #[command(after_help = "\
 Examples:
@@ -222,6 +225,9 @@ fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
         }
         (Some(NodeSubcommand::Restore(arguments)), _) => restore::restore(arguments).map(|text| print_output(&text)),
         (Some(NodeSubcommand::Rescue(arguments)), _) => restore::rescue(arguments).map(|text| print_output(&text)),
+        (Some(NodeSubcommand::MigrateImages(arguments)), _) => {
+            migrate_images::migrate(arguments).map(|text| print_output(&text))
+        }
         (Some(NodeSubcommand::Key { action, paths: place }), _) => {
             let location = place.location()?;
             print_output(&match action {

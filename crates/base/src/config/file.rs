@@ -8,6 +8,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::bucket_url::BucketUrl;
 use super::http::HttpConfig;
 use super::secrets::{self, NodeSecrets, SecretsError};
 use super::sections::{
@@ -58,7 +59,8 @@ pub struct ClusterConfig {
     pub data: PathBuf,
     /// This node's secrets bundle from `cloud-node init`. If unset, the nodes generate their own secrets in `data`.
     pub secrets: Option<PathBuf>,
-    /// Parent of the blob directory (`kept/`), which holds the stored images. Defaults to `data`.
+    /// Parent of the blob directory (`kept/`), which holds the stored images, or `s3://BUCKET/PREFIX`. Defaults to
+    /// `data`.
     pub kept: Option<PathBuf>,
     pub nodes: Vec<ConfiguredNode>,
     pub http: HttpConfig,
@@ -242,10 +244,22 @@ impl ClusterConfig {
         self.http.url(&node.http)
     }
 
-    /// The directory in which this machine's nodes store blobs.
+    /// The bucket in which this machine's nodes store blobs, if `kept` is a URL.
+    ///
+    /// # Errors
+    /// Fails if the URL is invalid.
+    pub fn blob_bucket(&self) -> Result<Option<BucketUrl>, ConfigError> {
+        // A scheme of one letter is a Windows drive.
+        let is_url = |text: &&str| text.starts_with("s3:") || text.find("://").is_some_and(|scheme| scheme > 1);
+        let url = self.kept.as_deref().and_then(Path::to_str).filter(is_url).map(str::parse).transpose();
+        url.map_err(|reason| ConfigError::Contradiction(format!("kept: {reason}")))
+    }
+
+    /// The directory in which this machine's nodes store blobs. With a bucket, it is the default one, which they only
+    /// read.
     pub fn blob_directory(&self) -> PathBuf {
         // Use a dedicated subdirectory, because the configured directory may be shared with other files and users.
-        self.kept.as_ref().unwrap_or(&self.data).join("kept")
+        self.kept.as_ref().filter(|_| matches!(self.blob_bucket(), Ok(None))).unwrap_or(&self.data).join("kept")
     }
 
     /// The directory that holds the secrets of this machine's nodes.

@@ -2,6 +2,7 @@
 //!
 //! Also contains helpers shared by the CLIs: `--version`, tilde expansion and terminal width.
 
+mod bucket_url;
 mod build_id;
 mod cluster_version;
 mod decode_text_file;
@@ -17,6 +18,7 @@ mod tilde;
 mod toml_errors;
 mod validate;
 
+pub use bucket_url::BucketUrl;
 pub use build_id::with_build_id;
 pub use cluster_version::max_supported_version;
 pub use decode_text_file::decode as decode_text;

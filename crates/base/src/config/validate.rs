@@ -14,6 +14,9 @@ use crate::protocol::state_sync::SimulateFailureRequest;
 /// Upper bound for settings in mebibytes (1 TiB).
 const MAX_MIB: u64 = 1 << 20;
 
+/// Upper bound for `limits.sealed_mib` with a bucket. S3 copies objects of at most 5 GiB.
+const MAX_BUCKET_SEALED_MIB: u64 = 5000;
+
 /// Upper bound for `limits.ledger_mib`. A snapshot is limited to 1 GiB and must hold both the ledger and its
 /// deduplication table.
 const MAX_LEDGER_MIB: u64 = 768;
@@ -46,6 +49,9 @@ impl ClusterConfig {
             return invalid("jobs.simulated_load must be a non-negative number");
         }
         check_link_address(self.links.address.as_deref())?;
+        if self.blob_bucket()?.is_some() {
+            check_range("limits.sealed_mib with a bucket", self.limits.sealed_mib, 1..=MAX_BUCKET_SEALED_MIB)?;
+        }
         check_seconds(self)?;
         check_sizes(self)
     }

@@ -55,7 +55,7 @@ pub struct BlobStatus {
     pub referenced: u64,
     /// Total size of the referenced blobs, in bytes.
     pub referenced_bytes: u64,
-    /// Number of referenced blobs on the node's disk.
+    /// Number of referenced blobs on the node's disk or in its bucket.
     pub stored: u64,
     /// Number of blobs that are absent or corrupt on this node, and not known to be lost.
     pub missing: u64,

@@ -55,6 +55,8 @@ impl ClusterVersion {
     pub const KEY_REVOCATION: ClusterVersion = ClusterVersion(9);
     /// The first version in which one request can fetch several blobs.
     pub const BLOB_BATCHES: ClusterVersion = ClusterVersion(9);
+    /// The first version in which nodes can store blobs in a bucket.
+    pub const BUCKETS: ClusterVersion = ClusterVersion(9);
     /// The first version whose heartbeats include a [`LoadReport`](super::load::LoadReport).
     pub const LOAD_REPORTS: ClusterVersion = ClusterVersion(9);
 }

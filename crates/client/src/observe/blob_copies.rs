@@ -34,6 +34,7 @@ pub enum BlobWaitError {
 pub fn describe_blob_progress(status: &BlobStatus) -> String {
     let BlobStatus { stored, missing, missing_bytes, .. } = *status;
     match &status.problem {
+        Some(problem) if missing == 0 => format!("unable to store images: {problem}"),
         Some(problem) => format!("missing {}: {problem}", pluralize(missing, "image file", "image files")),
         None if missing == 0 => "checking the stored images".to_owned(),
         None => {

@@ -111,6 +111,11 @@ impl BlobLifecycle {
         BlobLifecycle { scrub: ScrubSchedule::new(wall_time), ..BlobLifecycle::default() }
     }
 
+    /// Sets the minimum delay before a lost blob is requested again.
+    pub fn set_lost_retry_delay(&mut self, delay: Duration) {
+        self.repairs.lost_retry_delay = Some(delay);
+    }
+
     /// Handles one input. Only `Tick`, `Repaired` and `Collect` have effects.
     pub fn step(&mut self, now: MonotonicTime, input: BlobInput) -> Vec<BlobEffect> {
         let repair = |batches: Vec<Vec<BlobRef>>| batches.into_iter().map(BlobEffect::Repair).collect();

@@ -60,6 +60,8 @@ pub(super) struct RepairQueue {
     missing_bytes: u64,
     running: usize,
     next_retry: MonotonicTime,
+    /// Overrides [`LOST_RETRY_DELAY`].
+    pub lost_retry_delay: Option<Duration>,
 }
 
 impl RepairQueue {
@@ -158,7 +160,8 @@ impl RepairQueue {
             match stage {
                 None => self.remove(blob),
                 Some(stage) => {
-                    let delay = if stage == Stage::Lost { LOST_RETRY_DELAY } else { MISSING_RETRY_DELAY };
+                    let lost_delay = self.lost_retry_delay.unwrap_or(LOST_RETRY_DELAY);
+                    let delay = if stage == Stage::Lost { lost_delay } else { MISSING_RETRY_DELAY };
                     self.insert(blob, Repair { stage, due: now + delay, ..repair });
                 }
             }

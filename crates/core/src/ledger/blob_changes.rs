@@ -5,6 +5,11 @@ use image_cloud_base::protocol::blobs::BlobRef;
 use super::Ledger;
 
 impl Ledger {
+    /// Returns the recent uploads that have not been withdrawn or discarded since.
+    pub fn reserved_uploads(&self) -> impl Iterator<Item = BlobRef> {
+        self.uploads.reserved()
+    }
+
     /// Returns the blob references of this ledger that `other` lacks. A blob has one reference for each owner who
     /// offers it, and one for each owner who links it. If one ledger is an earlier state of the other, the cost is
     /// proportional to the difference.

@@ -144,6 +144,11 @@ impl UploadTable {
         self.uploads.get(&(owner, blob)).is_some_and(|record| record.state == UploadState::Reserved)
     }
 
+    /// The uploads of all owners that are reserved.
+    pub(super) fn reserved(&self) -> impl Iterator<Item = BlobRef> {
+        self.uploads.iter().filter(|(_, record)| record.state == UploadState::Reserved).map(|((_, blob), _)| *blob)
+    }
+
     /// Rejects an offer or share link that would reference a blob that the nodes are deleting.
     pub(super) fn check_not_discarded(
         &self,

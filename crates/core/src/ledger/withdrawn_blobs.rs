@@ -46,6 +46,11 @@ impl WithdrawnBlobTable {
         self.withdrawn_at.get(&hash).copied()
     }
 
+    /// The withdrawals after `time`, oldest first.
+    pub fn after(&self, time: UnixMillis) -> impl Iterator<Item = (UnixMillis, FileHash)> {
+        self.by_time.range((UnixMillis(time.0.saturating_add(1)), FileHash([0; 32]))..).copied()
+    }
+
     pub(super) fn insert(&mut self, hash: FileHash, timestamp: UnixMillis) {
         self.remove(hash);
         self.withdrawn_at.insert(hash, timestamp);

@@ -99,6 +99,9 @@ pub enum NodeError {
          delete only node-N.pem and node-N.key from the secrets directory"
     )]
     Tls(#[from] rustls::Error),
+    /// Images cannot be copied to a bucket.
+    #[error("{0}")]
+    Images(String),
     #[error("cannot run the node: {0}")]
     System(String),
 }

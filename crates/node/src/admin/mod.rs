@@ -4,6 +4,7 @@ mod backup_file;
 mod error;
 pub mod init;
 pub mod key_command;
+pub mod migrate_images;
 pub mod reset;
 pub mod restore;
 pub mod restore_error;

@@ -104,16 +104,20 @@ pub fn restore_images_only(
     if !images.reader.has_blobs() {
         return Err(DisasterRecoveryError::NoImages { path: file.to_owned() }.into());
     }
-    Ok(images.restore(options)?)
+    images.restore(options)
 }
 
 fn open_backup(
     file: &Path,
     config: &ClusterConfig,
-) -> Result<(BackupMetadata, ExportedState, BackupImages), DisasterRecoveryError> {
+) -> Result<(BackupMetadata, ExportedState, BackupImages), NodeError> {
     let BackupFile { metadata, state, blobs: reader } = BackupFile::open(file)?;
     let (cluster, version) = (metadata.cluster, state.state().cluster_version());
-    Ok((metadata, state, BackupImages { reader, root: config.blob_directory(), cluster, version }))
+    Ok((
+        metadata,
+        state,
+        BackupImages { reader, root: config.blob_directory(), bucket: config.blob_bucket()?, cluster, version },
+    ))
 }
 
 impl DisasterRecoveryPlan {
@@ -311,7 +315,7 @@ impl DisasterRecoveryPlan {
         &mut self,
         options: &ImageRestoreOptions<'_>,
     ) -> Result<Option<BackupImageReport>, NodeError> {
-        Ok(self.images.take().map(|images| images.restore(options)).transpose()?)
+        self.images.take().map(|images| images.restore(options)).transpose()
     }
 
     /// Creates the data directory from which the node starts as the only member. An existing directory is preserved

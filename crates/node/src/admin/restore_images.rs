@@ -1,19 +1,22 @@
 //! Verifies or restores the blobs of a backup, and counts the referenced blobs that a restored cluster would lack.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::config::BucketUrl;
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::platform::fs::{rename, sync_directory, sync_file};
 use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::units::format::pluralize;
 
+use super::NodeError;
 use super::backup_file::{BackupBlobReader, BlobCopyError, is_damage};
 use super::restore_error::DisasterRecoveryError;
-use crate::services::{blob_search_path, claim_blob_directory};
+use crate::services::{Bucket, blob_search_path, claim_blob_directory};
 
 /// How the images of a backup are read.
 #[non_exhaustive]
@@ -40,7 +43,7 @@ pub struct BackupImageReport {
     pub in_directory: u64,
     /// Files that are in neither place.
     pub missing: u64,
-    /// The blob directory of this machine.
+    /// The blob directory of this machine, or the URL of its bucket.
     pub directory: PathBuf,
     /// The damage that was skipped.
     pub damage: Option<String>,
@@ -80,25 +83,36 @@ impl fmt::Display for BackupImageReport {
     }
 }
 
-/// The blobs of a backup, and the blob directory that they belong in.
+/// The blobs of a backup, and the blob directory or bucket that they belong in.
 #[derive(Debug)]
 pub(super) struct BackupImages {
     pub reader: BackupBlobReader,
     pub root: PathBuf,
+    pub bucket: Option<BucketUrl>,
     pub cluster: ClusterId,
     pub version: ClusterVersion,
 }
 
 impl BackupImages {
     /// Verifies the blobs without writing anything.
-    pub fn verify(self, options: &ImageRestoreOptions<'_>) -> Result<BackupImageReport, DisasterRecoveryError> {
+    pub fn verify(self, options: &ImageRestoreOptions<'_>) -> Result<BackupImageReport, NodeError> {
         self.read_all(options, |reader, blob| reader.copy_content(blob, &mut io::sink()))
     }
 
-    /// Durably writes the blobs to the blob directory. After an error, the intact blobs written so far remain.
-    pub fn restore(self, options: &ImageRestoreOptions<'_>) -> Result<BackupImageReport, DisasterRecoveryError> {
+    /// Durably writes the blobs to the directory or bucket. After an error, the intact blobs written so far remain.
+    pub fn restore(self, options: &ImageRestoreOptions<'_>) -> Result<BackupImageReport, NodeError> {
         if !self.reader.has_blobs() {
             return self.verify(options);
+        }
+        if let Some(url) = &self.bucket {
+            let (bucket, referenced) = (Bucket::connect(url)?, self.reader.referenced.clone());
+            let claim = bucket.claim(self.cluster, move || referenced);
+            bucket.block_on(claim).map_err(|error| bucket_error(url, &error))?;
+            return self.read_all(options, |reader, blob| {
+                let mut writer = bucket.start_write(blob);
+                reader.copy_content(blob, &mut writer)?;
+                bucket.block_on(writer.finish()).map_err(BlobCopyError::Write)
+            });
         }
         let path = self.root.clone();
         let write_error = |source| DisasterRecoveryError::ImagesUnwritable { path: path.clone(), source };
@@ -113,8 +127,8 @@ impl BackupImages {
         self,
         options: &ImageRestoreOptions<'_>,
         copy: impl Fn(&mut BackupBlobReader, BlobRef) -> Result<(), BlobCopyError>,
-    ) -> Result<BackupImageReport, DisasterRecoveryError> {
-        let BackupImages { mut reader, root, cluster, .. } = self;
+    ) -> Result<BackupImageReport, NodeError> {
+        let BackupImages { mut reader, root, bucket, cluster, .. } = self;
         let mut absent = std::mem::take(&mut reader.referenced);
         let total_bytes = absent.iter().map(|blob| blob.bytes).fold(0, u64::saturating_add);
         let (mut in_backup, mut corrupt, mut bytes_read) = (0, 0, 0);
@@ -129,7 +143,10 @@ impl BackupImages {
                 Err(BlobCopyError::Corrupt) => corrupt += 1,
                 Err(BlobCopyError::Read(error)) => break Some(error),
                 Err(BlobCopyError::Write(source)) => {
-                    return Err(DisasterRecoveryError::ImagesUnwritable { path: root, source });
+                    return Err(match &bucket {
+                        Some(url) => bucket_error(url, &source),
+                        None => DisasterRecoveryError::ImagesUnwritable { path: root, source }.into(),
+                    });
                 }
             }
             bytes_read += blob.bytes;
@@ -141,7 +158,7 @@ impl BackupImages {
             Some(error) if error.kind() == ErrorKind::UnexpectedEof => Some("the file is truncated".to_owned()),
             Some(error) if is_damage(&error) => Some("the rest of the file is corrupt".to_owned()),
             Some(error) if options.skip_damaged => Some(format!("the rest of the file is unreadable: {error}")),
-            Some(source) => return Err(DisasterRecoveryError::Unreadable { path, source }),
+            Some(source) => return Err(DisasterRecoveryError::Unreadable { path, source }.into()),
             None => None,
         };
         let corruption = (corrupt > 0).then(|| pluralize(corrupt, "image file is corrupt", "image files are corrupt"));
@@ -154,7 +171,7 @@ impl BackupImages {
             )
         });
         if let Some(what) = damage.clone().filter(|_| !options.skip_damaged) {
-            return Err(DisasterRecoveryError::ImagesDamaged { path, what });
+            return Err(DisasterRecoveryError::ImagesDamaged { path, what }.into());
         }
 
         let directories = blob_search_path(&root, cluster);
@@ -162,10 +179,27 @@ impl BackupImages {
             directory.join(blob.hash.to_string()).metadata().is_ok_and(|metadata| metadata.len() == blob.bytes)
         };
         let is_on_disk = |blob: &&BlobRef| directories.iter().any(|directory| has_copy(directory, blob));
-        let in_directory = absent.iter().filter(is_on_disk).count() as u64;
+        let (in_directory, directory) = match &bucket {
+            Some(url) => (count_in_bucket(url, &absent)?, url.to_string().into()),
+            None => (absent.iter().filter(is_on_disk).count() as u64, root),
+        };
         let missing = absent.len() as u64 - in_directory;
-        Ok(BackupImageReport { in_backup, in_directory, missing, directory: root, damage })
+        Ok(BackupImageReport { in_backup, in_directory, missing, directory, damage })
     }
+}
+
+fn count_in_bucket(url: &BucketUrl, blobs: &BTreeSet<BlobRef>) -> Result<u64, NodeError> {
+    if blobs.is_empty() {
+        return Ok(0);
+    }
+    let bucket = Bucket::connect(url)?;
+    let copies = bucket.block_on(bucket.list()).map_err(|error| bucket_error(url, &error))?;
+    let stored: BTreeSet<BlobRef> = copies.iter().map(|copy| copy.blob).collect();
+    Ok(stored.intersection(blobs).count() as u64)
+}
+
+fn bucket_error(url: &BucketUrl, error: &io::Error) -> NodeError {
+    NodeError::Images(format!("cannot access {url}: {error}"))
 }
 
 /// Writes the current blob under its name, replacing any existing copy, which may be corrupt.

@@ -21,6 +21,7 @@ use crate::admin::NodeError;
 use crate::data_dir::DataDir;
 use crate::http;
 use crate::jobs::WorkerContext;
+use crate::services::Bucket;
 use crate::state::ClusterKeyFileCache;
 use crate::transport::NodeTlsConfig;
 
@@ -37,6 +38,7 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
     }
     set_log_level(options.config.log_level.map(log::LevelFilter::from));
     image_cloud_base::config::secrets::disable_core_dumps();
+    let bucket = options.config.blob_bucket()?.as_ref().map(Bucket::connect).transpose()?;
     let bind_peer_socket = || bind(options.id, &configured.peer_address(), "--peer-listen");
     let (mut http_socket, mut peer_socket) = (bind(options.id, &configured.http, "--listen")?, bind_peer_socket()?);
     let directory = Arc::new(DataDir::open(&options.config.node_directory(options.id), options.id)?);
@@ -61,7 +63,12 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
         };
         let listeners =
             NodeListeners { http_socket, http: http.clone(), lan: lan_listeners, peer_socket, tls, reloader };
-        let process = ProcessContext { options: options.clone(), directory: directory.clone(), parent: parent.clone() };
+        let process = ProcessContext {
+            options: options.clone(),
+            directory: directory.clone(),
+            parent: parent.clone(),
+            bucket: bucket.clone(),
+        };
         let NodeRunOutcome::Standby(standby, socket) = run_in_system(run_member(process, worker_context, listeners))?
         else {
             return Ok(());

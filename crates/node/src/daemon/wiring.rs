@@ -38,8 +38,8 @@ use crate::http::{self, HttpListener, StandbyState};
 use crate::jobs::{JobQueue, WorkerContext, start_workers};
 use crate::raft::{RaftError, RaftNode};
 use crate::services::{
-    BlobDiskGuard, BlobService, BlobStore, HELD_REQUEST_PERMITS, LedgerService, MembershipService, Node, RequestLimits,
-    RightsService,
+    BlobDiskGuard, BlobService, BlobStore, Bucket, HELD_REQUEST_PERMITS, LedgerService, MembershipService, Node,
+    RequestLimits, RightsService,
 };
 use crate::state::SharedNodeState;
 use crate::state::quorum::NO_QUORUM_TIMEOUT;
@@ -53,6 +53,8 @@ pub struct ProcessContext {
     pub directory: Arc<DataDir>,
     /// The parent process. This process exits when the parent does.
     pub parent: Option<ParentProcess>,
+    /// The bucket for blobs, if one is configured.
+    pub bucket: Option<Bucket>,
 }
 
 /// The node's HTTP and peer listeners, with their access settings.
@@ -202,7 +204,7 @@ fn start_node(
     );
     // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
     let guard = BlobDiskGuard { data: config.data.clone(), marker: process.directory.raft().join("kept.path") };
-    let blobs = Arc::new(blobs.with_disk_guard(guard));
+    let blobs = Arc::new(blobs.with_disk_guard(guard).with_bucket(process.bucket.clone()));
     Ok(Node {
         membership: MembershipService {
             node: actor.clone(),
@@ -283,7 +285,7 @@ async fn run_until_stopped(
     signals: &mut ShutdownSignalListener,
     standby_socket: TcpListener,
 ) -> Result<NodeRunOutcome, NodeError> {
-    let ProcessContext { options: NodeOptions { id, config, .. }, directory, parent } = process;
+    let ProcessContext { options: NodeOptions { id, config, .. }, directory, parent, .. } = process;
     let end_simulated_failure = async || {
         // A closed mailbox means that the node is already stopping.
         let _ = node.actor.send(NodeCoreInput::Failure(failure_injection::FailureInjectorInput::End)).await;

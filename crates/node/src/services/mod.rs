@@ -14,8 +14,8 @@ mod signature;
 mod users;
 
 pub(crate) use blobs::{BlobCounters, BlobDiskGuard, BlobDownload, BlobReport, BlobStoreError};
+pub(crate) use blobs::{BlobDirectoryContents, Bucket, blob_search_path, claim_blob_directory};
 pub use blobs::{BlobService, BlobStore, BlobTransferPermit, BlobWriter, store_problem};
-pub(crate) use blobs::{blob_search_path, claim_blob_directory};
 pub use health_warnings::health_warnings;
 pub(crate) use health_warnings::{SLOW_DISK_WARNING, slow_disk_warning};
 pub use ledger::{HELD_REQUEST_PERMITS, KvQuery, KvQueryResult, LedgerService};

@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::platform::fs::file_id;
+use image_cloud_base::platform::fs::{file_id, os_string_from_bytes};
 
 use super::directory::{OWNER_FILE, ignore_not_found, write_atomically};
 use super::store::{BlobStore, BlobStoreError};
@@ -42,7 +42,12 @@ impl BlobDiskGuard {
     }
 
     fn is_armed(&self, root: &Path) -> io::Result<bool> {
-        Ok(ignore_not_found(fs::read(&self.marker))?.is_some_and(|path| path == root.as_os_str().as_encoded_bytes()))
+        Ok(self.armed_directory()?.is_some_and(|path| path.as_os_str() == root))
+    }
+
+    /// The last separate directory that was in use.
+    pub(super) fn armed_directory(&self) -> io::Result<Option<PathBuf>> {
+        Ok(ignore_not_found(fs::read(&self.marker))?.map(|path| os_string_from_bytes(path).into()))
     }
 }
 

@@ -7,14 +7,15 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use tokio::sync::Semaphore;
 
+use super::bucket::BucketObject;
 use super::peers::{BlobSource, FetchError};
-use super::{BlobService, BlobTransferPermit, store_problem};
+use super::{BlobBackend, BlobService, BlobTransferPermit, store_problem};
 
 /// Maximum number of concurrent downloads per share link. Further requests wait.
 const MAX_TRANSFERS_PER_LINK: usize = 4;
@@ -34,6 +35,7 @@ enum Origin {
     Local(File),
     /// A peer, and the first chunk of its copy.
     Peer(BlobSource, Bytes),
+    Bucket(BucketObject),
 }
 
 impl BlobDownload {
@@ -52,6 +54,7 @@ impl BlobDownload {
                 stream::iter(std::iter::from_fn(read)).boxed()
             }
             Origin::Peer(source, first_chunk) => verify_stream(source.stream(blob, Some(first_chunk)), blob, offset),
+            Origin::Bucket(object) => object.into_stream(offset),
         };
         // The closure owns the permit for as long as the stream lives.
         Ok(chunks.inspect(move |_| _ = &permit).boxed())
@@ -59,7 +62,7 @@ impl BlobDownload {
 }
 
 /// Hashes all of `chunks` and passes on the bytes from `offset`. A mismatch replaces the last chunk with an error.
-fn verify_stream(
+pub(super) fn verify_stream(
     chunks: BoxStream<'static, io::Result<Bytes>>,
     blob: BlobRef,
     offset: u64,
@@ -70,7 +73,7 @@ fn verify_stream(
         let skipped = offset.saturating_sub(hasher.count()).min(chunk.len() as u64);
         hasher.update(&chunk);
         if hasher.count() >= blob.bytes && hasher.finalize() != blob.hash.0 {
-            return Err(io::Error::other("the copy on another node is corrupt"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the stored copy is corrupt"));
         }
         Ok(chunk.slice(skipped as usize..))
     };
@@ -119,6 +122,14 @@ impl BlobService {
     }
 
     async fn open_download(&self, permit: BlobTransferPermit, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
+        let mut error = unavailable();
+        if let Some(bucket) = &self.bucket {
+            match self.check_bucket(bucket).and_then(|()| bucket.open(blob)).await {
+                Ok(Some(object)) => return Ok(BlobDownload { blob, origin: Origin::Bucket(object), permit }),
+                Ok(None) => {}
+                Err(source) => error = store_problem(bucket.error(source)),
+            }
+        }
         if let Some(file) = self.open_local(blob).await {
             return Ok(BlobDownload { blob, origin: Origin::Local(file), permit });
         }
@@ -127,10 +138,13 @@ impl BlobService {
                 return Ok(BlobDownload { blob, origin: Origin::Peer(source, first_chunk), permit });
             }
         }
-        Err(unavailable())
+        Err(error)
     }
 
     async fn open_local(&self, blob: BlobRef) -> Option<File> {
+        if self.bucket.is_some() {
+            return self.read_former(blob, true, Ok).await.ok()?;
+        }
         self.with_directory(move |monitor, directory| monitor.open(directory, blob).ok()).await.ok()?
     }
 
@@ -142,9 +156,15 @@ impl BlobService {
         let BlobDownload { blob, origin, permit } = download;
         let file = match origin {
             Origin::Local(file) => file,
+            Origin::Bucket(_) => {
+                return Err(ProblemDetails::new(
+                    ProblemCode::Internal,
+                    "the image is in a bucket, not in a local file",
+                ));
+            }
             Origin::Peer(source, first_chunk) => {
-                let directory = self.directory().await.map_err(store_problem)?;
-                if let Err(FetchError::Store(error)) = source.fetch(&directory.store, blob, Some(first_chunk)).await {
+                let backend = BlobBackend::Directory(self.directory().await.map_err(store_problem)?);
+                if let Err(FetchError::Store(error)) = source.fetch(&backend, blob, Some(first_chunk)).await {
                     return Err(store_problem(error));
                 }
                 self.open_local(blob).await.ok_or_else(unavailable)?

@@ -13,11 +13,11 @@ use image_cloud_core::blob_lifecycle::{BlobEffect, BlobInput, COLLECTION_INTERVA
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::BlobService;
 use super::monitor::{BlobCounters, BlobReport};
 use super::store::BlobStoreError;
 use super::survey::BlobSurvey;
 use super::warnings::{BlobHealth, BlobWarnings};
+use super::{BlobService, Bucket};
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -36,6 +36,7 @@ struct SurveyLoop {
     warnings: BlobWarnings,
     next_collection: MonotonicTime,
     has_reported_subdirectory: bool,
+    is_first: bool,
 }
 
 impl BlobService {
@@ -45,14 +46,17 @@ impl BlobService {
         while self.ledger.read_barrier().await.is_err() {
             sleep(STARTUP_RETRY_DELAY).await;
         }
-        tokio::join!(self.run_surveys_and_repairs(), self.run_scrub());
+        match &self.bucket {
+            Some(bucket) => tokio::join!(self.run_surveys_and_repairs(), self.run_bucket_gc(bucket)),
+            None => tokio::join!(self.run_surveys_and_repairs(), self.run_scrub()),
+        };
     }
 
     /// Returns the node's blob status, which is current unless the node cannot catch up promptly.
     pub(crate) async fn status(&self) -> BlobStatus {
         let is_current = self.catch_up().await;
         let mut status = self.monitor.report.borrow().status.clone();
-        status.is_current = is_current;
+        status.is_current &= is_current;
         status
     }
 
@@ -82,6 +86,7 @@ impl BlobService {
             warnings: BlobWarnings::default(),
             next_collection: now(),
             has_reported_subdirectory: false,
+            is_first: true,
         };
         self.monitor.wake.notify_one();
         let mut surveys = pin!(stream::unfold(state, |mut state| async move {
@@ -107,7 +112,7 @@ impl BlobService {
     /// Returns the repairs to start.
     async fn survey_and_report(&self, state: &mut SurveyLoop) -> Vec<BlobEffect> {
         let mut should_collect = false;
-        if now() >= state.next_collection {
+        if self.bucket.is_none() && now() >= state.next_collection {
             // A partitioned node may have stale references, so it must not delete any blobs.
             should_collect = matches!(timeout(CATCH_UP_TIMEOUT, self.ledger.read_barrier()).await, Ok(Ok(())));
             state.next_collection = now() + if should_collect { COLLECTION_INTERVAL } else { COLLECTION_RETRY_DELAY };
@@ -115,19 +120,22 @@ impl BlobService {
         let started = now();
         let result = self.survey(state, should_collect).await;
         let (survey, monitor, root) = (state.survey.clone(), self.monitor.clone(), self.store.clone());
-        let has_failed = result.is_err();
+        let (has_failed, has_bucket) = (result.is_err(), self.bucket.is_some());
         let measure = move || {
             if has_failed {
                 survey.lock().forget_disk();
             }
             let status = monitor.core.lock().status();
-            Ok((status, root.free_bytes().ok().filter(|_| !has_failed)))
+            Ok((status, if has_failed || has_bucket { None } else { root.free_bytes().ok() }))
         };
         if let Ok((mut status, disk_free_bytes)) = self.run_blocking(measure).await {
             if status.missing == 0 {
                 *self.monitor.store_error.lock() = None;
             }
-            let store_error = self.monitor.store_error.lock().clone();
+            // The counts of an unreachable bucket are the last known ones.
+            status.is_current = !(has_bucket && has_failed);
+            let collection_error = self.bucket.as_ref().and_then(Bucket::collection_error);
+            let store_error = self.monitor.store_error.lock().clone().or(collection_error);
             status.problem = result.as_ref().err().map(ToString::to_string).or(store_error);
             let health = BlobHealth {
                 node: self.ledger.shared.node(),
@@ -135,6 +143,7 @@ impl BlobService {
                 corrupt: self.counters().corrupt,
                 free_bytes: disk_free_bytes.filter(|_| self.is_enabled()),
                 store: &self.store,
+                has_bucket,
                 max_blob_bytes: self.most_bytes,
             };
             for text in state.warnings.update(now(), unix_millis(), &health) {
@@ -149,6 +158,15 @@ impl BlobService {
     async fn survey(&self, state: &mut SurveyLoop, should_collect: bool) -> Result<Vec<BlobEffect>, BlobStoreError> {
         let (survey, monitor, ledger, members) =
             (state.survey.clone(), self.monitor.clone(), self.ledger.raft.ledger().1, self.members());
+        if let Some(bucket) = &self.bucket {
+            let follow_ledger = move || {
+                let mut survey = survey.lock();
+                survey.follow_ledger(ledger, members);
+                Ok(survey.take_unchecked())
+            };
+            let (new, is_first) = (self.run_blocking(follow_ledger).await?, std::mem::take(&mut state.is_first));
+            return self.survey_bucket(bucket, new, is_first).await.map_err(|error| bucket.error(error));
+        }
         let (root, guard) = (self.store.clone(), self.disk_guard.clone());
         let follow_ledger = move || -> Result<bool, BlobStoreError> {
             survey.lock().follow_ledger(ledger, members);

@@ -2,7 +2,8 @@
 //!
 //! The ledger references the blobs of all open offers and share links, and every member stores all of them. The core
 //! ([`blob_lifecycle`](image_cloud_core::blob_lifecycle)) decides what to repair, scrub and delete; `maintenance.rs`
-//! runs it. Only `store.rs`, `directory.rs`, `gc.rs` and `disk_guard.rs` know the layout on disk.
+//! runs it. Only `store.rs`, `directory.rs`, `gc.rs` and `disk_guard.rs` know the layout on disk. A node
+//! can use a `bucket/` instead of a directory.
 //!
 //! ```text
 //! client (alice)             node 1                         node 2
@@ -18,6 +19,7 @@
 //! image.
 
 mod backup;
+mod bucket;
 mod directory;
 mod disk_guard;
 mod download;
@@ -38,8 +40,8 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryFutureExt};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
@@ -55,7 +57,8 @@ use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::peer_frame::max_transfer_time;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 
-pub(crate) use self::backup::{blob_search_path, claim_blob_directory};
+pub(crate) use self::backup::{BlobDirectoryContents, blob_search_path, claim_blob_directory};
+pub(crate) use self::bucket::Bucket;
 use self::directory::BlobDirectory;
 pub(crate) use self::disk_guard::BlobDiskGuard;
 pub(crate) use self::download::BlobDownload;
@@ -80,6 +83,24 @@ const MAX_TRANSFERS: usize = 64;
 /// Timeout for acquiring a transfer permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Minimum delay before a lost blob is requested again from a bucket, whose operator may charge for each request.
+const BUCKET_LOST_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Where a node stores new blobs.
+enum BlobBackend {
+    Directory(BlobDirectory),
+    Bucket(Bucket),
+}
+
+impl BlobBackend {
+    async fn start_write(&self, blob: BlobRef) -> Result<BlobWriter, BlobStoreError> {
+        match self {
+            BlobBackend::Directory(directory) => directory.store.start_write(blob).await,
+            BlobBackend::Bucket(bucket) => Ok(BlobWriter::for_bucket(bucket.start_write(blob))),
+        }
+    }
+}
+
 /// Stores, replicates and serves this node's blobs.
 pub struct BlobService {
     pub store: BlobStore,
@@ -98,6 +119,8 @@ pub struct BlobService {
     per_link_permits: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
     monitor: Arc<BlobMonitor>,
     disk_guard: Option<BlobDiskGuard>,
+    /// If set, `store` is only read.
+    bucket: Option<Bucket>,
     repair_window: Arc<Semaphore>,
     /// New uploads that are being replicated to this node.
     arriving: Mutex<BTreeSet<BlobRef>>,
@@ -132,6 +155,7 @@ impl BlobService {
             per_link_permits,
             monitor: Arc::new(BlobMonitor::new()),
             disk_guard: None,
+            bucket: None,
             repair_window: Arc::new(Semaphore::new(MAX_REPAIR_CHUNKS)),
             arriving: Mutex::default(),
         }
@@ -140,6 +164,14 @@ impl BlobService {
     /// Makes the service refuse a blob directory whose disk is not mounted.
     pub(crate) fn with_disk_guard(self, guard: BlobDiskGuard) -> BlobService {
         BlobService { disk_guard: Some(guard), ..self }
+    }
+
+    /// Makes the service store blobs in `bucket`, if there is one.
+    pub(crate) fn with_bucket(self, bucket: Option<Bucket>) -> BlobService {
+        if bucket.is_some() {
+            self.monitor.core.lock().set_lost_retry_delay(bucket::scaled(BUCKET_LOST_RETRY_DELAY));
+        }
+        BlobService { bucket, ..self }
     }
 
     /// Whether blob storage is enabled.
@@ -210,7 +242,8 @@ impl BlobService {
     /// Fails if no reachable node has the blob.
     pub async fn check_exists(&self, file: BlobRef) -> Result<(), ProblemDetails> {
         self.check_enabled()?;
-        if self.touch(file).await {
+        let local = self.touch(file).await;
+        if matches!(local, Ok(true)) {
             return Ok(());
         }
         let probe = BlobRequest::Piece { file, from: file.bytes };
@@ -221,16 +254,28 @@ impl BlobService {
                 return Ok(());
             }
         }
+        local.map_err(store_problem)?;
         let detail = "the file for this offer was not found on any node; hint: share the image again";
         Err(ProblemDetails::new(ProblemCode::NotFound, detail))
     }
 
-    /// Whether this node has the blob. If so, restarts its grace period.
-    async fn touch(&self, file: BlobRef) -> bool {
+    /// Whether this node has the blob. If so, restarts its grace period in a directory. Only a bucket can fail.
+    async fn touch(&self, file: BlobRef) -> Result<bool, BlobStoreError> {
+        if let Some(bucket) = &self.bucket {
+            let restore = self.check_bucket(bucket).and_then(|()| bucket.restore(file));
+            return restore.await.map_err(|error| bucket.error(error));
+        }
         let touch = self.with_directory(move |_, directory| {
             directory.restore(file).unwrap_or(false) && directory.store.renew(file)
         });
-        touch.await.unwrap_or(false)
+        Ok(touch.await.unwrap_or(false))
+    }
+
+    /// Returns the bucket or the directory, after checking that this cluster can use it.
+    async fn backend(&self) -> Result<BlobBackend, BlobStoreError> {
+        let Some(bucket) = &self.bucket else { return self.directory().await.map(BlobBackend::Directory) };
+        self.check_bucket_now(bucket).await.map_err(|error| bucket.error(error))?;
+        Ok(BlobBackend::Bucket(bucket.clone()))
     }
 
     /// Calls `access` on a blocking thread. Disk I/O stays off the caller's thread, which also runs Raft.
@@ -245,6 +290,9 @@ impl BlobService {
     /// This cluster's directory. It is resolved on every use, because a disk can be mounted or emptied while the node
     /// runs.
     async fn directory(&self) -> Result<BlobDirectory, BlobStoreError> {
+        if self.bucket.is_some() {
+            return Err(self.store.disk_error(io::Error::other("the node stores images in a bucket")));
+        }
         let cluster = self.ledger.raft.cluster_id();
         let cluster =
             cluster.ok_or_else(|| self.store.disk_error(io::Error::other("the node has not joined a cluster")))?;

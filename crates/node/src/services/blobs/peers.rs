@@ -13,8 +13,8 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use super::BlobService;
-use super::store::{BlobStore, BlobStoreError};
+use super::store::BlobStoreError;
+use super::{BlobBackend, BlobService};
 use crate::transport::{PeerPool, RpcError};
 
 /// Timeout for fetching one chunk from a peer.
@@ -87,9 +87,14 @@ impl BlobSource {
         stream::iter(first_chunk.map(Ok)).chain(offsets.map(request).buffered(MAX_INFLIGHT_CHUNKS)).boxed()
     }
 
-    /// Downloads a blob into `store`.
-    pub async fn fetch(&self, store: &BlobStore, blob: BlobRef, first_chunk: Option<Bytes>) -> Result<(), FetchError> {
-        let mut writer = store.start_write(blob).await?;
+    /// Downloads a blob into `backend`.
+    pub async fn fetch(
+        &self,
+        backend: &BlobBackend,
+        blob: BlobRef,
+        first_chunk: Option<Bytes>,
+    ) -> Result<(), FetchError> {
+        let mut writer = backend.start_write(blob).await?;
         let mut chunks = self.stream(blob, first_chunk);
         while let Some(chunk) = chunks.try_next().await.map_err(|_| FetchError::Peer)? {
             writer.write_chunk(&chunk).await?;
@@ -138,7 +143,7 @@ impl BlobService {
     pub async fn handle_request(&self, caller: MemberId, request: BlobRequest) -> BlobResponse {
         match request {
             BlobRequest::Take(file) if file.bytes > self.most_bytes => BlobResponse::Full,
-            BlobRequest::Take(file) if self.touch(file).await => BlobResponse::Taken,
+            BlobRequest::Take(file) if self.touch(file).await.unwrap_or(false) => BlobResponse::Taken,
             BlobRequest::Take(file) => match self.take(caller, file).await {
                 Ok(()) => BlobResponse::Taken,
                 Err(FetchError::Store(BlobStoreError::Full { .. })) => BlobResponse::Full,
@@ -171,8 +176,8 @@ impl BlobService {
         }
         self.arriving.lock().insert(blob);
         let _arrival = Arrival(self, blob);
-        let directory = self.directory().await?;
-        self.source(caller).fetch(&directory.store, blob, None).await
+        let backend = self.backend().await?;
+        self.source(caller).fetch(&backend, blob, None).await
     }
 
     /// Returns nothing if the directory is unavailable or the batch exceeds its limits.
@@ -180,6 +185,9 @@ impl BlobService {
         let chunk_bytes = |(blob, offset): &(BlobRef, u64)| blob.bytes.saturating_sub(*offset).min(CHUNK_BYTES);
         if requests.len() > MAX_BATCH_BLOBS || requests.iter().map(chunk_bytes).sum::<u64>() > CHUNK_BYTES {
             return Vec::new();
+        }
+        if let Some(bucket) = &self.bucket {
+            return self.read_bucket_chunks(bucket, requests).await;
         }
         let chunks = self.with_directory(move |monitor, directory| {
             requests.into_iter().map(|(blob, offset)| monitor.read_chunk(directory, blob, offset)).collect::<Vec<_>>()

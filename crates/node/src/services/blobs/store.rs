@@ -14,6 +14,8 @@ use image_cloud_base::units::format::format_size;
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 
+use super::bucket::BucketWriter;
+
 pub const QUARANTINE_DIR: &str = "quarantine";
 
 /// The extension of a corrupt copy in the quarantine directory.
@@ -178,14 +180,14 @@ impl BlobStore {
         let store = self.clone();
         let result = tokio::task::spawn_blocking(move || store.create_temp_file(file)).await;
         let (path, temp_file) = result.unwrap_or_else(|error| Err(self.disk_error(io::Error::other(error))))?;
-        Ok(BlobWriter {
+        Ok(BlobWriter(Destination::File(Box::new(FileWriter {
             store: self.clone(),
             expected: file,
             temp_path: TempFileGuard(path),
             file: tokio::fs::File::from_std(temp_file),
             hasher: blake3::Hasher::new(),
             written: 0,
-        })
+        }))))
     }
 
     fn create_temp_file(&self, file: BlobRef) -> Result<(PathBuf, File), BlobStoreError> {
@@ -194,8 +196,8 @@ impl BlobStore {
         self.check_space(file.bytes)?;
         let path = self.temp_path(file.hash);
         let temp_file = File::create_new(&path).map_err(disk_error)?;
-        // Preallocate, so that concurrent uploads see this space as used. Not all file systems support it.
-        preallocate(&temp_file, file.bytes.max(1));
+        // Preallocate, so that concurrent uploads see this space as used.
+        preallocate(&temp_file, file.bytes);
         Ok((path, temp_file))
     }
 
@@ -204,7 +206,7 @@ impl BlobStore {
     }
 }
 
-fn open_if_intact(path: &Path, hash: FileHash) -> io::Result<Option<File>> {
+pub(super) fn open_if_intact(path: &Path, hash: FileHash) -> io::Result<Option<File>> {
     let mut file = File::open(path)?;
     let is_intact = blake3::Hasher::new().update_reader(&mut file)?.finalize() == hash.0;
     file.rewind()?;
@@ -220,7 +222,36 @@ pub(super) fn read_chunk_at(mut file: File, offset: u64) -> io::Result<Vec<u8>> 
 }
 
 /// Writes an incoming blob and verifies its size and hash.
-pub struct BlobWriter {
+pub struct BlobWriter(Destination);
+
+enum Destination {
+    File(Box<FileWriter>),
+    Bucket(BucketWriter),
+}
+
+impl BlobWriter {
+    pub(super) fn for_bucket(writer: BucketWriter) -> BlobWriter {
+        BlobWriter(Destination::Bucket(writer))
+    }
+
+    /// Appends a chunk.
+    pub async fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), BlobStoreError> {
+        match &mut self.0 {
+            Destination::File(writer) => writer.write_chunk(chunk).await,
+            Destination::Bucket(writer) => writer.write_chunk(chunk).await.map_err(|error| writer.bucket.error(error)),
+        }
+    }
+
+    /// Verifies the blob and puts it in place. The blob is durable when this returns.
+    pub async fn finish(self) -> Result<(), BlobStoreError> {
+        match self.0 {
+            Destination::File(writer) => writer.finish().await,
+            Destination::Bucket(mut writer) => writer.finish().await.map_err(|error| writer.bucket.error(error)),
+        }
+    }
+}
+
+struct FileWriter {
     store: BlobStore,
     expected: BlobRef,
     temp_path: TempFileGuard,
@@ -239,9 +270,8 @@ impl Drop for TempFileGuard {
     }
 }
 
-impl BlobWriter {
-    /// Appends a chunk.
-    pub async fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), BlobStoreError> {
+impl FileWriter {
+    async fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), BlobStoreError> {
         self.written += chunk.len() as u64;
         if self.written > self.expected.bytes {
             return Err(BlobStoreError::OtherFile);
@@ -250,13 +280,12 @@ impl BlobWriter {
         self.file.write_all(chunk).await.map_err(|source| self.store.disk_error(source))
     }
 
-    /// Verifies the blob and renames it into place. The blob is durable when this returns.
-    pub async fn finish(self) -> Result<(), BlobStoreError> {
+    async fn finish(self) -> Result<(), BlobStoreError> {
         if self.written != self.expected.bytes || self.hasher.finalize() != self.expected.hash.0 {
             return Err(BlobStoreError::OtherFile);
         }
         let target = self.store.path(self.expected.hash);
-        let BlobWriter { temp_path, mut file, store, .. } = self;
+        let FileWriter { temp_path, mut file, store, .. } = self;
         let commit = async move {
             file.flush().await?;
             let file = file.into_std().await;

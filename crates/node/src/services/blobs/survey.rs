@@ -63,9 +63,14 @@ impl BlobSurvey {
         self.monitor.step(BlobInput::References { added, removed });
     }
 
+    /// Returns the new references, for a node that looks them up in a bucket.
+    pub fn take_unchecked(&mut self) -> Vec<BlobRef> {
+        std::mem::take(&mut self.unchecked)
+    }
+
     /// Compares the directory with the references, and returns the repairs to start.
     pub fn check_disk(&mut self, directory: &BlobDirectory, should_collect: bool) -> io::Result<Vec<BlobEffect>> {
-        let (mut unchecked, stamp) = (std::mem::take(&mut self.unchecked), directory.stamp()?);
+        let (mut unchecked, stamp) = (self.take_unchecked(), directory.stamp()?);
         if self.needs_scan(directory, stamp, &mut unchecked) {
             let started = now();
             self.monitor.step(BlobInput::Scanned(directory.store.scan()?));

@@ -43,7 +43,7 @@ impl BlobService {
         Ok(UploadReservation { owner, blob, is_recorded })
     }
 
-    /// Starts an upload from the blob's owner. Returns no [`BlobWriter`] if this node already has the blob.
+    /// Starts an upload from the blob's owner. Returns no [`BlobWriter`] if this node's directory already has the blob.
     ///
     /// # Errors
     /// Fails if the blob is too large, the disk is full or blob storage is disabled.
@@ -53,11 +53,12 @@ impl BlobService {
     ) -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> {
         self.check_uploadable(file)?;
         let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
-        if self.touch(file).await {
+        // In a bucket, only writing the object again restarts its grace period.
+        if self.bucket.is_none() && self.touch(file).await.unwrap_or(false) {
             return Ok((None, permit));
         }
-        let directory = self.directory().await.map_err(store_problem)?;
-        Ok((Some(directory.store.start_write(file).await.map_err(store_problem)?), permit))
+        let backend = self.backend().await.map_err(store_problem)?;
+        Ok((Some(backend.start_write(file).await.map_err(store_problem)?), permit))
     }
 
     /// Stores a received upload on a quorum.

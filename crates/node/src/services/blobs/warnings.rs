@@ -28,6 +28,7 @@ pub(super) struct BlobHealth<'a> {
     pub corrupt: u64,
     pub free_bytes: Option<u64>,
     pub store: &'a BlobStore,
+    pub has_bucket: bool,
     pub max_blob_bytes: u64,
 }
 
@@ -82,7 +83,7 @@ impl BlobWarnings {
     }
 
     fn describe(&mut self, now: MonotonicTime, health: &BlobHealth<'_>) -> [(Topic, Option<String>); 4] {
-        let BlobHealth { node, status, corrupt, free_bytes, store, max_blob_bytes } = *health;
+        let BlobHealth { node, status, corrupt, free_bytes, store, has_bucket, max_blob_bytes } = *health;
         let images = |count| pluralize(count, "stored image", "stored images");
         self.missing_since = (status.missing > 0).then(|| self.missing_since.unwrap_or(now));
         if corrupt != self.corrupt.0 {
@@ -106,11 +107,14 @@ impl BlobWarnings {
             )
         });
         let corrupt = (corrupt > 0 && now.since(self.corrupt.1) < CORRUPTION_WARNING_TTL).then(|| {
+            let suspect = match has_bucket {
+                true => "the store that holds the bucket".to_owned(),
+                false => format!("the disk of {} with `smartctl` and `dmesg`", store.directory.display()),
+            };
             format!(
                 "node {node} found {} corrupt or unreadable, and replaces such copies from other nodes; hint: check \
-                 the disk of {} with `smartctl` and `dmesg`",
-                images(corrupt),
-                store.directory.display()
+                 {suspect}",
+                images(corrupt)
             )
         });
         let full = free_bytes.filter(|free| *free < store.reserved.saturating_add(max_blob_bytes)).map(|free| {
@@ -139,8 +143,15 @@ mod tests {
             let mut status = BlobStatus::default();
             status.missing = missing;
             let free_bytes = Some(free_bytes);
-            let health =
-                BlobHealth { node: NodeId(1), status: &status, corrupt, free_bytes, store: &store, max_blob_bytes: 10 };
+            let health = BlobHealth {
+                node: NodeId(1),
+                status: &status,
+                corrupt,
+                free_bytes,
+                store: &store,
+                has_bucket: false,
+                max_blob_bytes: 10,
+            };
             let events = warnings.update(MonotonicTime::from_millis(second * 1000), 0, &health);
             (warnings.active().len(), events.len())
         };

@@ -1,0 +1,72 @@
+//! The location of stored images in an S3-compatible store.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// Leaves room for a blob's name within S3's key limit of 1,024 bytes.
+const MAX_PREFIX_BYTES: usize = 900;
+
+/// A valid `s3://BUCKET/PREFIX`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BucketUrl {
+    pub bucket: String,
+    /// Empty, or ends with `/`.
+    pub prefix: String,
+}
+
+impl FromStr for BucketUrl {
+    type Err = &'static str;
+
+    /// Errors do not repeat the text, which may contain credentials.
+    fn from_str(text: &str) -> Result<BucketUrl, Self::Err> {
+        let path = text.strip_prefix("s3://").ok_or("unsupported URL; hint: use s3://BUCKET/PREFIX")?;
+        let mut names = path.trim_end_matches('/').split('/');
+        let is_name = |name: &str| {
+            !matches!(name, "" | "." | "..")
+                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        };
+        if !names.clone().all(is_name) || path.len() > MAX_PREFIX_BYTES {
+            return Err(
+                "invalid bucket or prefix; hint: use s3://BUCKET/PREFIX, with at most 900 letters, digits, `-`, \
+                 `_`, `.` and single slashes",
+            );
+        }
+        let bucket = names.next().unwrap_or_default().to_owned();
+        // The cluster in the parent prefix would take these blobs for its own.
+        if names.clone().next_back() == Some("quarantine") {
+            return Err("the name `quarantine` is reserved; hint: choose another prefix");
+        }
+        Ok(BucketUrl { bucket, prefix: names.flat_map(|name| [name, "/"]).collect() })
+    }
+}
+
+impl fmt::Display for BucketUrl {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(format!("s3://{}/{}", self.bucket, self.prefix).trim_end_matches('/'))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ClusterConfig;
+
+    #[test]
+    fn a_url_is_never_taken_for_a_directory() {
+        let config = |kept: &str| ClusterConfig { kept: Some(kept.into()), ..ClusterConfig::default() };
+        for (kept, prefix) in [("s3://photos", ""), ("s3://photos/", ""), ("s3://photos/a/b.c/", "a/b.c/")] {
+            let url = config(kept).blob_bucket().unwrap().unwrap();
+            assert_eq!((&*url.bucket, &*url.prefix, &*url.to_string()), ("photos", prefix, kept.trim_end_matches('/')));
+            assert_eq!(config(kept).blob_directory(), ClusterConfig::default().blob_directory());
+        }
+        for kept in
+            ["s3://", "s3:/b", "S3://b", "gs://b", "s3://b//p", "s3://b/../p", "s3://k:secret@b", "s3://b/quarantine"]
+        {
+            assert!(!config(kept).validate().unwrap_err().to_string().contains("secret"), "{kept}");
+        }
+        for kept in ["/mnt/s3", "s3", "C:\\photos", "C://photos"] {
+            assert_eq!(config(kept).blob_bucket().unwrap(), None, "{kept}");
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! `cloud-node migrate-images`: copies a blob directory to a bucket. The directory is only read, so nodes may be using it.
+
+use std::path::Path;
+use std::{fmt, io};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use image_cloud_base::config::BucketUrl;
+use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::units::format::pluralize;
+
+use super::NodeError;
+use crate::services::{BlobDirectoryContents, Bucket};
+
+const MAX_TRANSFERS: usize = 8;
+
+/// The result of a complete migration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ImageMigrationReport {
+    pub copied: u64,
+    /// Files that were already intact in the bucket.
+    pub present: u64,
+    pub target: BucketUrl,
+}
+
+impl fmt::Display for ImageMigrationReport {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ImageMigrationReport { copied, present, target } = self;
+        write!(formatter, "Image files: {copied} copied, {present} already in {target}, all verified")
+    }
+}
+
+enum Outcome {
+    Copied,
+    Present,
+    /// A running node deleted the file after it was listed.
+    Deleted,
+    Unreadable(String),
+}
+
+/// Copies the blobs that the bucket lacks, including quarantined ones, and verifies all of them there. Calls
+/// `on_progress` with the bytes done and the total.
+///
+/// # Errors
+/// Fails at the first error of the store, or at the end if a file was corrupt or unreadable.
+pub fn migrate_images(
+    source: &Path,
+    target: &BucketUrl,
+    on_progress: &mut (dyn FnMut(u64, u64) + Send),
+) -> Result<ImageMigrationReport, NodeError> {
+    let bucket = Bucket::connect(target)?;
+    let contents = BlobDirectoryContents::read(source)
+        .map_err(|error| NodeError::Images(format!("cannot migrate {}: {error}", source.display())))?;
+    let mut report = ImageMigrationReport { copied: 0, present: 0, target: target.clone() };
+    let (mut failed, mut done, total) = (0, 0, contents.blobs.iter().map(|blob| blob.bytes).sum::<u64>());
+    let migrate = async {
+        let (bucket, contents, blobs) = (&bucket, &contents, contents.blobs.clone());
+        bucket.claim(contents.cluster, move || blobs).await?;
+        let copy = |blob| async move { migrate_blob(bucket, contents, blob).await.map(|outcome| (blob, outcome)) };
+        let mut outcomes = stream::iter(contents.blobs.clone()).map(copy).buffer_unordered(MAX_TRANSFERS);
+        while let Some((blob, outcome)) = outcomes.try_next().await? {
+            match outcome {
+                Outcome::Copied => report.copied += 1,
+                Outcome::Present => report.present += 1,
+                Outcome::Deleted => {}
+                Outcome::Unreadable(reason) => {
+                    log::warn!("cannot copy {}: {reason}", source.join(blob.hash.to_string()).display());
+                    failed += 1;
+                }
+            }
+            done += blob.bytes;
+            on_progress(done, total);
+        }
+        io::Result::Ok(())
+    };
+    bucket.block_on(migrate).map_err(|error| NodeError::Images(bucket.error(error).to_string()))?;
+    if failed > 0 {
+        return Err(NodeError::Images(format!(
+            "{} not copied ({} copied, {} already in {target}); hint: run this command on another node's machine, or \
+             again after the node has repaired its directory",
+            pluralize(failed, "image file was", "image files were"),
+            report.copied,
+            report.present
+        )));
+    }
+    Ok(report)
+}
+
+async fn migrate_blob(bucket: &Bucket, contents: &BlobDirectoryContents, blob: BlobRef) -> io::Result<Outcome> {
+    if bucket.verify(blob).await? {
+        return Ok(Outcome::Present);
+    }
+    let file = match contents.open(blob) {
+        Ok(Some(file)) => file,
+        Ok(None) => return Ok(Outcome::Deleted),
+        Err(error) => return Ok(Outcome::Unreadable(error.to_string())),
+    };
+    bucket.upload_file(blob, file).await?;
+    if !bucket.verify(blob).await? {
+        return Err(io::Error::other(format!("{} is not intact after its upload; hint: check the store", blob.hash)));
+    }
+    Ok(Outcome::Copied)
+}

@@ -1,0 +1,299 @@
+//! Blobs in an S3-compatible bucket, which takes the place of a node's directory.
+//!
+//! ```text
+//! PREFIX/cluster.id        the cluster that owns the prefix; any other cluster refuses to use it
+//! PREFIX/gc.json           the time of the last listing, and the quarantine timers
+//! PREFIX/HASH              a blob
+//! PREFIX/quarantine/HASH   an unreferenced blob that awaits deletion
+//! ```
+//!
+//! Replication and repair treat the bucket as the node's disk, so nodes with buckets and with directories can form one
+//! cluster. The store is responsible for redundancy and scrubbing. Requests, signing and hashing run on separate
+//! threads, never on the one that runs Raft.
+
+mod gc;
+#[cfg_attr(not(feature = "s3"), path = "unsupported.rs")]
+mod s3;
+mod service;
+mod writer;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, ready};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use image_cloud_base::config::{BucketUrl, ConfigError};
+use image_cloud_base::id::ClusterId;
+use image_cloud_base::protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash};
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_core::blob_lifecycle::{BlobCopy, CopyLocation};
+use parking_lot::Mutex;
+use tokio::runtime::{self, Handle, Runtime};
+
+pub(crate) use self::writer::BucketWriter;
+use super::directory::{OWNER_FILE, ignore_not_found};
+use super::download::verify_stream;
+use super::store::{BlobStoreError, QUARANTINE_DIR};
+
+/// Number of blobs that decide whether a prefix without an owner is adopted: one page of a listing.
+const MAX_ADOPTION_SAMPLE: usize = 1000;
+
+const LISTING_INTERVAL: Duration = Duration::from_secs(3600);
+
+static RUNTIME: LazyLock<io::Result<Runtime>> =
+    LazyLock::new(|| runtime::Builder::new_multi_thread().worker_threads(2).thread_name("bucket").enable_all().build());
+
+type Chunks = BoxStream<'static, io::Result<Bytes>>;
+type Response<T> = BoxFuture<'static, io::Result<T>>;
+
+/// The objects below one prefix. Only an absent key, or for `head` also an absent bucket, fails with `NotFound`. Errors
+/// name neither the endpoint nor the credentials.
+trait ObjectClient: Send + Sync {
+    fn head(&self, key: &str) -> Response<ObjectInfo>;
+    fn get(&self, key: &str, range: Option<Range<u64>>) -> Response<(ObjectInfo, Chunks)>;
+    /// Replaces the object, unless `parts` fails. Without `is_multipart`, there is exactly one part.
+    fn put(&self, key: &str, parts: Chunks, is_multipart: bool) -> Response<()>;
+    /// Does nothing if the object exists.
+    fn create(&self, key: &str, content: Bytes) -> Response<()>;
+    fn copy(&self, from: &str, to: &str) -> Response<()>;
+    fn delete(&self, key: &str) -> Response<()>;
+    fn list(&self) -> BoxStream<'static, io::Result<(String, ObjectInfo)>>;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ObjectInfo {
+    bytes: u64,
+    /// In whole seconds, because only listings are more precise.
+    modified: UnixMillis,
+    etag: Option<String>,
+}
+
+/// A connection to a bucket.
+#[derive(Clone)]
+pub(crate) struct Bucket {
+    url: Arc<BucketUrl>,
+    client: Arc<dyn ObjectClient>,
+    runtime: Handle,
+    state: Arc<Mutex<BucketState>>,
+}
+
+#[derive(Default)]
+struct BucketState {
+    /// The objects that did not match their hash. They count as absent until they are replaced.
+    corrupt: BTreeMap<FileHash, ObjectInfo>,
+    /// The blobs that reads found absent or corrupt since the last survey.
+    damaged: BTreeSet<BlobRef>,
+    /// The time and result of the last check of the owner.
+    last_check: Option<(MonotonicTime, Result<(), String>)>,
+    sample: Option<(MonotonicTime, Vec<BlobCopy>)>,
+    /// Why the last garbage collection failed.
+    collection_error: Option<String>,
+}
+
+/// An object whose content is about to be read.
+pub(super) struct BucketObject {
+    bucket: Bucket,
+    blob: BlobRef,
+    info: ObjectInfo,
+    chunks: Chunks,
+}
+
+impl BucketObject {
+    /// Streams the bytes from `offset`. The stream completes only if the blob is intact.
+    pub fn into_stream(self, offset: u64) -> Chunks {
+        let BucketObject { bucket, blob, info, chunks } = self;
+        let record_corruption = move |error: &io::Error| {
+            if error.kind() == ErrorKind::InvalidData {
+                log::warn!("blob {}/{} is corrupt", bucket.url, blob.hash);
+                let mut state = bucket.state.lock();
+                state.corrupt.insert(blob.hash, info.clone());
+                state.damaged.insert(blob);
+            }
+        };
+        verify_stream(chunks, blob, offset).inspect_err(record_corruption).boxed()
+    }
+}
+
+fn quarantine_key(hash: FileHash) -> String {
+    format!("{QUARANTINE_DIR}/{hash}")
+}
+
+/// Shortens an interval by the factor `CLOUD_S3_SPEEDUP` in debug builds, so that tests need not wait for hours.
+pub(super) fn scaled(interval: Duration) -> Duration {
+    let speedup = std::env::var("CLOUD_S3_SPEEDUP").ok().filter(|_| cfg!(debug_assertions));
+    let shortened = speedup.and_then(|speedup| interval.checked_div(speedup.parse().ok()?));
+    shortened.map_or(interval, |interval| interval.max(Duration::from_millis(200)))
+}
+
+/// Starts `work` on `runtime`. It continues if the result is dropped.
+fn spawn<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl Future<Output = io::Result<T>> + Send + 'static,
+) -> Response<T> {
+    let task = runtime.spawn(work);
+    Box::pin(async move { task.await.map_err(|_| io::Error::other("the request failed unexpectedly"))? })
+}
+
+async fn read_to_end(chunks: Chunks) -> io::Result<Vec<u8>> {
+    chunks.map_ok(Vec::from).try_concat().await
+}
+
+impl Bucket {
+    /// Reads the endpoint and the credentials from the environment. Sends no request.
+    pub fn connect(url: &BucketUrl) -> Result<Bucket, ConfigError> {
+        let error = |reason| ConfigError::Variable(format!("cannot use {url}: {reason}"));
+        let runtime = RUNTIME.as_ref().map_err(|source| error(source.to_string()))?.handle().clone();
+        let client = s3::connect(url, &runtime).map_err(error)?;
+        Ok(Bucket { url: Arc::new(url.clone()), client, runtime, state: Arc::default() })
+    }
+
+    /// Adds the bucket's URL to an error.
+    pub fn error(&self, source: io::Error) -> BlobStoreError {
+        match source.kind() {
+            ErrorKind::InvalidData => BlobStoreError::OtherFile,
+            _ => BlobStoreError::Disk { path: self.url.to_string().into(), source },
+        }
+    }
+
+    /// Waits for `work` in synchronous code, even if another runtime called that code.
+    pub fn block_on<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
+        let result = std::thread::scope(|scope| scope.spawn(|| self.runtime.block_on(work)).join());
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
+    async fn read(&self, key: &str) -> io::Result<Option<Vec<u8>>> {
+        let Some((_, chunks)) = ignore_not_found(self.client.get(key, None).await)? else { return Ok(None) };
+        spawn(&self.runtime, read_to_end(chunks)).await.map(Some)
+    }
+
+    async fn write(&self, key: &str, content: Bytes) -> io::Result<()> {
+        self.client.put(key, stream::iter([Ok(content)]).boxed(), false).await
+    }
+
+    /// Fails unless `cluster` owns the prefix. Claims the prefix if it has no owner, and has no blobs or one that is
+    /// `referenced`.
+    pub async fn claim(
+        &self,
+        cluster: ClusterId,
+        referenced: impl FnOnce() -> BTreeSet<BlobRef> + Send + 'static,
+    ) -> io::Result<()> {
+        let mut owner = self.read(OWNER_FILE).await?;
+        if owner.as_ref().is_none_or(|owner| owner.trim_ascii().is_empty()) {
+            let sample = self.sample().await?;
+            let is_adoptable = async move {
+                let referenced = referenced();
+                Ok(sample.is_empty() || sample.iter().any(|copy| referenced.contains(&copy.blob)))
+            };
+            if !spawn(&self.runtime, is_adoptable).await? {
+                return Err(io::Error::other(format!(
+                    "the prefix has unknown images and no {OWNER_FILE}; hint: choose another prefix or, if the images \
+                     belong to this cluster, write {cluster} to {OWNER_FILE}"
+                )));
+            }
+            let content = Bytes::from(format!("{cluster}\n"));
+            match owner {
+                Some(_) => self.write(OWNER_FILE, content).await?,
+                None => self.client.create(OWNER_FILE, content).await?,
+            }
+            owner = self.read(OWNER_FILE).await?;
+            self.state.lock().sample = None;
+        }
+        match owner.is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes()) {
+            true => Ok(()),
+            false => Err(io::Error::other("the prefix belongs to another cluster; hint: choose another prefix")),
+        }
+    }
+
+    /// Returns the first blobs. They are cached, because a node keeps trying to claim a prefix that it cannot use.
+    async fn sample(&self) -> io::Result<Vec<BlobCopy>> {
+        let cached = self.state.lock().sample.clone();
+        if let Some((_, sample)) = cached.filter(|(at, _)| now().since(*at) < scaled(LISTING_INTERVAL)) {
+            return Ok(sample);
+        }
+        let sample: Vec<BlobCopy> = spawn(&self.runtime, self.copies().take(MAX_ADOPTION_SAMPLE).try_collect()).await?;
+        self.state.lock().sample = Some((now(), sample.clone()));
+        Ok(sample)
+    }
+
+    /// Skips all objects that are not blobs.
+    fn copies(&self) -> BoxStream<'static, io::Result<BlobCopy>> {
+        let parse = |key: String, info: ObjectInfo| {
+            let hash: FileHash = key.rsplit('/').next()?.parse().ok()?;
+            let keys = [(hash.to_string(), CopyLocation::Live), (quarantine_key(hash), CopyLocation::Quarantined)];
+            let (_, location) = keys.into_iter().find(|(known, _)| *known == key)?;
+            Some(BlobCopy { blob: BlobRef { hash, bytes: info.bytes }, modified: info.modified, location })
+        };
+        let copies = self.client.list().try_filter_map(move |(key, info)| ready(Ok(parse(key, info))));
+        copies.map_err(|error| io::Error::other(format!("cannot list the objects: {error}"))).boxed()
+    }
+
+    /// Returns all copies or an error, never a part of them.
+    pub async fn list(&self) -> io::Result<Vec<BlobCopy>> {
+        spawn(&self.runtime, self.copies().try_collect()).await
+    }
+
+    async fn head(&self, key: &str) -> io::Result<Option<ObjectInfo>> {
+        ignore_not_found(self.client.head(key).await)
+    }
+
+    fn is_usable(&self, blob: BlobRef, info: &ObjectInfo) -> bool {
+        info.bytes == blob.bytes && self.state.lock().corrupt.get(&blob.hash) != Some(info)
+    }
+
+    /// Ensures that the bucket has the blob, if it is in quarantine. Returns whether the bucket has it.
+    pub async fn restore(&self, blob: BlobRef) -> io::Result<bool> {
+        let (live, quarantined) = (blob.hash.to_string(), quarantine_key(blob.hash));
+        if let Some(info) = self.head(&live).await? {
+            return Ok(self.is_usable(blob, &info));
+        }
+        // The quarantined copy remains, because only the leader deletes.
+        if self.head(&quarantined).await?.is_some_and(|info| info.bytes == blob.bytes) {
+            self.client.copy(&quarantined, &live).await?;
+            log::info!("restored blob {}/{live}", self.url);
+            return Ok(true);
+        }
+        // A missing bucket also responds with 404, which says nothing about the blob.
+        let is_gone = || io::Error::other(format!("{OWNER_FILE} has disappeared; hint: check the bucket"));
+        self.read(OWNER_FILE).await?.map(|_| false).ok_or_else(is_gone)
+    }
+
+    /// Starts a download. Returns `None` if the blob is absent or known to be corrupt.
+    pub(super) async fn open(&self, blob: BlobRef) -> io::Result<Option<BucketObject>> {
+        let key = blob.hash.to_string();
+        let mut object = ignore_not_found(self.client.get(&key, None).await)?;
+        if object.is_none() && self.restore(blob).await? {
+            object = Some(self.client.get(&key, None).await?);
+        }
+        let Some((info, chunks)) = object.filter(|(info, _)| self.is_usable(blob, info)) else {
+            self.state.lock().damaged.insert(blob);
+            return Ok(None);
+        };
+        Ok(Some(BucketObject { bucket: self.clone(), blob, info, chunks }))
+    }
+
+    /// Reads the whole blob, and returns whether it is intact.
+    pub async fn verify(&self, blob: BlobRef) -> io::Result<bool> {
+        let Some(object) = self.open(blob).await? else { return Ok(false) };
+        match spawn(&self.runtime, read_to_end(object.into_stream(blob.bytes))).await {
+            Err(error) if error.kind() == ErrorKind::InvalidData => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
+    /// Reads a chunk for a peer. A transfer starts at offset 0, so the whole blob is verified at that point.
+    async fn read_chunk(&self, blob: BlobRef, offset: u64) -> io::Result<Option<Vec<u8>>> {
+        let exists = if offset == 0 { self.verify(blob).await? } else { self.restore(blob).await? };
+        let range = offset..blob.bytes.min(offset.saturating_add(CHUNK_BYTES));
+        if !exists || range.is_empty() {
+            return Ok(exists.then(Vec::new));
+        }
+        let (_, chunks) = self.client.get(&blob.hash.to_string(), Some(range)).await?;
+        read_to_end(chunks).await.map(Some)
+    }
+}

@@ -1,0 +1,58 @@
+//! `cloud-node migrate-images`: copies the stored images to an S3-compatible bucket.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use image_cloud_base::config::BucketUrl;
+use image_cloud_base::time::now;
+use image_cloud_base::units::format::format_size;
+use image_cloud_node::admin::NodeError;
+use image_cloud_node::admin::migrate_images::migrate_images;
+use indicatif::{ProgressBar, ProgressStyle};
+
+use crate::up::ClusterPathArguments;
+
+/// Interval between progress lines if stderr is not a terminal.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(clap::Args)]
+#[command(after_help = "\
+Examples:
+  cloud-node migrate-images s3://photos/home
+  cloud-node migrate-images s3://photos/home --from /mnt/photos/kept
+
+The endpoint and credentials come from AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The \
+nodes may be running. Run the command again to resume.
+
+Afterwards, set `kept` to the bucket's URL and restart the nodes. Delete the directory only once `cloud-node ready` \
+succeeds.")]
+pub struct MigrateImagesArguments {
+    /// Destination, as s3://BUCKET/PREFIX
+    #[arg(value_name = "URL")]
+    target: BucketUrl,
+    /// Directory of stored images, which is never changed [default: the configured one, or data/kept]
+    #[arg(long, value_name = "DIR")]
+    from: Option<PathBuf>,
+    #[command(flatten)]
+    paths: ClusterPathArguments,
+}
+
+/// Returns the text to print.
+pub fn migrate(arguments: &MigrateImagesArguments) -> Result<String, NodeError> {
+    let config = arguments.paths.select_cluster_for_admin()?.config;
+    let source = arguments.from.clone().unwrap_or_else(|| config.blob_directory());
+    let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
+    let bar = ProgressBar::no_length().with_style(style.unwrap_or(ProgressStyle::default_bar()));
+    let mut next_line = now();
+    let mut show_progress = |done, total| {
+        bar.set_length(total);
+        bar.set_position(done);
+        if bar.is_hidden() && now() >= next_line {
+            eprintln!("migrating images: {} of {}", format_size(done), format_size(total));
+            next_line = now() + PROGRESS_INTERVAL;
+        }
+    };
+    let result = migrate_images(&source, &arguments.target, &mut show_progress);
+    bar.finish_and_clear();
+    Ok(format!("{}.\n", result?))
+}
