@@ -27,4 +27,6 @@ COPY . .
 RUN cargo build --locked --profile dist --features dist --bin cloud-node --bin client
 
 FROM runtime AS built
+# The base image has no CA certificates, which an S3 store with HTTPS needs.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /source/target/dist/cloud-node /source/target/dist/client ./

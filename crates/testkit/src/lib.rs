@@ -17,6 +17,7 @@ pub mod namespaces;
 pub mod nemesis;
 pub mod node_runner;
 pub mod p2p;
+pub mod s3;
 pub mod share_link;
 pub mod single_raft;
 pub mod users;
