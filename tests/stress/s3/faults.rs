@@ -113,6 +113,7 @@ fn listing_that_fails_on_its_second_page_deletes_nothing() {
             keys.insert(format!("family/quarantine/{orphan}"));
         }
         wait_for("only the orphans are quarantined", async || (fixture.keys().await == keys).then_some(())).await;
+        assert_eq!(fixture.store.get(&format!("family/quarantine/{}", orphans[0])).await, b"orphan");
     });
 }
 
@@ -157,10 +158,6 @@ fn store_that_dies_mid_upload_or_corrupts_an_object_is_reported() {
         fixture.wait_for_warning("corrupt").await;
         assert_eq!(fixture.store.get(&first_blob).await, content);
         fixture.cloud_node(0, &format!("restore {backup} --images-only")).await;
-        wait_for("the restored image can be fetched", async || {
-            (fixture.sharing.run_client("fetch 1 --user bob -o @bob/").await.0 == 0).then_some(())
-        })
-        .await;
         fixture.assert_bob_opens(0..1).await;
     });
 }
