@@ -1,0 +1,69 @@
+# shellcheck shell=bash
+# Functions shared by the scripts in this directory.
+
+# Prints the duration of the previous step and starts the next one. Usage: step TITLE
+step() {
+    [ -z "${step_title:-}" ] || printf -- '-- %d s: %s\n' $((SECONDS - step_start)) "$step_title"
+    step_title=$1 step_start=$SECONDS
+    printf '\n== %s\n' "$1"
+}
+
+# Ends the last step.
+finish() { step "Passed in $((SECONDS / 60)) min $((SECONDS % 60)) s"; }
+
+# Usage: fail MESSAGE HINT
+fail() {
+    printf 'error: %s\nhint: %s\n' "$1" "$2" >&2
+    exit 1
+}
+
+as_root() {
+    if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi
+}
+
+# Installs those of the given Debian packages that are missing.
+install_packages() {
+    local package missing=()
+    for package; do
+        [ "$(dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
+    done
+    [ "${#missing[@]}" -gt 0 ] || return 0
+    as_root apt-get update -qq
+    as_root apt-get install -y -qq --no-install-recommends "${missing[@]}"
+}
+
+# Runs a command until it succeeds, for up to two minutes.
+retry() {
+    local deadline=$((SECONDS + 120))
+    until "$@"; do
+        [ "$SECONDS" -lt "$deadline" ] || return 1
+        sleep 1
+    done
+}
+
+# Restarts the calling script as root, with a clean environment and private network, mount and process namespaces, in a
+# temporary directory, $WORK. Every process that it starts ends with it, after 15 minutes at the latest.
+# Usage: isolate "$@"
+isolate() {
+    if [ -z "${ISOLATED:-}" ]; then
+        install_packages iproute2
+        WORK=$(mktemp -d)
+        trap 'as_root rm -rf "$WORK"' EXIT
+        as_root env -i "PATH=$PATH:/usr/sbin" "HOME=$WORK" "WORK=$WORK" LC_ALL=C.UTF-8 ISOLATED=1 timeout --foreground --signal KILL 15m \
+            unshare --net --mount --pid --mount-proc --kill-child "$0" "$@"
+        exit
+    fi
+    ip link set lo up
+    cd "$WORK" || exit
+}
+
+# Prints the configuration of a three-node cluster whose timeouts tolerate an emulator and a busy machine.
+relaxed_config() {
+    local node
+    for node in 1 2 3; do
+        printf '[[nodes]]\nid = %d\nhttp = "127.0.0.1:800%d"\n' "$node" "$node"
+    done
+    printf '%s\n' '[election]' 'tick_ms = 50' 'heartbeat_ms = 500' 'suspicion_ms = 5000' 'raft_heartbeat_ms = 2000' \
+        'raft_election_min_ms = 8000' 'raft_election_max_ms = 12000' 'round_timeout_ms = 3000' 'nominee_timeout_ms = 5000' \
+        'dead_man_ms = 20000' 'disk_stall_ms = 20000'
+}
