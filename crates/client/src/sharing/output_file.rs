@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind, IsTerminal, Seek, Write};
 use std::path::{Path, PathBuf, is_separator};
 
 use image_cloud_base::fs::sync_parent_directory;
+use image_cloud_base::platform::console::STDOUT_PATH;
 use image_cloud_base::platform::fs::{
     copy_permissions, create_private_file, is_stream, remove_file, rename, sync_file,
 };
@@ -71,7 +72,7 @@ pub enum OverwritePolicy {
 impl OutputDestination {
     /// Validates the destination before any work is done.
     pub fn check(path: &Path, overwrite: OverwritePolicy) -> Result<OutputDestination, OutputWriteError> {
-        if ["-", "/dev/stdout"].iter().any(|stdout| path == Path::new(stdout)) {
+        if ["-", STDOUT_PATH].iter().any(|stdout| path == Path::new(stdout)) {
             return Ok(OutputDestination::Stdout);
         }
         // Writing to a pipe or terminal is harmless. Writing to a block device destroys its contents, so it requires

@@ -10,6 +10,7 @@ use data_encoding::HEXLOWER;
 use super::SecretsError;
 use crate::config::decode_text_file;
 use crate::fs::create_directory;
+use crate::platform::console::open_input;
 use crate::platform::fs::{
     PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, create_private_file, file_id, file_mode, open_file_id,
     open_private_file, path_mode, remove_file, rename, sync_directory, sync_file,
@@ -152,7 +153,7 @@ impl SecretDirectory {
 /// # Errors
 /// Fails if the file is missing, inaccessible, too permissive or not text.
 pub fn read(path: &Path) -> Result<String, SecretsError> {
-    let file = File::open(path).map_err(io_error(path))?;
+    let file = open_input(path).map_err(io_error(path))?;
     check_permissions(path, file_mode(&file), PRIVATE_FILE_MODE)?;
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).map_err(io_error(path))?;

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::os::windows::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{self, Component, Path, PathBuf, Prefix};
 use std::thread;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use windows_permissions::constants::SeObjectType::SE_FILE_OBJECT;
 use windows_permissions::constants::SecurityInformation;
@@ -16,7 +16,6 @@ use windows_permissions::{LocalBox, SecurityDescriptor, wrappers};
 use super::{
     FileId, FileVersion, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, path_from_environment, sddl, xdg_data_home,
 };
-use crate::time::unix_millis;
 
 const FILE_READ_ATTRIBUTES: u32 = 0x80;
 const FILE_WRITE_ATTRIBUTES: u32 = 0x100;
@@ -254,8 +253,9 @@ pub fn link_directory(target: &Path, link: &Path) -> io::Result<()> {
     junction::create(link.with_file_name(target), link).inspect_err(|_| _ = fs::remove_dir(link))
 }
 
+#[expect(clippy::disallowed_methods, reason = "stands in for the file system's own clock")]
 pub fn touch(path: &Path) -> io::Result<()> {
-    open_with_access(path, FILE_WRITE_ATTRIBUTES)?.set_modified(UNIX_EPOCH + Duration::from_millis(unix_millis()))
+    open_with_access(path, FILE_WRITE_ATTRIBUTES)?.set_modified(SystemTime::now())
 }
 
 pub fn preallocate(_file: &File, _bytes: u64) {}

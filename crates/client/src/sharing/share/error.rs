@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_image::ImageError;
 use thiserror::Error;
@@ -82,10 +83,7 @@ impl ShareError {
 
 /// Quotes a word for a shell command in a hint, if necessary.
 pub(super) fn quote(word: &str) -> String {
-    if word.chars().all(|character| character.is_alphanumeric() || "._-/=,".contains(character)) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
+    ShellSyntax::NATIVE.quote(word).into_owned()
 }
 
 macro_rules! from_sharing_error {
