@@ -8,8 +8,8 @@
 mod backup;
 mod backup_archive;
 mod blobs;
-pub(crate) mod closed_ports;
-mod cluster_client;
+mod closed_ports;
+pub(crate) mod cluster_client;
 mod error;
 pub(crate) mod http;
 mod inbox;

@@ -58,7 +58,6 @@ use self::dial::DialTarget;
 use self::handshake_state::PeerRegistry;
 use self::log_position::LogPositionSource;
 use self::rpc::{OutgoingFrame, SEND_QUEUE_CAPACITY};
-use self::watchdog::PeerWatchdog;
 
 /// Heartbeat interval while the node is muted (see [`PeerPool::set_muted`]). Heartbeats must not stop entirely, or two
 /// nodes that muted themselves after losing contact would never reconnect. One second is enough for the other nodes to
