@@ -513,6 +513,13 @@ impl NodeRunnerError {
 }
 
 impl NodeProcesses {
+    #[cfg(unix)]
+    #[doc(hidden)]
+    pub fn signal(&self, node: NodeId, signal: rustix::process::Signal) -> io::Result<()> {
+        let pid = self.pid(node).and_then(|pid| rustix::process::Pid::from_raw(pid.cast_signed()));
+        Ok(rustix::process::kill_process(pid.ok_or(io::ErrorKind::NotFound)?, signal)?)
+    }
+
     #[doc(hidden)]
     pub fn ended(&mut self) -> Vec<(NodeId, ExitStatus)> {
         self.reap()

@@ -16,6 +16,7 @@ use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
 use image_cloud_base::cli::{format_error, run_generator, with_generators};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 use image_cloud_base::logging::filters_from_env;
+use image_cloud_base::platform::process::raise_open_file_limit;
 use image_cloud_base::thread_scheduling;
 use image_cloud_base::time::unix_millis;
 use tokio::runtime::Runtime;
@@ -26,7 +27,7 @@ use crate::merge::{self, MergeArguments};
 use crate::options::{DemoArguments, DemoRunOptions, DemoSubcommand};
 use crate::progress::ProgressBarVisibility;
 use crate::setup::SetupError;
-use crate::sweep::child::{WITH_PARENT, stop_with_parent};
+use crate::sweep::child::WITH_PARENT;
 use crate::sweep::plan::{Axis, SweepPlan};
 use crate::sweep::{self, Sweep};
 use crate::{compare_runs, lesson, run, tour};
@@ -45,6 +46,8 @@ pub fn main() -> ExitCode {
     let matches = with_build_id(with_tilde_expansion(command())).get_matches();
     // Log only the demo's warnings and errors. Nodes log to the run directory.
     env_logger::Builder::from_default_env().parse_filters(&filters_from_env("warn")).format_timestamp_millis().init();
+    // Even a lesson can exceed the default of 256 on macOS.
+    raise_open_file_limit();
     let result = match matches.subcommand() {
         Some((name, subcommand)) => run_subcommand(name, subcommand, &matches),
         None => run_load_test(&matches).map(ExitCode::from),
@@ -88,9 +91,6 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
 
 fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     let is_child = matches.get_flag(WITH_PARENT);
-    if is_child {
-        stop_with_parent();
-    }
     if let Some(warning) = flags::ambiguity_warning(matches) {
         eprintln!("{warning}");
     }
@@ -107,7 +107,7 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     }
     match load_test {
         // The client actors run on this thread; their requests run on the runtime's worker threads.
-        LoadTest::Single(options) => actix::System::with_tokio_rt(runtime).block_on(run::run(*options)),
+        LoadTest::Single(options) => actix::System::with_tokio_rt(runtime).block_on(run::run(*options, is_child)),
         LoadTest::Sweep(sweep) => runtime().block_on(sweep::run(&sweep)),
     }
 }

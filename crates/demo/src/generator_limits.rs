@@ -1,11 +1,10 @@
 //! The load generator's own limits: requests in flight and open files. A run either fits them or says that it did not,
 //! so that nobody mistakes the generator's limit for the cluster's.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::io::{self, PipeReader, PipeWriter};
 use std::time::Duration;
 
-use rustix::io::Errno;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use image_cloud_base::platform::process::{OPEN_FILE_LIMIT_SETTING, is_out_of_files, open_file_limit};
 use serde::Serialize;
 use tokio::task::JoinHandle;
 
@@ -38,8 +37,8 @@ impl GeneratorLimitHit {
     /// Describes open-loop requests that could not be sent on schedule.
     pub fn in_flight(limit: u32, delayed: u64) -> GeneratorLimitHit {
         let next_step = match limit < MAX_OPEN_LOOP_IN_FLIGHT {
-            true => "Raise the open file limit (ulimit -Hn) or lower --rate.",
-            false => "Lower --rate.",
+            true => format!("Raise the open file limit ({OPEN_FILE_LIMIT_SETTING}) or lower --rate."),
+            false => "Lower --rate.".to_owned(),
         };
         let message = format!(
             "The load generator reached its limit of {limit} requests in flight, and sent {delayed} late or not at \
@@ -51,7 +50,7 @@ impl GeneratorLimitHit {
     fn open_files(limit: u64) -> GeneratorLimitHit {
         let message = format!(
             "The load generator reached its limit of {limit} open files, so some connections failed. Raise the limit \
-             (ulimit -Hn) or use fewer clients."
+             ({OPEN_FILE_LIMIT_SETTING}) or use fewer clients."
         );
         GeneratorLimitHit { name: "open_files", limit, requests: None, message }
     }
@@ -68,37 +67,19 @@ pub fn open_loop_in_flight(clients: u32, nodes: usize, open_files: u64) -> u32 {
     affordable.clamp(1, MAX_OPEN_LOOP_IN_FLIGHT.max(clients).into()) as u32
 }
 
-/// Returns the highest open file limit that this process may set.
-pub fn max_open_files() -> u64 {
-    getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX)
-}
-
-/// Raises the open file limit as far as possible, and returns the limit in effect.
-pub fn raise_open_file_limit() -> u64 {
-    let limit = getrlimit(Resource::Nofile);
-    // On failure, the current limit stays in effect.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-    current_open_file_limit()
-}
-
-fn current_open_file_limit() -> u64 {
-    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
-}
-
 /// Detects whether the process runs out of file descriptors, and holds a few back so that the report can be written
 /// even then.
 pub(crate) struct OpenFileGuard {
-    _reserve: Vec<OwnedFd>,
+    _reserve: Vec<(PipeReader, PipeWriter)>,
     /// Ends when no file can be opened.
     probe: JoinHandle<()>,
 }
 
 impl OpenFileGuard {
     pub fn start() -> OpenFileGuard {
-        let open_descriptor = || std::io::stderr().as_fd().try_clone_to_owned();
-        let reserve = (0..REPORT_RESERVE_FILES).filter_map(|_| open_descriptor().ok()).collect();
-        let probe = tokio::spawn(async move {
-            while !open_descriptor().is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::MFILE)) {
+        let reserve = (0..REPORT_RESERVE_FILES / 2).filter_map(|_| io::pipe().ok()).collect();
+        let probe = tokio::spawn(async {
+            while !io::pipe().is_err_and(|error| is_out_of_files(&error)) {
                 tokio::time::sleep(PROBE_INTERVAL).await;
             }
         });
@@ -109,7 +90,7 @@ impl OpenFileGuard {
     pub fn finish(self) -> Option<GeneratorLimitHit> {
         let was_exhausted = self.probe.is_finished();
         self.probe.abort();
-        was_exhausted.then(|| GeneratorLimitHit::open_files(current_open_file_limit()))
+        was_exhausted.then(|| GeneratorLimitHit::open_files(open_file_limit()))
     }
 }
 

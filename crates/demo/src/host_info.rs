@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use image_cloud_base::platform::process::peak_memory_bytes;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_node::actor::process_stats;
 use sysinfo::System;
@@ -36,10 +37,4 @@ impl ProcessUsageMeter {
         let cpu_cores = if seconds > 0.0 { cpu_ms as f64 / 1000.0 / seconds } else { 0.0 };
         ResourceUsage { cpu_ms, cpu_cores, memory_max_bytes }
     }
-}
-
-fn peak_memory_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?.split_whitespace().next()?;
-    Some(kib.parse::<u64>().ok()? * 1024)
 }

@@ -16,8 +16,25 @@ pub struct ShutdownSignalWatcher(watch::Receiver<Option<ShutdownSignal>>);
 /// # Errors
 /// Fails if a handler cannot be registered.
 pub fn listen() -> std::io::Result<ShutdownSignalWatcher> {
+    listen_with(|_| {})
+}
+
+/// Like [`listen`], and treats the end of stdin as SIGTERM. The parent process holds stdin open.
+pub(crate) fn listen_with_parent() -> std::io::Result<ShutdownSignalWatcher> {
+    listen_with(|sender| {
+        std::thread::spawn(move || {
+            let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+            sender.send_modify(|first| *first = first.or(Some(ShutdownSignal::Terminated)));
+        });
+    })
+}
+
+fn listen_with(
+    add_source: impl FnOnce(watch::Sender<Option<ShutdownSignal>>),
+) -> std::io::Result<ShutdownSignalWatcher> {
     let mut signals = ShutdownSignalListener::listen()?;
     let (sender, receiver) = watch::channel(None);
+    add_source(sender.clone());
     tokio::spawn(async move {
         // If all receivers are gone, the run is already over.
         let _ = sender.send(Some(signals.next().await));

@@ -5,8 +5,7 @@
 //! panic. If the demo is killed, each node's stdin closes; the node then stops, detects that it is orphaned and removes
 //! the directory itself.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
@@ -16,6 +15,7 @@ use image_cloud_base::cli::format_error;
 use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsError};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, JobsConfig};
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::fs::create_new_private_directory;
 use image_cloud_client::ClientSettings;
 use image_cloud_client::node_runner::{CombinedNodeLog, NodeProcesses, StdinHandles, find_free_addresses};
 use image_cloud_core::election::BootstrapMode;
@@ -27,6 +27,8 @@ use thiserror::Error;
 pub const NODE_ARGUMENT: &str = "__node";
 const DIRECTORY_PREFIX: &str = "image-cloud-demo-";
 const CONFIG_FILE: &str = "cluster.toml";
+/// Locked by the demo, so that its nodes can tell whether it is still running.
+const LOCK_FILE: &str = "demo.lock";
 /// Grace period before a stopping node is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -128,6 +130,8 @@ pub struct LocalCluster {
     /// Created before the nodes start so that the demo's clients can use them too.
     secrets: NodeSecrets,
     processes: NodeProcesses,
+    /// The lock on [`LOCK_FILE`], until the cluster is stopped.
+    lock: Option<File>,
 }
 
 impl LocalCluster {
@@ -159,7 +163,7 @@ impl LocalCluster {
         let log = log.map_err(system_error("spawning the log thread"))?;
         let program = std::env::current_exe().map_err(system_error("locating the current executable"))?;
         let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", plan.run_id));
-        DirBuilder::new().mode(0o700).create(&directory).map_err(system_error(directory.display().to_string()))?;
+        let lock = create_locked_directory(&directory).map_err(system_error(directory.display().to_string()))?;
         let config = ClusterConfig {
             data: directory.join("data"),
             nodes,
@@ -170,13 +174,14 @@ impl LocalCluster {
         let secrets = match config.node_secrets(NodeId(1)) {
             Ok(secrets) => secrets,
             Err(error) => {
+                drop(lock);
                 remove_directory(&directory);
                 return Err(error.into());
             }
         };
         // From here on, an early return drops the cluster, which cleans up.
         let (plan, processes) = (plan.clone(), NodeProcesses::default());
-        let mut cluster = LocalCluster { directory, config, plan, program, log, secrets, processes };
+        let mut cluster = LocalCluster { directory, config, plan, program, log, secrets, processes, lock: Some(lock) };
         write_config(&cluster.directory.join(CONFIG_FILE), &cluster.config)?;
         for (id, jobs) in (1..).map(NodeId).zip(node_jobs) {
             let config = ClusterConfig { jobs: jobs.clone(), ..cluster.config.clone() };
@@ -200,7 +205,7 @@ impl LocalCluster {
         let seed = self.plan.seed.wrapping_mul(1_000_003).wrapping_add(u64::from(node.0));
         let mut command = Command::new(&self.program);
         command
-            .args([NODE_ARGUMENT, &node.to_string(), &seed.to_string(), &std::process::id().to_string()])
+            .args([NODE_ARGUMENT, &node.to_string(), &seed.to_string()])
             .arg(&self.directory)
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
@@ -240,11 +245,10 @@ impl LocalCluster {
         }
     }
 
-    /// Kills a node with SIGKILL to simulate a power failure. [`check`](LocalCluster::check) ignores nodes killed this
-    /// way.
+    /// Kills a node to simulate a power failure. [`check`](LocalCluster::check) ignores nodes killed this way.
     ///
     /// # Errors
-    /// Fails if the node is not running or the signal cannot be sent.
+    /// Fails if the node is not running or cannot be killed.
     pub fn kill(&mut self, node: NodeId) -> Result<(), LocalClusterError> {
         self.processes.kill(node).map(|_| ()).map_err(system_error(format!("killing node {node}")))
     }
@@ -264,6 +268,7 @@ impl LocalCluster {
     /// Stops the nodes and removes their directory.
     pub fn stop(&mut self) {
         self.stop_nodes();
+        self.lock = None;
         remove_directory(&self.directory);
     }
 
@@ -290,6 +295,20 @@ fn write_config(path: &Path, config: &ClusterConfig) -> Result<(), LocalClusterE
     text.and_then(|text| fs::write(path, text)).map_err(system_error(path.display().to_string()))
 }
 
+fn create_locked_directory(directory: &Path) -> std::io::Result<File> {
+    create_new_private_directory(directory)?;
+    let lock = File::create(directory.join(LOCK_FILE)).and_then(|file| file.lock().map(|()| file));
+    lock.inspect_err(|_| remove_directory(directory))
+}
+
+/// Whether the demo that created `directory` has exited. Another node may already have removed the lock file.
+fn is_abandoned(directory: &Path) -> bool {
+    match File::open(directory.join(LOCK_FILE)) {
+        Ok(file) => file.try_lock_shared().is_ok(),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    }
+}
+
 fn remove_directory(directory: &Path) {
     if let Err(error) = fs::remove_dir_all(directory)
         && error.kind() != std::io::ErrorKind::NotFound
@@ -299,27 +318,23 @@ fn remove_directory(directory: &Path) {
 }
 
 /// Runs this process as a node. Called when the first argument is [`NODE_ARGUMENT`]. `arguments` are the remaining
-/// ones: node ID, seed, the demo's PID and the directory.
+/// ones: node ID, seed and the directory.
 pub fn run_as_node(arguments: &[String]) -> ExitCode {
     daemon::init_logging(None);
     let parsed = match arguments {
-        [id, seed, demo_pid, directory] => {
-            id.parse().ok().zip(seed.parse().ok()).zip(demo_pid.parse().ok()).zip(Some(directory))
-        }
+        [id, seed, directory] => id.parse().ok().zip(seed.parse().ok()).zip(Some(directory)),
         _ => None,
     };
-    let Some((((id, seed), demo_pid), directory)) = parsed else {
+    let Some(((id, seed), directory)) = parsed else {
         eprintln!("{}", format_error(format!("{NODE_ARGUMENT} is for internal use; hint: run `cloud-node` instead")));
         return ExitCode::from(2);
     };
     let directory = Path::new(directory);
     let code = run_node(directory, id, seed);
-    // A killed demo cannot clean up, so its orphaned nodes do. The demo may have died before this process started, so
-    // compare the parent PID with the one in the arguments.
-    let is_orphan = rustix::process::getppid().map(|parent| parent.as_raw_pid()) != Some(demo_pid);
+    // A killed demo cannot clean up, so its orphaned nodes do.
     let is_demo_directory =
         directory.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
-    if is_orphan && is_demo_directory {
+    if is_demo_directory && is_abandoned(directory) {
         remove_directory(directory);
     }
     code
@@ -353,5 +368,21 @@ fn run_node(directory: &Path, id: NodeId, seed: u64) -> ExitCode {
             log::error!("node {id}: {error}");
             ExitCode::FAILURE
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_is_abandoned_once_its_lock_is_released() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("demo");
+        let lock = create_locked_directory(&directory).unwrap();
+        assert!(create_locked_directory(&directory).is_err(), "an existing directory may belong to another user");
+        assert!(!is_abandoned(&directory));
+        drop(lock);
+        assert!(is_abandoned(&directory));
     }
 }

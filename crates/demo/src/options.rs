@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Parser, ValueEnum};
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::config::secrets::{self, AdminToken, SecretsError};
+use image_cloud_base::platform::process::{OPEN_FILE_LIMIT_SETTING, max_open_file_limit};
 use image_cloud_base::protocol::membership::MAX_MEMBERS;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::ClientCredentials;
@@ -183,7 +184,8 @@ pub enum CliUsageError {
     Conflict { flag: &'static str, other: &'static str, hint: &'static str },
     #[error(
         "--clients {clients} needs {needed} open files, but the limit is {limit}; hint: use fewer clients, or raise \
-         the hard limit to {needed} (ulimit -Hn)"
+         the hard limit to {needed} ({})",
+        OPEN_FILE_LIMIT_SETTING
     )]
     OpenFiles { clients: u32, needed: u64, limit: u64 },
 }
@@ -264,7 +266,7 @@ impl DemoRunOptions {
         let default_failures = if is_attached { FailureInjectionMode::None } else { FailureInjectionMode::Scenario };
         let failures = arguments.failures.unwrap_or(default_failures);
         check_conditions(&arguments, failures)?;
-        check_open_files(&arguments, generator_limits::max_open_files())?;
+        check_open_files(&arguments, max_open_file_limit())?;
         let needs_cluster_key = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
         let cluster_key = if is_attached && needs_cluster_key {
             let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(Self::DEFAULT_KEY));

@@ -22,9 +22,10 @@ const EXIT_THRESHOLD_MISSED: u8 = 99;
 /// A timed run gets a note if its last responses extend it beyond this multiple of its duration.
 const MAX_UNNOTED_OVERRUN: f64 = 1.1;
 
-/// Performs the run and returns its exit code.
-pub(crate) async fn run(options: DemoRunOptions) -> Result<u8> {
-    let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
+/// Performs the run and returns its exit code. The child of a sweep stops when its stdin closes.
+pub(crate) async fn run(options: DemoRunOptions, is_child: bool) -> Result<u8> {
+    let signals = if is_child { interrupt::listen_with_parent() } else { interrupt::listen() };
+    let signals = signals.context("cannot install the Ctrl-C handler")?;
     let mut prepared = match signals.run_until_interrupted(prepare(options)).await {
         Ok(prepared) => prepared?,
         Err(signal) => return Ok(signal.exit_code()),

@@ -1,10 +1,11 @@
-//! The run directory: naming, report files and the `runs/latest` symlink.
+//! The run directory: naming, report files and the `runs/latest` link.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow};
+use image_cloud_base::platform::fs::link_directory;
 use image_cloud_base::protocol::event::NodeEvent;
 
 use crate::report::{LoadTestReport, hdr_histogram, html, json, svg, text};
@@ -13,6 +14,8 @@ use crate::statistics::RequestStatistics;
 
 /// Default parent of run directories.
 const RUNS_DIR: &str = "runs";
+/// Marks `runs/latest` as a copy of a run, which the next run may delete.
+const COPY_MARKER_FILE: &str = ".copy";
 
 /// The files written after the load for every report, complete or partial, in the order the report lists them.
 pub const REPORT_FILES: [&str; 7] =
@@ -55,18 +58,37 @@ pub fn create(requested: Option<&Path>, run_id: &str) -> Result<PathBuf> {
 /// Points `runs/latest` at a run. Call this only after writing the report, so that failed runs, tours and lessons do
 /// not move the link.
 pub fn update_latest_link(run_id: &str) {
-    replace_latest_link(Path::new(RUNS_DIR), run_id);
+    if let Err(error) = replace_latest(Path::new(RUNS_DIR), run_id, link_directory) {
+        log::warn!("cannot update {RUNS_DIR}/latest: {error}");
+    }
 }
 
-/// Replaces the symlink atomically. Only logs a warning on file systems without symlinks.
-fn replace_latest_link(runs: &Path, run_id: &str) {
-    let temp_link = runs.join(format!(".latest-{run_id}"));
-    let result =
-        std::os::unix::fs::symlink(run_id, &temp_link).and_then(|()| fs::rename(&temp_link, runs.join("latest")));
-    if let Err(error) = result {
-        log::warn!("cannot update {}/latest: {error}", runs.display());
-        let _ = fs::remove_file(temp_link);
+/// Links `latest` to a run, or copies the run on a file system without links, such as exFAT.
+fn replace_latest(runs: &Path, run_id: &str, link: fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
+    let latest = runs.join("latest");
+    if latest.join(COPY_MARKER_FILE).exists() {
+        fs::remove_dir_all(&latest)?;
     }
+    link(Path::new(run_id), &latest).or_else(|error| {
+        // This fails if `latest` is the user's own directory.
+        fs::create_dir(&latest).map_err(|_| error)?;
+        File::create(latest.join(COPY_MARKER_FILE))?;
+        copy_contents(&runs.join(run_id), &latest)
+    })
+}
+
+fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let copy = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            fs::create_dir(&copy)?;
+            copy_contents(&entry.path(), &copy)?;
+        } else {
+            fs::copy(entry.path(), copy)?;
+        }
+    }
+    Ok(())
 }
 
 /// Writes all report files.
@@ -135,13 +157,29 @@ mod tests {
     }
 
     #[test]
-    fn latest_link_follows_most_recent_run() {
-        let runs = tempfile::tempdir().unwrap();
-        for id in ["a", "b"] {
-            fs::create_dir(runs.path().join(id)).unwrap();
-            replace_latest_link(runs.path(), id);
-            assert_eq!(fs::read_link(runs.path().join("latest")).unwrap(), Path::new(id));
+    fn latest_follows_most_recent_run_with_or_without_links() {
+        let no_links: fn(&Path, &Path) -> io::Result<()> = |_, _| Err(io::ErrorKind::Unsupported.into());
+        for link in [link_directory, no_links] {
+            let runs = tempfile::tempdir().unwrap();
+            for id in ["a", "b"] {
+                fs::create_dir_all(runs.path().join(id).join("run-1")).unwrap();
+                fs::write(runs.path().join(id).join("run-1/report.txt"), id).unwrap();
+                replace_latest(runs.path(), id, link).unwrap();
+                assert_eq!(fs::read_to_string(runs.path().join("latest/run-1/report.txt")).unwrap(), id);
+            }
+            assert!(runs.path().join("a/run-1/report.txt").exists());
+            assert_eq!(fs::read_dir(runs.path()).unwrap().count(), 3, "no temporary link should remain");
         }
-        assert_eq!(fs::read_dir(runs.path()).unwrap().count(), 3, "no temporary link should remain");
+    }
+
+    #[test]
+    fn users_own_latest_directory_is_kept() {
+        let runs = tempfile::tempdir().unwrap();
+        for name in ["a", "latest"] {
+            fs::create_dir(runs.path().join(name)).unwrap();
+            fs::write(runs.path().join(name).join("report.txt"), name).unwrap();
+        }
+        assert!(replace_latest(runs.path(), "a", link_directory).is_err());
+        assert_eq!(fs::read_to_string(runs.path().join("latest/report.txt")).unwrap(), "latest");
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use image_cloud_base::config::FailureConfig;
+use image_cloud_base::platform::process::raise_open_file_limit;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::web::dashboard::DashboardServer;
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
@@ -96,7 +97,7 @@ pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
         Some(duration) => ProgressDisplay::timed(duration, bar),
         None => ProgressDisplay::new(arguments.total(), bar),
     };
-    let open_files = generator_limits::raise_open_file_limit();
+    let open_files = raise_open_file_limit();
     let (images, notes) = load_or_generate_images(&options).await?;
     for note in &notes {
         progress.println(note);

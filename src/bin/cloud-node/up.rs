@@ -1,11 +1,13 @@
 //! `cloud-node up`, `down` and `restart`: manage the nodes on this machine.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fmt::Display;
 use std::fs::File;
+use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +17,7 @@ use image_cloud_base::cli::{format_error, format_warning, split_hints};
 use image_cloud_base::config::env::NODE_ID;
 use image_cloud_base::config::secrets::{NodeCertificateError, SecretsError};
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::process::{Daemon, leave_terminal};
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::time::now;
 use image_cloud_client::node_runner::control_socket::{self, ControlServer, RunnerControlRequest};
@@ -275,7 +278,7 @@ async fn run_in_foreground(
     nodes: Vec<NodeId>,
     home: Option<&[IpAddr]>,
 ) -> Result<u8, NodeRunnerError> {
-    let log = CombinedNodeLog::new(std::io::stderr())?;
+    let log = CombinedNodeLog::new(io::stderr())?;
     let runner = build_runner_when_clock_is_set(arguments, &selected, &log).await?;
     let startup = async {
         let (progress, mut lines) = channel::<String>(64);
@@ -298,18 +301,22 @@ async fn run_in_foreground(
         std::future::pending().await
     };
     tokio::select! {
-        code = supervise(&runner, &selected) => code,
+        code = supervise(&runner, &selected, io::stderr()) => code,
         never = startup => never,
     }
 }
 
 /// Supervises the nodes until all have exited or a signal stops them.
-async fn supervise(runner: &Arc<NodeRunner>, selected: &SelectedCluster) -> Result<u8, NodeRunnerError> {
+async fn supervise(
+    runner: &Arc<NodeRunner>,
+    selected: &SelectedCluster,
+    mut errors: impl Write,
+) -> Result<u8, NodeRunnerError> {
     let Some(control) = ControlServer::open(&selected.directory())? else {
-        print_error(format!(
-            "another runner has just started in {}; hint: run the command again",
-            selected.directory().display()
-        ));
+        let directory = selected.directory();
+        let message =
+            format!("another runner has just started in {}; hint: run the command again", directory.display());
+        writeln!(errors, "{}", format_error(message))?;
         return Ok(EXIT_FAILED);
     };
     let mut signals = ShutdownSignalListener::listen()?;
@@ -335,21 +342,31 @@ async fn supervise(runner: &Arc<NodeRunner>, selected: &SelectedCluster) -> Resu
     Ok(if is_success { 0 } else { EXIT_FAILED })
 }
 
-/// Runs as a daemon, controlled through the socket.
+/// Runs as a daemon, controlled through the socket. Writes errors to the log, because a daemon has no stderr on Windows.
 async fn run_in_background(arguments: &StartNodesArguments, selected: SelectedCluster) -> Result<u8, NodeRunnerError> {
-    // Start a new session so that the runner outlives the parent shell.
-    rustix::process::setsid().map_err(std::io::Error::from)?;
-    let log = CombinedNodeLog::new(
-        RotatingLogFile::open(&log_path(&selected)).map_err(|source| log_error(&selected, source))?,
-    )?;
-    supervise(&build_runner_when_clock_is_set(arguments, &selected, &log).await?, &selected).await
+    let mut errors = open_log(&selected)?;
+    let result = async {
+        leave_terminal()?;
+        let log = CombinedNodeLog::new(
+            RotatingLogFile::open(&log_path(&selected)).map_err(|source| log_error(&selected, source))?,
+        )?;
+        supervise(&build_runner_when_clock_is_set(arguments, &selected, &log).await?, &selected, &errors).await
+    };
+    result.await.or_else(|error| {
+        writeln!(errors, "{}", format_error(error))?;
+        Ok(EXIT_FAILED)
+    })
+}
+
+fn open_log(selected: &SelectedCluster) -> Result<File, NodeRunnerError> {
+    File::options().create(true).append(true).open(log_path(selected)).map_err(|source| log_error(selected, source))
 }
 
 fn log_path(selected: &SelectedCluster) -> PathBuf {
     selected.directory().join("nodes.log")
 }
 
-fn log_error(selected: &SelectedCluster, source: std::io::Error) -> NodeRunnerError {
+fn log_error(selected: &SelectedCluster, source: io::Error) -> NodeRunnerError {
     NodeRunnerError::File { path: log_path(selected), source }
 }
 
@@ -361,32 +378,28 @@ async fn detach(
     home: Option<&[IpAddr]>,
 ) -> Result<u8, NodeRunnerError> {
     image_cloud_base::fs::create_directory(&selected.directory()).map_err(|source| log_error(selected, source))?;
-    let log = File::options()
-        .create(true)
-        .append(true)
-        .open(log_path(selected))
-        .map_err(|source| log_error(selected, source))?;
+    let log = open_log(selected)?;
     let log_start = log.metadata().map_err(|source| log_error(selected, source))?.len();
     // In the foreground, the nodes' own log lines show this warning.
     if let Some(warning) = selected.config.origins.warning() {
         eprintln!("{}", format_warning(warning));
     }
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args(["up", "--in-background"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-    command.args(arguments.no_auto_restart.then_some("--no-auto-restart")).args(arguments.home.to_flag());
-    command.args(arguments.failures.then_some("--failures"));
-    command.args(selected.file.iter().flat_map(|file| [Path::new("--config"), file]));
-    command.args(arguments.paths.data.iter().flat_map(|data| [Path::new("--data"), data]));
+    let mut words: Vec<OsString> = vec!["up".into(), "--in-background".into()];
+    words.extend(arguments.no_auto_restart.then(|| "--no-auto-restart".into()));
+    words.extend(arguments.home.to_flag().map(OsString::from));
+    words.extend(arguments.failures.then(|| "--failures".into()));
+    words.extend(selected.file.iter().flat_map(|file| ["--config".into(), file.into()]));
+    words.extend(arguments.paths.data.iter().flat_map(|data| ["--data".into(), data.into()]));
     // Wait for the clock here so that the message appears on the terminal, not only in the log.
-    drop(build_runner_when_clock_is_set(arguments, selected, &CombinedNodeLog::new(std::io::stderr())?).await?);
-    let mut runner = command.spawn()?;
+    drop(build_runner_when_clock_is_set(arguments, selected, &CombinedNodeLog::new(io::stderr())?).await?);
+    let mut runner = Daemon::spawn(&std::env::current_exe()?, &words, log)?;
     let deadline = now() + RUNNER_START_TIMEOUT;
     let request = RunnerControlRequest::Start(nodes.clone());
     let succeeded = loop {
         if let Some(succeeded) = send_to_runner(&selected.directory(), &request).await? {
             break succeeded;
         }
-        if now() >= deadline || runner.try_wait()?.is_some() {
+        if now() >= deadline || runner.has_exited()? {
             print_error(describe_runner_failure(&log_path(selected), log_start));
             return Ok(EXIT_FAILED);
         }

@@ -11,6 +11,9 @@ use crate::protocol::status::ElectedCoordinator;
 /// The line that a parent process writes to a node's stdin to end its simulated failure.
 pub const RECOVER_COMMAND: &str = "recover";
 
+/// The line that a parent process writes to a node's stdin in place of SIGTERM, which Windows lacks.
+pub const STOP_COMMAND: &str = "stop";
+
 /// A Recovering node's request for the state it missed. Sent to the coordinator, or to any Active peer if no
 /// coordinator is known.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,18 +3,17 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::cli::format_error;
 use image_cloud_base::fs::create_directory;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::process::{LocalListener, connect_local};
 use image_cloud_base::time::now;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc::channel;
 
 use super::{NodeRunner, ProgressSender};
@@ -51,8 +50,8 @@ enum RunnerControlResponse {
 
 /// The control socket, and a file lock that makes this process the directory's only runner until dropped.
 pub struct ControlServer {
-    directory: PathBuf,
-    listener: UnixListener,
+    /// Dropped before the lock, so that it cannot remove the socket of the next runner.
+    listener: LocalListener,
     _lock: File,
 }
 
@@ -66,20 +65,14 @@ impl ControlServer {
             Err(fs::TryLockError::WouldBlock) => return Ok(None),
             Err(fs::TryLockError::Error(error)) => return Err(error),
         }
-        // Remove a stale socket left by a killed runner.
-        match fs::remove_file(directory.join(SOCKET_FILE)) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let (_dir_handle, path) = short_socket_path(directory)?;
-        Ok(Some(ControlServer { directory: directory.to_owned(), listener: UnixListener::bind(path)?, _lock: lock }))
+        Ok(Some(ControlServer { listener: LocalListener::bind(&directory.join(SOCKET_FILE))?, _lock: lock }))
     }
 
     /// Serves requests forever.
     pub async fn serve(&self, runner: Arc<NodeRunner>) {
         loop {
             match self.listener.accept().await {
-                Ok((stream, _)) => drop(tokio::spawn(handle_connection(stream, runner.clone()))),
+                Ok(stream) => drop(tokio::spawn(handle_connection(stream, runner.clone()))),
                 Err(error) => {
                     log::warn!("cannot accept a connection on the control socket: {error}");
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -89,22 +82,8 @@ impl ControlServer {
     }
 }
 
-impl Drop for ControlServer {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(self.directory.join(SOCKET_FILE));
-    }
-}
-
-/// Returns a socket path through the directory's file descriptor, because the real path may exceed the socket address
-/// limit. The path is valid only while the returned file is open.
-fn short_socket_path(directory: &Path) -> io::Result<(File, PathBuf)> {
-    let dir_handle = File::open(directory)?;
-    let path = format!("/proc/self/fd/{}/{SOCKET_FILE}", dir_handle.as_raw_fd());
-    Ok((dir_handle, path.into()))
-}
-
-async fn handle_connection(stream: UnixStream, runner: Arc<NodeRunner>) -> io::Result<()> {
-    let (reader, mut writer) = stream.into_split();
+async fn handle_connection(stream: impl AsyncRead + AsyncWrite, runner: Arc<NodeRunner>) -> io::Result<()> {
+    let (reader, mut writer) = tokio::io::split(stream);
     let Some(line) = next_line(&mut BufReader::new(reader)).await? else { return Ok(()) };
     let (progress, mut lines) = channel::<String>(64);
     let execute = async move {
@@ -169,15 +148,11 @@ pub async fn send_request(
     request: &RunnerControlRequest,
     mut on_line: impl FnMut(&str),
 ) -> io::Result<Option<bool>> {
-    let result = match short_socket_path(directory) {
-        Ok((_dir_handle, path)) => UnixStream::connect(path).await,
-        Err(error) => Err(error),
-    };
-    let stream = match result {
+    let stream = match connect_local(&directory.join(SOCKET_FILE)).await {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => return Ok(None),
         stream => stream?,
     };
-    let (reader, mut writer) = stream.into_split();
+    let (reader, mut writer) = tokio::io::split(stream);
     let mut line = serde_json::to_vec(request)?;
     line.push(b'\n');
     writer.write_all(&line).await?;

@@ -7,6 +7,7 @@ use std::{fmt, fs};
 
 use image_cloud_base::config::{ClusterConfig, ConfigError};
 use image_cloud_base::fs::{create_directory, sync_parent_directory};
+use image_cloud_base::platform;
 
 use super::NodeRunnerError;
 
@@ -144,8 +145,8 @@ pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), NodeRunnerErro
         let temporary = path.with_extension("tmp");
         let mut file = fs::File::create(&temporary)?;
         file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(temporary, path)?;
+        platform::fs::sync_file(&file)?;
+        platform::fs::rename(&temporary, path)?;
         sync_parent_directory(path)
     };
     write().map_err(|source| NodeRunnerError::File { path: path.to_owned(), source })

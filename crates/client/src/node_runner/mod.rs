@@ -23,7 +23,6 @@ mod select_cluster;
 mod supervisor;
 
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 pub use self::combined_log::{CombinedNodeLog, RotatingLogFile};
@@ -36,6 +35,7 @@ pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender, is_listening}
 
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
+use image_cloud_base::platform;
 
 use crate::ClientError;
 
@@ -66,14 +66,7 @@ fn ownership_hint(path: &Path, source: &io::Error) -> String {
     if source.kind() != io::ErrorKind::PermissionDenied {
         return String::new();
     }
-    let owner = path.ancestors().find_map(|path| Some((path, std::fs::metadata(path).ok()?.uid())));
-    owner.map_or_else(String::new, |(path, uid)| {
-        let path = path.display();
-        format!(
-            "; hint: {path} is owned by user {uid}, so run this command as that user or run `sudo chown -R $USER \
-             {path}`"
-        )
-    })
+    path.ancestors().find_map(platform::fs::ownership_hint).map_or_else(String::new, |hint| format!("; hint: {hint}"))
 }
 
 impl NodeRunnerError {

@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::state_sync::RECOVER_COMMAND;
+use image_cloud_base::platform::process::{set_own_process_group, terminate};
+use image_cloud_base::protocol::state_sync::{RECOVER_COMMAND, STOP_COMMAND};
 use image_cloud_base::time::now;
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process};
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -38,6 +37,12 @@ impl StdinHandles {
         writeln!(input, "{RECOVER_COMMAND}")?;
         input.flush()
     }
+
+    /// Asks a node to stop, and closes its stdin.
+    fn stop(&self, node: NodeId) -> io::Result<()> {
+        let mut input = self.0.lock().remove(&node).ok_or(ErrorKind::NotFound)?;
+        writeln!(input, "{STOP_COMMAND}")
+    }
 }
 
 impl NodeProcesses {
@@ -51,7 +56,7 @@ impl NodeProcesses {
         }
         // Use a separate process group, so that Ctrl-C reaches only this process, which then shuts the nodes down
         // cleanly.
-        let mut child = command.stdin(Stdio::piped()).process_group(0).spawn()?;
+        let mut child = set_own_process_group(command).stdin(Stdio::piped()).spawn()?;
         if let Some(input) = child.stdin.take() {
             self.inputs.0.lock().insert(node, input);
         }
@@ -73,17 +78,28 @@ impl NodeProcesses {
         self.inputs.clone()
     }
 
-    /// Sends a signal to a node.
+    /// Asks a node to shut down gracefully, with SIGTERM. On Windows the request goes to stdin, so the node must have
+    /// been started with `--with-parent`.
     ///
     /// # Errors
     /// Fails if the node is not running.
-    pub fn signal(&self, node: NodeId, signal: Signal) -> io::Result<()> {
+    pub fn request_stop(&self, node: NodeId) -> io::Result<()> {
         // A child's PID is not reused until it is reaped, so the signal cannot reach another process.
-        let child = self.children.get(&node).ok_or(ErrorKind::NotFound)?;
-        Ok(kill_process(Pid::from_child(child), signal)?)
+        match terminate(self.children.get(&node).ok_or(ErrorKind::NotFound)?) {
+            Err(error) if error.kind() == ErrorKind::Unsupported => self.inputs.stop(node),
+            result => result,
+        }
     }
 
-    /// Kills a node with SIGKILL, simulating a power failure, and waits for it to exit.
+    /// Kills a node without waiting, so that [`reap`](Self::reap) reports its exit.
+    ///
+    /// # Errors
+    /// Fails if the node is not running.
+    pub fn start_kill(&mut self, node: NodeId) -> io::Result<()> {
+        self.children.get_mut(&node).ok_or(ErrorKind::NotFound)?.kill()
+    }
+
+    /// Kills a node, simulating a power failure, and waits for it to exit.
     ///
     /// # Errors
     /// Fails if the node is not running.
@@ -107,11 +123,11 @@ impl NodeProcesses {
         Some(status)
     }
 
-    /// Sends SIGTERM to all nodes and kills those still running after `timeout`. Returns the killed nodes.
+    /// Asks all nodes to stop and kills those still running after `timeout`. Returns the killed nodes.
     pub fn stop_all(&mut self, timeout: Duration) -> Vec<NodeId> {
         for node in self.running() {
             // The node may already have exited.
-            let _ = self.signal(node, Signal::TERM);
+            let _ = self.request_stop(node);
         }
         let deadline = now() + timeout;
         while !self.children.is_empty() && now() < deadline {

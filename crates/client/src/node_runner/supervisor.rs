@@ -12,7 +12,6 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::{Mutex, MutexGuard};
-use rustix::process::Signal;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{sleep, timeout};
 
@@ -399,7 +398,7 @@ impl NodeRunner {
                 // Do not signal a stopping node again, since a second signal aborts its jobs. Ignore errors: the node
                 // may already have exited.
                 if previous != NodeProcessPhase::Stopping {
-                    let _ = state.processes.signal(node, Signal::TERM);
+                    let _ = state.processes.request_stop(node);
                 }
             }
         }
@@ -411,7 +410,7 @@ impl NodeRunner {
                     "node {node} did not stop within {} s, killing it",
                     stop_timeout.as_secs()
                 ));
-                let _ = self.state().processes.signal(node, Signal::KILL);
+                let _ = self.state().processes.start_kill(node);
                 self.wait_until_stopped(node).await;
             }
             lines.push(format!("node {node} stopped"));
@@ -428,9 +427,9 @@ impl NodeRunner {
         }
     }
 
-    /// Kills a node with SIGKILL, simulating a power failure. The usual restart policy applies.
+    /// Kills a node, simulating a power failure. The usual restart policy applies.
     pub async fn kill(&self, node: NodeId, progress: &ProgressSender) -> bool {
-        let killed = self.state().processes.signal(node, Signal::KILL).is_ok();
+        let killed = self.state().processes.start_kill(node).is_ok();
         let action = if self.options.restarts { "will be restarted" } else { "will not be restarted" };
         let line = match killed {
             true => format!("node {node} was killed and {action}"),

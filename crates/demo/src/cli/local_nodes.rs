@@ -37,8 +37,8 @@ pub fn attach_flags(is_set: impl Fn(&str) -> bool) -> Result<Vec<OsString>, Setu
     let urls = config.nodes.iter().map(|node| config.url(node)).collect::<Vec<_>>().join(",");
     if config.nodes.iter().all(|node| node.http.is_loopback() && !is_listening(&node.http)) {
         return Err(SetupError::Unavailable(format!(
-            "no node is running at {}; hint: start the nodes with `./run_nodes.sh` or `cloud-node up`, or specify a \
-             cluster with --attach URL",
+            "no node is running at {}; hint: start the nodes with `cloud-node up`, or specify a cluster \
+             with --attach URL",
             urls.replace(',', ", ")
         )));
     }

@@ -115,7 +115,11 @@ fn conditions(report: &LoadTestReport) -> String {
 
 /// Renders links to the run's other files.
 fn related_files(report: &LoadTestReport) -> String {
-    let names = report.files.iter().filter_map(|path| path.rsplit('/').next()).filter(|name| *name != "report.html");
+    let names = report
+        .files
+        .iter()
+        .filter_map(|path| path.rsplit(std::path::is_separator).next())
+        .filter(|name| *name != "report.html");
     let local_nodes = report.nodes.iter().filter(|_| report.run.attached.is_empty());
     let names = names.map(str::to_owned).chain(local_nodes.map(|row| format!("node-{}.log", row.node)));
     let links: Vec<String> = names.map(|name| page::link(&name, &name)).collect();

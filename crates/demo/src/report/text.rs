@@ -527,11 +527,20 @@ fn write_footer(out: &mut TextReportWriter, report: &LoadTestReport) {
     let mut step = |purpose: &str, action: &str| out.line(format!("  {purpose:<14}{action}"));
     if let Some(html) = report.files.iter().find(|file| file.ends_with(".html")) {
         step("View charts:", &format!("open {html} in a browser"));
-        step("Replay:", &format!("client dashboard {}", html.trim_end_matches("/report.html")));
+        step(
+            "Replay:",
+            &format!(
+                "client dashboard {}",
+                html.trim_end_matches("report.html").trim_end_matches(std::path::is_separator)
+            ),
+        );
     }
     step("Reproduce:", &format!("rerun with --seed {}", report.run.seed));
     step("Benchmark:", "cargo run --release --bin demo -- --failures none --verify none");
-    step("Open loop:", &format!("./run_demo.sh --rate {}", sustainable_rate(report.metrics.requests_per_sec)));
+    step(
+        "Open loop:",
+        &format!("cargo run --release --bin demo -- --rate {}", sustainable_rate(report.metrics.requests_per_sec)),
+    );
 }
 
 /// Returns a round request rate that the cluster can sustain with one node down: at most two thirds of the measured

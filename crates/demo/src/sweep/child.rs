@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 use std::process::Stdio;
 
-use rustix::process::{Signal, getpid, kill_process};
+use image_cloud_base::platform::process::set_own_process_group;
 use tokio::process::Command;
 
 use crate::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
@@ -37,7 +37,8 @@ pub async fn run(
     let mut command = Command::new(std::env::current_exe()?);
     command.args(flags).arg(out).arg(format!("--{WITH_PARENT}")).args(["--exit", "--no-progress", "--no-page"]);
     // In a separate process group, the child does not receive the terminal's Ctrl-C as well.
-    let mut child = command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).process_group(0).spawn()?;
+    set_own_process_group(command.as_std_mut());
+    let mut child = command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn()?;
     // `wait` would close a pipe that the child handle still owns.
     let pipe = child.stdin.take();
     let signal = signals.run_until_interrupted(child.wait()).await.err();
@@ -52,12 +53,4 @@ pub fn last_error(directory: &Path) -> Option<String> {
     let log = fs::read(directory.join(LOG_FILE)).ok()?;
     let log = format!("\n{}", String::from_utf8_lossy(&log));
     log.rsplit_once("\nerror: ").map(|(_, error)| error.trim_end().to_owned())
-}
-
-/// In the child: sends SIGTERM to this process when stdin closes.
-pub fn stop_with_parent() {
-    std::thread::spawn(|| {
-        let _ = io::copy(&mut io::stdin(), &mut io::sink());
-        let _ = kill_process(getpid(), Signal::TERM);
-    });
 }

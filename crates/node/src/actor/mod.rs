@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use actix::{Actor, AsyncContext, Context, Handler, Message};
 use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::platform::process::TIMER_RESOLUTION;
 use image_cloud_base::protocol::election::{ElectionMessage, ElectionResult, Heartbeat};
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::load::LoadReport;
@@ -90,7 +91,7 @@ impl NodeActor {
 
     fn tick(&mut self, context: &mut Context<Self>) {
         let now = time::now();
-        self.components.desk.record_tick(now, self.components.tick);
+        self.components.desk.record_tick(now, self.components.tick.max(TIMER_RESOLUTION));
         let LoadSample { load, pressure, counters, report, .. } = self.components.desk.sample_load();
         let raft = &self.components.raft;
         let sample = NodeTickMeasurements {

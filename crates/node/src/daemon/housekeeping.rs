@@ -1,7 +1,8 @@
 //! Periodic housekeeping: records resource warnings, and reloads the certificate and log level without a restart.
 //!
 //! The certificate is checked every minute and on SIGHUP (`systemctl reload`). If stdin is a terminal, SIGHUP keeps its
-//! default action, because it then means that the terminal was closed.
+//! default action, because it then means that the terminal was closed. Windows has no SIGHUP, so a new log level
+//! needs a restart there.
 
 use std::io::{IsTerminal, stdin};
 use std::net::IpAddr;
@@ -11,13 +12,13 @@ use std::time::Duration;
 
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::config::secrets::{self, NodeSecrets, NodeTlsCredentials, SecretsError, has_ca_key};
+use image_cloud_base::platform::fs::disk_space;
+use image_cloud_base::platform::process::{Signal, SignalKind};
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::{NodeHealthWarning, NodeResources, ResourceWarningKind};
 use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
 use image_cloud_base::time::{format_utc, now, unix_millis};
 use log::LevelFilter;
-use rustix::fs::statvfs;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
 
 use super::options::NodeOptions;
@@ -62,13 +63,13 @@ pub async fn run_housekeeping(
     node: Arc<Node>,
     mut reloader: CertificateReloader,
 ) {
-    let mut sighup = if stdin().is_terminal() { None } else { signal(SignalKind::hangup()).ok() };
+    let mut sighup = if stdin().is_terminal() { None } else { Signal::listen(SignalKind::Hangup).ok() };
     let mut interval = tokio::time::interval(HEALTH_CHECK_INTERVAL);
     let (mut last_reload, auto_renews) = (now(), has_ca_key(&options.config.secrets_directory()));
     loop {
         let got_sighup = tokio::select! {
             _ = interval.tick() => false,
-            Some(()) = async { sighup.as_mut()?.recv().await } => true,
+            Some(()) = async { sighup.as_mut()?.recv().await; Some(()) } => true,
         };
         if got_sighup {
             log::info!("node {}: received SIGHUP, reloading the certificate and log level", options.id);
@@ -120,12 +121,12 @@ fn measure_resources(
     config: &ClusterConfig,
     credentials: &NodeTlsCredentials,
 ) -> NodeResources {
-    let disk = statvfs(data_dir).ok();
+    let disk = disk_space(data_dir).ok();
     NodeResources {
         ledger_bytes: node.ledger.raft.read(|ledger| ledger.footprint_bytes()).1,
         ledger_limit_bytes: config.limits.ledger_mib << 20,
-        disk_free_bytes: disk.as_ref().map_or(0, |disk| disk.f_bavail * disk.f_frsize),
-        disk_bytes: disk.as_ref().map_or(0, |disk| disk.f_blocks * disk.f_frsize),
+        disk_free_bytes: disk.as_ref().map_or(0, |disk| disk.free_bytes),
+        disk_bytes: disk.as_ref().map_or(0, |disk| disk.total_bytes),
         certificate_ends_unix_ms: credentials.expires_at_s() * 1000,
     }
 }

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::protocol::state_sync::RECOVER_COMMAND;
+use image_cloud_base::protocol::state_sync::{RECOVER_COMMAND, STOP_COMMAND};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::signals::{ShutdownSignal, ShutdownSignalListener};
 use image_cloud_base::time::now;
@@ -35,6 +35,8 @@ const READINESS_PROBE_WINDOW: Duration = Duration::from_secs(15);
 /// Timeout for writes accepted before the leadership transfer. The new leader commits them, so this node must stay
 /// connected to it.
 const PENDING_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
+
+const TERMINATION_REASON: &str = "termination requested";
 
 /// Shuts the node down gracefully. Returns whether the process must exit: either `is_exiting` was set or a signal
 /// arrived during shutdown.
@@ -131,31 +133,55 @@ impl ParentProcess {
         });
         ParentProcess(Arc::new(Mutex::new(receiver)))
     }
+
+    async fn wait_for_exit_request(&self, end_simulated_failure: impl AsyncFn()) -> &'static str {
+        let mut lines = self.0.lock().await;
+        while let Some(line) = lines.recv().await {
+            match line.as_str() {
+                RECOVER_COMMAND => end_simulated_failure().await,
+                STOP_COMMAND => return TERMINATION_REASON,
+                _ => {}
+            }
+        }
+        "parent process exited"
+    }
 }
 
 /// Resolves with the reason when the process must exit.
 ///
 /// A node ignores the network during a simulated failure, so its parent can end the failure by writing the line
-/// `recover` to stdin.
+/// `recover` to stdin. The line `stop` has the effect of SIGTERM.
 pub async fn wait_for_exit_request(
     signals: &mut ShutdownSignalListener,
     parent: Option<&ParentProcess>,
     end_simulated_failure: impl AsyncFn(),
 ) -> &'static str {
-    let parent_exit = async {
-        let Some(ParentProcess(lines)) = parent else { return std::future::pending().await };
-        let mut lines = lines.lock().await;
-        while let Some(line) = lines.recv().await {
-            if line == RECOVER_COMMAND {
-                end_simulated_failure().await;
-            }
-        }
+    let parent_request = async {
+        let Some(parent) = parent else { return std::future::pending().await };
+        parent.wait_for_exit_request(end_simulated_failure).await
     };
     tokio::select! {
         signal = signals.next() => match signal {
             ShutdownSignal::Interrupted => "interrupted",
-            ShutdownSignal::Terminated => "termination requested",
+            ShutdownSignal::Terminated => TERMINATION_REASON,
         },
-        () = parent_exit => "parent process exited",
+        reason = parent_request => reason,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn stop_line_and_eof_are_different_exit_requests() {
+        let (sender, receiver) = mpsc::channel(8);
+        let parent = ParentProcess(Arc::new(Mutex::new(receiver)));
+        for line in ["unknown", STOP_COMMAND] {
+            sender.send(line.to_owned()).await.unwrap();
+        }
+        drop(sender);
+        assert_eq!(parent.wait_for_exit_request(async || ()).await, TERMINATION_REASON);
+        assert_eq!(parent.wait_for_exit_request(async || ()).await, "parent process exited");
     }
 }

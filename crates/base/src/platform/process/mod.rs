@@ -1,5 +1,7 @@
 //! Processes: signals, children, scheduling, resource limits and local control endpoints.
 
+use std::time::Duration;
+
 #[cfg_attr(unix, path = "unix.rs")]
 #[cfg_attr(windows, path = "windows.rs")]
 mod os;
@@ -13,8 +15,8 @@ mod linux;
 
 pub use endpoint::{LocalListener, connect_local};
 pub use os::{
-    OPEN_FILE_LIMIT_SETTING, Signal, disable_core_dumps, is_out_of_files, leave_terminal, max_open_file_limit,
-    open_file_limit, raise_open_file_limit, set_own_process_group, spawn_daemon, terminate,
+    Daemon, OPEN_FILE_LIMIT_SETTING, Signal, disable_core_dumps, is_out_of_files, leave_terminal, max_open_file_limit,
+    open_file_limit, raise_open_file_limit, set_own_process_group, terminate,
 };
 
 #[cfg(target_os = "linux")]
@@ -30,6 +32,9 @@ pub fn set_batch_scheduling(_added_niceness: i32) {}
 pub fn peak_memory_bytes() -> Option<u64> {
     None
 }
+
+/// The shortest interval that timers can keep. Windows fires them every 15.6 ms.
+pub const TIMER_RESOLUTION: Duration = Duration::from_millis(if cfg!(windows) { 16 } else { 1 });
 
 /// A request from the user or the operating system, received with a [`Signal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

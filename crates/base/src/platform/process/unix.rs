@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 
 use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, kill_process, setrlimit};
@@ -48,13 +49,21 @@ pub fn terminate(child: &Child) -> io::Result<()> {
     Ok(kill_process(Pid::from_child(child), rustix::process::Signal::TERM)?)
 }
 
-/// Starts a process that shares no standard stream with this one and writes its stderr to `log`. The process must call
-/// [`leave_terminal`].
-pub fn spawn_daemon(program: &Path, arguments: &[OsString], log: File) -> io::Result<Child> {
-    Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn()
+/// A background process that shares no standard stream with this one. Dropping it leaves the process running.
+pub struct Daemon(Child);
+
+impl Daemon {
+    /// Starts the process, which must call [`leave_terminal`]. Its stderr goes to `log`, but is discarded on Windows.
+    pub fn spawn(program: &Path, arguments: &[OsString], log: File) -> io::Result<Daemon> {
+        Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().map(Daemon)
+    }
+
+    pub fn has_exited(&mut self) -> io::Result<bool> {
+        Ok(self.0.try_wait()?.is_some())
+    }
 }
 
-/// Lets a process started by [`spawn_daemon`] outlive its terminal.
+/// Lets a [`Daemon`] outlive its terminal.
 pub fn leave_terminal() -> io::Result<()> {
     rustix::process::setsid()?;
     Ok(())
@@ -83,15 +92,14 @@ pub fn raise_open_file_limit() -> u64 {
 }
 
 /// The hard limit is usually unlimited on macOS, where the kernel enforces `kern.maxfilesperproc` instead.
-#[cfg(target_os = "macos")]
 fn kernel_open_file_limit() -> u64 {
+    /// The limit that every version of macOS accepts.
     const OPEN_MAX: u64 = 10_240;
-    sysinfo::System::open_files_limit().map_or(OPEN_MAX, |limit| limit as u64)
-}
-
-#[cfg(not(target_os = "macos"))]
-fn kernel_open_file_limit() -> u64 {
-    u64::MAX
+    static MACOS_LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| {
+        let output = Command::new("/usr/sbin/sysctl").args(["-n", "kern.maxfilesperproc"]).output().ok()?;
+        String::from_utf8(output.stdout).ok()?.trim().parse().ok()
+    });
+    if cfg!(target_os = "macos") { MACOS_LIMIT.unwrap_or(OPEN_MAX) } else { u64::MAX }
 }
 
 /// Whether `error` means that this process has reached its open file limit.

@@ -5,16 +5,15 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::windows::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 
 use tokio::signal::windows::{
     CtrlBreak, CtrlC, CtrlClose, CtrlShutdown, ctrl_break, ctrl_c, ctrl_close, ctrl_shutdown,
 };
+use winsafe::guard::CloseHandlePiGuard;
+use winsafe::{CreateProcess, STARTUPINFO, co};
 
 use super::SignalKind;
-
-const CREATE_NEW_PROCESS_GROUP: u32 = 0x0000_0200;
-const CREATE_NO_WINDOW: u32 = 0x0800_0000;
 
 /// Never shown, because there is no limit.
 pub const OPEN_FILE_LIMIT_SETTING: &str = "the handle limit";
@@ -52,18 +51,43 @@ impl Signal {
 }
 
 pub fn set_own_process_group(command: &mut Command) -> &mut Command {
-    command.creation_flags(CREATE_NEW_PROCESS_GROUP)
+    command.creation_flags(co::CREATE::NEW_PROCESS_GROUP.raw())
 }
 
 pub fn terminate(_child: &Child) -> io::Result<()> {
     Err(ErrorKind::Unsupported.into())
 }
 
-/// The process gets a hidden console. Without a console, each of its children would open a window.
-pub fn spawn_daemon(program: &Path, arguments: &[OsString], log: File) -> io::Result<Child> {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-    command.creation_flags(CREATE_NEW_PROCESS_GROUP | CREATE_NO_WINDOW).spawn()
+pub struct Daemon(CloseHandlePiGuard);
+
+impl Daemon {
+    /// `Command` would pass on every inheritable handle, including any pipe that this process's output goes to, whose
+    /// reader would then never see EOF. Inheriting nothing rules out passing the log too.
+    pub fn spawn(program: &Path, arguments: &[OsString], _log: File) -> io::Result<Daemon> {
+        let words = [program.as_os_str()].into_iter().chain(arguments.iter().map(OsString::as_os_str));
+        let words: Option<Vec<String>> = words.map(|word| word.to_str().map(quote_argument)).collect();
+        let line = words.ok_or(ErrorKind::InvalidFilename)?.join(" ");
+        // The console is hidden, not absent. Without one, each of the process's children would open a window.
+        let flags = co::CREATE::NEW_PROCESS_GROUP | co::CREATE::NO_WINDOW;
+        let mut startup = STARTUPINFO::default();
+        CreateProcess(program.to_str(), Some(&line), None, None, false, flags, &[], None, &mut startup)
+            .map(Daemon)
+            .map_err(to_io_error)
+    }
+
+    pub fn has_exited(&mut self) -> io::Result<bool> {
+        Ok(self.0.hProcess.WaitForSingleObject(Some(0)).map_err(to_io_error)? == co::WAIT::OBJECT_0)
+    }
+}
+
+fn to_io_error(error: co::ERROR) -> io::Error {
+    io::Error::from_raw_os_error(error.raw().cast_signed())
+}
+
+/// Quotes one word of a command line. Backslashes are literal unless they precede a quotation mark.
+fn quote_argument(word: &str) -> String {
+    let double_final_backslashes = |part: &str| format!("{part}{}", &part[part.trim_end_matches('\\').len()..]);
+    format!("\"{}\"", word.split('"').map(double_final_backslashes).collect::<Vec<_>>().join("\\\""))
 }
 
 pub fn leave_terminal() -> io::Result<()> {
@@ -88,4 +112,16 @@ pub fn raise_open_file_limit() -> u64 {
 
 pub fn is_out_of_files(_error: &io::Error) -> bool {
     false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoting_preserves_spaces_quotes_and_backslashes() {
+        assert_eq!(quote_argument(""), r#""""#);
+        assert_eq!(quote_argument(r"C:\My Photos\"), r#""C:\My Photos\\""#);
+        assert_eq!(quote_argument(r#"a"b\"c"#), r#""a\"b\\\"c""#);
+    }
 }
