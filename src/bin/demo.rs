@@ -2,5 +2,5 @@
 //! prints a report.
 
 fn main() -> std::process::ExitCode {
-    image_cloud_demo::cli::main()
+    image_cloud_base::platform::console::run_main(image_cloud_demo::cli::main)
 }

@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use image_cloud_base::cli::format_warning;
+use image_cloud_base::cli::{ShellSyntax, format_warning};
 use image_cloud_base::units::parse::integer_parser;
 
 use crate::sweep::child::WITH_PARENT;
@@ -102,11 +102,9 @@ pub fn given_flags(command: &Command, matches: &ArgMatches, except: &[&str]) -> 
     flags
 }
 
-/// Formats arguments as a `demo` command for a POSIX shell.
+/// Formats arguments as a `demo` command for this system's shell.
 pub fn format_command(arguments: impl Iterator<Item = OsString>) -> String {
-    let is_plain = |character: char| character.is_alphanumeric() || "-_=,.:/".contains(character);
-    arguments.fold("demo".to_owned(), |command, argument| match argument.to_string_lossy() {
-        word if !word.is_empty() && word.chars().all(is_plain) => format!("{command} {word}"),
-        word => format!("{command} '{}'", word.replace('\'', r"'\''")),
+    arguments.fold("demo".to_owned(), |command, argument| {
+        format!("{command} {}", ShellSyntax::NATIVE.quote(&argument.to_string_lossy()))
     })
 }

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures::stream::{self, StreamExt};
+use image_cloud_base::config::ConfiguredNode;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::console::HAS_POSIX_SHELL;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::format_list;
 
@@ -142,9 +144,17 @@ async fn restart_killed_nodes(
     Ok(())
 }
 
-/// Returns the commands for reproducing a step manually. The `lock` file in a node's directory contains its PID.
+/// Returns the commands for reproducing a step manually. The `lock` file in a node's directory contains its PID, but
+/// Windows does not let other processes read it.
 fn manual_commands(victim: NodeId, first_key: usize) -> Vec<String> {
     let last = first_key + 2 * WRITES_PER_PHASE - 1;
+    if !HAS_POSIX_SHELL {
+        let port = ConfiguredNode::localhost(victim.0).http.port();
+        return vec![
+            format!("Start-Process powershell '{first_key}..{last} | % {{ client set {PREFIX}$_ x }}'"),
+            format!("Stop-Process -Id (Get-NetTCPConnection -State Listen -LocalPort {port}).OwningProcess"),
+        ];
+    }
     vec![
         format!("for n in $(seq {first_key} {last}); do client set {PREFIX}$n x; done &"),
         format!("kill -9 $(cat data/node-{victim}/lock)"),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::try_join_all;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::console::HAS_POSIX_SHELL;
 use image_cloud_base::protocol::kv::KvBatchOperation;
 use image_cloud_base::protocol::ledger::KvOperationResult;
 use image_cloud_base::protocol::problem_details::ProblemCode;
@@ -103,7 +104,10 @@ async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonTranscrip
             ),
             watch_for: "no counter value is repeated or skipped",
             by_hand: vec![
-                "for n in 1 2 3 4 5; do client incr visits --node $n & done; wait".to_owned(),
+                match HAS_POSIX_SHELL {
+                    true => "for n in 1 2 3 4 5; do client incr visits --node $n & done; wait".to_owned(),
+                    false => format!("1..5 | % {{ {} }}", client_in_background("incr visits --node $_")),
+                },
                 "client get visits".to_owned(),
             ],
             ..LessonStep::default()
@@ -150,7 +154,7 @@ async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript
             .to_owned(),
         watch_for: "one write succeeds, the other is rejected, and all nodes have the winning color",
         by_hand: vec![
-            format!("client cas {COLOR_KEY} blue {} --node {} &", writers[0].1, writers[0].0),
+            client_in_background(&format!("cas {COLOR_KEY} blue {} --node {}", writers[0].1, writers[0].0)),
             format!("client cas {COLOR_KEY} blue {} --node {}", writers[1].1, writers[1].0),
             format!("client get {COLOR_KEY}"),
         ],
@@ -183,4 +187,12 @@ async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript
     verify_color(lab, notes, &all_nodes(), winner).await?;
     notes.pass(format!("The color is {winner} on every node. {}", lab.verify_replicas().await?));
     Ok(())
+}
+
+/// Returns a shell command that runs `client` without waiting for it.
+fn client_in_background(arguments: &str) -> String {
+    match HAS_POSIX_SHELL {
+        true => format!("client {arguments} &"),
+        false => format!("Start-Process -NoNewWindow client \"{arguments}\""),
+    }
 }

@@ -539,7 +539,7 @@ fn write_footer(out: &mut TextReportWriter, report: &LoadTestReport) {
     step("Benchmark:", "cargo run --release --bin demo -- --failures none --verify none");
     step(
         "Open loop:",
-        &format!("cargo run --release --bin demo -- --rate {}", sustainable_rate(report.metrics.requests_per_sec)),
+        &format!("cargo run --bin demo -- --rate {}", sustainable_rate(report.metrics.requests_per_sec)),
     );
 }
 
