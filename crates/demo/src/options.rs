@@ -38,7 +38,7 @@ Examples:
   demo --op share                  race recipients for views while nodes fail
   demo --failures none --verify none
                                    measure performance only
-  demo --rate 300 --threshold 'p95<250ms'
+  demo --rate 300 --threshold \"p95<250ms\"
                                    send 300 req/s; exit 99 if p95 is too high
   demo --attach                    use the nodes that are running here
   demo --attach 127.0.0.1:8001     use the cluster of this node";
@@ -91,7 +91,7 @@ pub struct DemoArguments {
     /// Responses to verify: all, none, or a sample of about N
     #[arg(long, default_value = "all", value_name = "all|none|N")]
     pub verify: ResponseVerifyMode,
-    /// Pass/fail threshold, e.g. 'p95<250ms' or 'success_rate>=1'; can be repeated; exits with code 99 on failure
+    /// Pass/fail threshold, e.g. "p95<250ms" or "success_rate>=1"; can be repeated; exits with code 99 on failure
     #[arg(long, value_name = "EXPR", value_parser = parse_threshold)]
     pub threshold: Vec<MetricThreshold>,
     /// Use a running cluster instead of starting one: the HTTP address of one or more of its nodes

@@ -91,7 +91,7 @@ impl FromStr for MetricThreshold {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let position = text.find(['<', '>']).ok_or_else(|| {
-            format!("\"{text}\" has no comparison operator; hint: use METRIC<LIMIT, e.g. 'p95<250ms'")
+            format!("\"{text}\" has no comparison operator; hint: use METRIC<LIMIT, e.g. \"p95<250ms\"")
         })?;
         let (name, rest) = text.split_at(position);
         let (comparison, limit) = if let Some(limit) = rest.strip_prefix("<=") {
