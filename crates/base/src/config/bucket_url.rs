@@ -49,7 +49,6 @@ impl fmt::Display for BucketUrl {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::config::ClusterConfig;
 
     #[test]
