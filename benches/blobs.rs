@@ -21,8 +21,8 @@ use image_cloud_base::protocol::share_links::{
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_client::{ClientSettings, Cluster};
-use rustix::process::Signal;
 use support::{arg_or, cpu_seconds, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile};
+use testkit::signals::Signal;
 use testkit::users::{TestUser, read_header, unique_request_id};
 use testkit::{TestCluster, test_png, wait_for};
 use tokio::time::sleep;
@@ -51,6 +51,7 @@ async fn main() {
     if print_help_if_requested(HELP) {
         return;
     }
+    testkit::require_linux("this benchmark");
     println!("{}", describe_machine());
     let only = arg_or("--only", String::new());
     let is_selected = |name: &str| only.is_empty() || only == name;
@@ -96,6 +97,7 @@ async fn start_with_blobs(nodes: u16, count: usize, bytes: usize) -> TestCluster
             create_link(&cluster, &owner, blobs, &headers).await;
         }
     }
+    #[cfg(target_os = "linux")]
     rustix::fs::syncfs(File::open(cluster.directory()).unwrap()).unwrap();
     for id in 1..=nodes {
         wait_until_stored(&cluster, id, count).await;

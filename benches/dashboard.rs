@@ -29,6 +29,7 @@ async fn main() {
     if print_help_if_requested(HELP) {
         return;
     }
+    testkit::require_linux("this benchmark");
     let (pairs, minutes) = (arg_or("--pairs", 7), arg_or("--minutes", 1));
     println!("{}", describe_machine());
     bench_idle_cluster(Duration::from_secs(60 * minutes)).await;

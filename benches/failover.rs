@@ -17,20 +17,20 @@ mod support;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, RequestId};
+use image_cloud_base::platform::fs::write_all_at;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::job::{SealedImageEncoding, route};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, NodeAddress};
 use image_cloud_demo::input_images;
-use rustix::process::Signal;
+use testkit::signals::Signal;
 use testkit::{TestCluster, wait_for};
 
 use support::{arg_or, describe_machine, format_verdict, print_help_if_requested, quantile};
@@ -52,6 +52,7 @@ fn main() {
     if print_help_if_requested(HELP) {
         return;
     }
+    testkit::require_linux("this benchmark");
     let (trials, stops, soak) = (arg_or("--trials", 30), arg_or("--stops", 10), arg_or("--soak", 60u64));
     let contended_trials = arg_or("--beside", 10);
     println!("{}; {NODES} nodes, {IN_FLIGHT} seals in flight", describe_machine());
@@ -175,7 +176,7 @@ impl FsyncProbe {
         std::thread::spawn(move || {
             loop {
                 let start = now();
-                if file.write_all_at(&[1; 512], 0).and_then(|()| file.sync_data()).is_err() {
+                if write_all_at(&file, &[1; 512], 0).and_then(|()| file.sync_data()).is_err() {
                     return;
                 }
                 results.lock().unwrap().push((start, now().since(start)));
@@ -212,7 +213,7 @@ impl DiskContention {
         std::thread::spawn(move || {
             let chunk = vec![7; CHUNK_BYTES];
             for offset in (0..CONTENTION_FILE_BYTES).step_by(CHUNK_BYTES).cycle() {
-                let result = file.write_all_at(&chunk, offset as u64).and_then(|()| file.sync_data());
+                let result = write_all_at(&file, &chunk, offset as u64).and_then(|()| file.sync_data());
                 if should_stop.load(Ordering::Relaxed) || result.is_err() {
                     return;
                 }
@@ -387,6 +388,7 @@ fn time_failover(
 ) -> (u64, Duration, ElectedCoordinator) {
     // Raise the priority so that this thread does not queue for CPU behind the nodes. Without that privilege, the
     // measured times are slightly longer.
+    #[cfg(target_os = "linux")]
     let _ = rustix::process::setpriority_process(None, -15);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {

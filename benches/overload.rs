@@ -24,10 +24,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use image_cloud_base::config::LimitsConfig;
+use image_cloud_base::platform::process::raise_open_file_limit;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::{KvListResponse, route as kv};
 use image_cloud_base::time::{MonotonicTime, now};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use testkit::{TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -58,8 +58,8 @@ fn main() {
     if print_help_if_requested(HELP) {
         return;
     }
-    let fd_limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: fd_limit.maximum, maximum: fd_limit.maximum }).unwrap();
+    testkit::require_linux("this benchmark");
+    raise_open_file_limit();
     println!("{}; 3 nodes, all requests sent to the leader, no client TLS", describe_machine());
     let selection: String = arg_or("--what", "writes,jobs".to_owned());
     let cores = std::thread::available_parallelism().unwrap().get() as u32;

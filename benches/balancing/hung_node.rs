@@ -6,7 +6,7 @@ use bytes::Bytes;
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::time::now;
 use image_cloud_client::jobs::JobSpec;
-use rustix::process::Signal;
+use testkit::signals::Signal;
 use testkit::{TestCluster, WAIT_TIMEOUT, test_png};
 use tokio::time::{sleep, timeout};
 

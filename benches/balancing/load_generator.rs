@@ -16,7 +16,7 @@ use image_cloud_image::{BufferPool, ImageSizeLimits};
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
-use rustix::process::Signal;
+use testkit::signals::Signal;
 use testkit::{TestCluster, test_png, wait_for};
 
 use crate::scenarios::{ClientKind, Scenario};

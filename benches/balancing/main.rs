@@ -47,6 +47,7 @@ async fn main() {
     if print_help_if_requested(HELP) {
         return;
     }
+    testkit::require_linux("this benchmark");
     let (rounds, duration) = (arg_or("--rounds", 1), Duration::from_secs_f64(arg_or("--seconds", 10.0)));
     let names: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.name).chain([hung_node::ROW]).collect();
     let rows: String = arg_or("--rows", names.join(","));

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use rustix::process::Signal;
 use testkit::TestCluster;
+use testkit::signals::Signal;
 use tokio::time::sleep;
 
 /// A node's workers and the simulated duration of its jobs.

@@ -10,8 +10,8 @@ use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::{ClientSettings, Cluster};
-use rustix::process::Signal;
 use testkit::TestCluster;
+use testkit::signals::Signal;
 use tokio::task::LocalSet;
 
 use crate::load_generator::VALUE_BYTES;

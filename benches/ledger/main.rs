@@ -89,6 +89,7 @@ fn main() {
     if print_help_if_requested(HELP) {
         return;
     }
+    testkit::require_linux("this benchmark");
     if std::env::args().any(|arg| arg == "restart") {
         return restart::run();
     }

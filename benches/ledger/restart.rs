@@ -16,6 +16,7 @@ use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time;
 use image_cloud_node::data_dir::DataDir;
 use image_cloud_node::raft::{RaftCommand, RaftConfig, RaftNode};
+use testkit::files::copy_dir;
 use testkit::single_raft::{NullTransport, unused_addresses};
 use testkit::{TestCluster, wait_for};
 
@@ -109,17 +110,4 @@ async fn write(raft: &RaftNode, round: u8, key: u64) {
         })
         .await
         .unwrap();
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
-        }
-    }
 }

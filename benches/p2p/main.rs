@@ -52,6 +52,7 @@ fn main() {
     if print_help_if_requested(HELP) {
         return;
     }
+    testkit::require_linux("this benchmark");
     let (rounds, files, users) = (arg_or("--rounds", 5), arg_or("--files", 200), arg_or("--people", 1000));
     println!("{}", describe_machine());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();

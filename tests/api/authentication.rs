@@ -1,8 +1,6 @@
 //! Authentication tests with real processes: non-members, other clusters, expired certificates and missing tokens.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
@@ -12,6 +10,7 @@ use image_cloud_base::config::secrets::{
 };
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::identity::UserPrivateKeys;
+use image_cloud_base::platform::fs::path_mode;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
@@ -20,6 +19,7 @@ use image_cloud_base::protocol::sharing_api::{self, InvitationResponse, Register
 use image_cloud_base::time::unix_millis;
 use image_cloud_node::transport::NodeTlsConfig;
 use image_cloud_node::transport::dial::{DialTarget, dial};
+use testkit::files::{RESTRICT_FILE_COMMAND, make_world_readable, write_private};
 use testkit::users::TestUser;
 use testkit::{TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -93,14 +93,18 @@ async fn data_directories_are_owner_only() {
     let data_directories = list_directories(&cluster.directory().join("data"));
     assert!(data_directories.iter().any(|path| path.ends_with("raft/log")), "{data_directories:?}");
     for path in data_directories {
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700, "{}", path.display());
+        assert_eq!(path_mode(&path).unwrap(), 0o700, "{}", path.display());
     }
 }
 
 /// A node cannot restrict a directory that is owned by another user or is on a file system without permissions. It logs
 /// a warning and starts anyway.
+#[cfg(unix)]
 #[tokio::test(flavor = "multi_thread")]
 async fn world_readable_directory_warns_at_startup() {
+    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::process::CommandExt;
+
     const NOBODY_UID: u32 = 65534;
     let mut cluster = TestCluster::configure(1, "");
     let binary = cluster.binary.clone();
@@ -212,10 +216,10 @@ async fn node_fails_to_start_with_wrong_bundle() {
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains("node-1.pem") && stderr.contains("node-N"), "{stderr}");
 
-    fs::set_permissions(bundles_dir.join("node-1/node-1.key"), fs::Permissions::from_mode(0o644)).unwrap();
+    make_world_readable(&bundles_dir.join("node-1/node-1.key"));
     let output = start("1", "node-1");
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(stderr.contains("chmod 600") && stderr.contains("node-1.key"), "{stderr}");
+    assert!(stderr.contains(RESTRICT_FILE_COMMAND) && stderr.contains("node-1.key"), "{stderr}");
 
     // A second `init` fails, because it would overwrite the cluster's secrets.
     let second_init = cloud_node(&["init", "--out", path_str(&bundles_dir), "--config", path_str(&config)]);
@@ -241,7 +245,7 @@ async fn admin_routes_require_token_on_loopback() {
     };
     let (missing, has_challenge) = send_expecting_problem(fail(route::FAIL)).await;
     assert_eq!((missing.code, missing.status, has_challenge), (ProblemCode::Unauthorized, 401, true));
-    let token_file = cluster.directory().join("data/cluster/admin.token");
+    let token_file = cluster.directory().join("data").join("cluster").join("admin.token");
     assert!(
         missing.detail.contains("--admin-token-file") && missing.detail.contains(path_str(&token_file)),
         "{missing:?}"
@@ -268,12 +272,14 @@ async fn admin_routes_require_token_on_loopback() {
     assert!(with_discovered_token.status.success(), "{}", String::from_utf8_lossy(&with_discovered_token.stderr));
     cluster.wait_until_stable().await;
     let wrong_token_file = cluster.directory().join("wrong.token");
-    fs::write(&wrong_token_file, format!("{}\n", other_token.secret())).unwrap();
+    let wrong_token = format!("{}\n", other_token.secret());
+    fs::write(&wrong_token_file, &wrong_token).unwrap();
+    make_world_readable(&wrong_token_file);
     let with_open_permissions =
         run_client(&["--nodes", &cluster.url(1), "--admin-token-file", path_str(&wrong_token_file)]);
     assert_eq!(with_open_permissions.status.code(), Some(5));
-    assert!(String::from_utf8_lossy(&with_open_permissions.stderr).contains("chmod 600"));
-    fs::set_permissions(&wrong_token_file, fs::Permissions::from_mode(0o600)).unwrap();
+    assert!(String::from_utf8_lossy(&with_open_permissions.stderr).contains(RESTRICT_FILE_COMMAND));
+    write_private(&wrong_token_file, wrong_token);
     let with_wrong_token = run_client(&["--nodes", &cluster.url(1), "--admin-token-file", path_str(&wrong_token_file)]);
     assert_eq!(with_wrong_token.status.code(), Some(5), "{}", String::from_utf8_lossy(&with_wrong_token.stderr));
     let with_valid_token = run_client(&["--nodes", &cluster.url(1), "--admin-token-file", path_str(&token_file)]);

@@ -34,6 +34,7 @@ fn complete_in_bash(home: &Path, script: &str, words: &[&str]) -> Vec<String> {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs Bash")]
 fn bash_completes_subcommands_and_their_flags() {
     let home = tempfile::tempdir().unwrap();
     for (binary, subcommand, flag) in BINARIES {

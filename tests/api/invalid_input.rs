@@ -2,12 +2,12 @@
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use testkit::files::{RESTRICT_DIRECTORY_COMMAND, make_world_readable, with_forward_slashes};
 use testkit::{TestCluster, test_png};
 
 fn cloud_node(arguments: &[&str]) -> Output {
@@ -16,7 +16,7 @@ fn cloud_node(arguments: &[&str]) -> Output {
 
 /// Asserts that the process exited with `code`, did not panic, and printed each of `expected` to stderr.
 fn assert_exit(output: &Output, code: i32, expected: &[&str]) {
-    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr = with_forward_slashes(&String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{stderr}");
     assert!(!stderr.contains("panicked"), "{stderr}");
     for substring in expected {
@@ -80,9 +80,13 @@ fn world_readable_secrets_are_rejected() {
     let cluster = TestCluster::configure(1, "");
     let secrets = cluster.directory().join("data/cluster");
     fs::create_dir_all(&secrets).unwrap();
-    fs::set_permissions(&secrets, fs::Permissions::from_mode(0o755)).unwrap();
+    make_world_readable(&secrets);
     let config = cluster.directory().join("cluster.toml");
-    assert_exit(&cloud_node(&["1", "--config", config.to_str().unwrap()]), 1, &["data/cluster", "chmod 700"]);
+    assert_exit(
+        &cloud_node(&["1", "--config", config.to_str().unwrap()]),
+        1,
+        &["data/cluster", RESTRICT_DIRECTORY_COMMAND],
+    );
 }
 
 /// `reset` lists the files it would delete. It requires `--yes` and fails if the node is running.

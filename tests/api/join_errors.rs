@@ -1,13 +1,13 @@
 //! `client join` explains why an invitation is rejected.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity, read_certificates};
 use image_cloud_base::protocol::invitation::{CertificateFingerprint, InvitationCode};
 use image_cloud_base::time::unix_millis;
 use testkit::empty_home::{create_dir, run_in_home};
+use testkit::files::{RESTRICT_FILE_COMMAND, make_world_readable, write_private};
 use testkit::{TestCluster, wait_for};
 
 const CLOUD_NODE: &str = env!("CARGO_BIN_EXE_cloud-node");
@@ -15,6 +15,7 @@ const CLIENT: &str = env!("CARGO_BIN_EXE_client");
 
 /// Each invalid invitation produces a specific error and leaves no user or keys behind.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(target_os = "macos", ignore = "needs the loopback address 127.0.0.2")]
 async fn invalid_invitation_fails_with_actionable_error() {
     let cluster = TestCluster::configure(1, "");
     let config = format!("--config {}", cluster.directory().join("cluster.toml").display());
@@ -57,8 +58,9 @@ async fn invalid_invitation_fails_with_actionable_error() {
     // As with all secrets, a file readable by other users is rejected.
     let file = bob_home.join("invitation.txt");
     fs::write(&file, &bobs_code).unwrap();
-    run_in_home(Command::new(CLIENT), &bob_home, "join invitation.txt", "").expect_failure(5, "chmod 600");
-    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+    make_world_readable(&file);
+    run_in_home(Command::new(CLIENT), &bob_home, "join invitation.txt", "").expect_failure(5, RESTRICT_FILE_COMMAND);
+    write_private(&file, &bobs_code);
     let outcome = run_in_home(Command::new(CLIENT), &bob_home, "join invitation.txt", "");
     assert!(outcome.stderr.contains("client keys export --user bob"), "{}", outcome.stderr);
     outcome.expect_success();

@@ -4,7 +4,7 @@ use std::fs;
 
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::ResourceWarningKind;
-use rustix::process::Signal;
+use testkit::signals::Signal;
 use testkit::{SharingFixture, TestCluster, wait_for};
 
 /// Sends a GET request with the given bearer token and returns the HTTP status.
@@ -49,6 +49,7 @@ async fn read_only_token_is_limited_to_monitoring() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(windows, ignore = "needs SIGSTOP")]
 async fn events_include_timestamp_and_actor() {
     let fixture = SharingFixture::start_with_nodes(3, &["bob"], "").await;
     let leader = fixture.cluster.wait_until_stable().await.node.0;

@@ -2,7 +2,6 @@
 //! docs/sharing.md.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,7 +9,8 @@ use std::time::Duration;
 use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::time::now;
 use image_cloud_image::{ImageSizeLimits, read_header};
-use rustix::process::Signal;
+use testkit::files::{with_forward_slashes, write_private};
+use testkit::signals::Signal;
 use testkit::{SharingFixture, TestCluster, WAIT_TIMEOUT, test_png};
 
 fn journal_path(fixture: &SharingFixture, name: &str) -> PathBuf {
@@ -29,8 +29,7 @@ async fn first_view_request_id(fixture: &SharingFixture) -> RequestId {
 /// Recreates the journal entry for `view`, as if the client had been killed after the response but before writing the
 /// image.
 fn simulate_interrupted_view(fixture: &SharingFixture, name: &str, view: RequestId) {
-    fs::write(journal_path(fixture, name), format!("{{\"id\":\"{view}\",\"action\":\"view\"}}\n")).unwrap();
-    fs::set_permissions(journal_path(fixture, name), PermissionsExt::from_mode(0o600)).unwrap();
+    write_private(&journal_path(fixture, name), format!("{{\"id\":\"{view}\",\"action\":\"view\"}}\n"));
 }
 
 fn image_id(fixture: &SharingFixture) -> ImageId {
@@ -89,6 +88,7 @@ async fn view_quota_is_enforced() {
 /// The examples in README.md and docs/sharing.md run verbatim. Blocks that need several machines are tagged `bash`
 /// instead of `sh` and are skipped.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(windows, ignore = "needs Bash")]
 async fn documented_examples_run_verbatim() {
     let read = |path: &str| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap();
     let readme = read("README.md");
@@ -223,6 +223,7 @@ async fn commands_accept_multiple_images() {
 /// If the client is killed at any point between sending the request and writing the image, the next run reuses the view
 /// that was already spent.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(windows, ignore = "needs SIGSTOP")]
 async fn client_killed_mid_request_does_not_spend_second_view() {
     const VIEWS: u64 = 12;
     let fixture = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
@@ -430,7 +431,7 @@ async fn holder_of_sealed_image_can_request_views() {
     // An image keeps its name in a directory, and a second one does not overwrite the first.
     for name in ["opened/photo.png", "opened/photo-2.png"] {
         let output = fixture.run_ok("view --input @sealed.png --user alice -o @opened/").await;
-        assert!(output.contains(name), "{output}");
+        assert!(with_forward_slashes(&output).contains(name), "{output}");
     }
     let approval = fixture.run_ok("approve 1 --views 3 --user alice").await;
     assert!(approval.contains("granted carol 3 views of photo.png"), "{approval}");

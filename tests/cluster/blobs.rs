@@ -190,7 +190,9 @@ async fn unmounted_blob_disk_is_neither_refilled_nor_taken_for_loss() {
 
 /// Backdates the blobs so that the upload grace period no longer protects them.
 fn backdate(directory: &Path) {
-    list_blobs(directory).iter().for_each(|blob| fs::File::open(blob).unwrap().set_modified(UNIX_EPOCH).unwrap());
+    for blob in list_blobs(directory) {
+        fs::File::options().write(true).open(blob).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    }
 }
 
 /// Restores the stopped node from a backup and starts it.

@@ -5,10 +5,11 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Output};
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use testkit::demo::{DemoSandbox, combined_output, report_schema, wait_for};
+use testkit::files::with_forward_slashes;
 use testkit::json_schema::find_violation;
+use testkit::signals::{Signal, send_signal};
 
 /// A demo process that is killed on drop.
 struct DemoProcess(Option<Child>);
@@ -19,7 +20,7 @@ impl DemoProcess {
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(self.0.as_ref().unwrap()), signal).unwrap();
+        send_signal(self.0.as_ref().unwrap().id(), signal);
     }
 
     fn wait_with_output(mut self) -> Output {
@@ -154,11 +155,15 @@ fn compare_reports_differences_and_rejects_invalid_runs() {
     ] {
         fs::write(&file, contents).unwrap();
         let (code, text) = compare(&before, &after);
-        assert!(code == Some(6) && text.contains(reason) && text.contains("after/report.json"), "{code:?} {text}");
+        assert!(
+            code == Some(6) && text.contains(reason) && with_forward_slashes(&text).contains("after/report.json"),
+            "{code:?} {text}"
+        );
     }
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs SIGINT")]
 fn killed_or_interrupted_tour_cleans_up() {
     for (signal, code) in [(Signal::INT, Some(130)), (Signal::KILL, None)] {
         let sandbox = DemoSandbox::new();
@@ -197,6 +202,7 @@ fn failed_threshold_exits_99_and_writes_report() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs SIGINT")]
 fn sigint_during_load_exits_130_with_partial_report() {
     let sandbox = DemoSandbox::new();
     let demo =
@@ -267,6 +273,11 @@ fn demo_attaches_to_running_cluster() {
         }
     }
 
+    // The rest needs SIGINT.
+    if cfg!(windows) {
+        drop(first_demo);
+        return first_sandbox.assert_cleaned_up();
+    }
     first_demo.signal(Signal::INT);
     let output = first_demo.wait_with_output();
     assert_eq!(

@@ -12,8 +12,8 @@ use image_cloud_base::protocol::ledger::KvOperationResult;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_client::{ClientError, ClientSettings, Cluster, ReadConsistency};
 use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
-use rustix::process::Signal;
 use testkit::kv::{add, assert_output, connect, problem_code, put, request_id, run_client};
+use testkit::signals::Signal;
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for, write_with_retries};
 
 async fn parse_problem(response: reqwest::Response) -> ProblemDetails {
@@ -177,6 +177,7 @@ async fn writes_survive_leader_crash_and_retries_are_deduplicated() {
 /// A node always responds within its deadline. Here a majority, including the leader, is paused, so no new leader can
 /// be elected.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(windows, ignore = "needs SIGSTOP")]
 async fn requests_fail_promptly_while_leader_is_paused() {
     let cluster = TestCluster::start(3, "").await;
     let leader = cluster.wait_until_stable().await.node.0;

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use rustix::process::Signal;
 use serde_json::Value;
+use testkit::signals::Signal;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
 /// Returns the rows of `client log -o json` whose description contains `needle`.
@@ -55,6 +55,7 @@ async fn uncommitted_entry_is_listed_until_partition_heals() {
 
 /// The log output does not reveal user or image names. Reading a running node's files does not modify them.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(windows, ignore = "needs SIGSTOP")]
 async fn log_output_is_redacted_and_leaves_files_unchanged() {
     let cluster = TestCluster::single("").await;
     let directory = cluster.directory();

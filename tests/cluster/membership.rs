@@ -6,9 +6,8 @@ use image_cloud_base::protocol::job::route as job_route;
 use image_cloud_base::protocol::membership::route;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time;
-use testkit::membership::{
-    assert_exited_as_removed, change_membership, copy_dir, follower, voters, wait_until_responsive,
-};
+use testkit::files::copy_dir;
+use testkit::membership::{assert_exited_as_removed, change_membership, follower, voters, wait_until_responsive};
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
 /// Grows from one voter to three and back. Each step reports the cluster's fault tolerance. The last voter cannot be

@@ -8,7 +8,7 @@ use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::route as kv;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
-use rustix::process::Signal;
+use testkit::signals::Signal;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
 /// Seals an image on the given node and asserts that the cluster key unseals it to the original bytes.
@@ -55,6 +55,7 @@ async fn killed_coordinator_is_replaced_and_rejoins() {
 
 /// E3: a coordinator paused with SIGSTOP is replaced, and follows the new one when it resumes.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(windows, ignore = "needs SIGSTOP")]
 async fn paused_coordinator_is_replaced_and_resumes_as_follower() {
     let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let first = cluster.wait_until_stable().await;
@@ -162,6 +163,7 @@ async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
 
 /// A node stays Recovering and rejects jobs until it receives a `StateSync` response.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(windows, ignore = "needs SIGSTOP")]
 async fn node_rejects_jobs_until_state_sync_completes() {
     let cluster = TestCluster::start(3, "[recovery]\njobs_only_after_ms = 600000\n").await;
     let coordinator = cluster.wait_until_stable().await.node.0;
@@ -199,7 +201,7 @@ async fn sealing_continues_without_quorum() {
     let survivor = cluster.running().into_iter().find(|id| *id != first.node.0).unwrap();
     // Kill both simultaneously, or the second could vote for the survivor before it dies.
     let victims: Vec<u16> = cluster.running().into_iter().filter(|id| *id != survivor).collect();
-    victims.iter().for_each(|id| cluster.signal(*id, Signal::KILL));
+    victims.iter().for_each(|id| cluster.start_kill(*id));
     victims.iter().for_each(|id| cluster.kill(*id));
     wait_for("the survivor reports no coordinator", async || {
         cluster.status(survivor).await?.coordinator.is_none().then_some(())

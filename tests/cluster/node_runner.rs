@@ -83,6 +83,7 @@ async fn externally_started_nodes_are_not_managed() {
 
 /// A process that ignores SIGTERM is killed after the grace period.
 #[test]
+#[cfg_attr(windows, ignore = "needs sh")]
 fn process_ignoring_sigterm_is_killed_after_timeout() {
     let mut processes = NodeProcesses::default();
     let node = image_cloud_base::id::NodeId(1);

@@ -10,11 +10,11 @@ use image_cloud_base::protocol::inbox::UserPresence;
 use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, P2pTransferError, fetch};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use rustix::io::Errno;
-use rustix::process::Signal;
+use testkit::files::with_forward_slashes;
 use testkit::p2p::{
     UNREACHABLE_ADDRESS, announce_presence, offer_large_file, open_session, sender_presence, serve, signal_and_wait,
 };
+use testkit::signals::Signal;
 use testkit::{SharingFixture, env_or, test_png};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -29,9 +29,11 @@ async fn shared_image_is_fetched_and_viewed() {
 
     let server = serve(&fixture, "alice").await;
     assert!(fixture.run_ok("inbox --user bob").await.contains("alice is online"));
-    let error = fixture.run_expecting(3, "fetch 1 --user bob -o /proc/").await;
-    assert!(error.contains("choose another directory with -o"), "{error}");
-    let fetch_output = fixture.run_ok("fetch 1 --user bob -o @bob/").await;
+    if cfg!(target_os = "linux") {
+        let error = fixture.run_expecting(3, "fetch 1 --user bob -o /proc/").await;
+        assert!(error.contains("choose another directory with -o"), "{error}");
+    }
+    let fetch_output = with_forward_slashes(&fixture.run_ok("fetch 1 --user bob -o @bob/").await);
     assert!(fetch_output.contains("from alice") && fetch_output.contains("bob/locked_photo.png"), "{fetch_output}");
     assert_eq!(fixture.read("bob/locked_photo.png"), fixture.read("locked_photo.png"));
     assert_eq!(fs::read_dir(fixture.path("bob")).unwrap().count(), 1, "no partial download should remain");
@@ -79,8 +81,10 @@ async fn shared_image_is_fetched_and_viewed() {
     fixture.run_expecting(5, "share --no-keep @locked_photo.png --to carol=2 --user bob").await;
     fixture.run_expecting(2, "share --no-keep @photo.png --to alice=2 --user alice").await;
 
-    assert_eq!(signal_and_wait(server, Signal::INT).await, 0);
-    assert!(fixture.run_ok("inbox --user carol").await.contains("alice is offline"));
+    if cfg!(unix) {
+        assert_eq!(signal_and_wait(server, Signal::INT).await, 0);
+        assert!(fixture.run_ok("inbox --user carol").await.contains("alice is offline"));
+    }
 }
 
 /// Alice's presence record is overwritten with two wrong addresses: one where nothing listens, and Carol's.
@@ -132,7 +136,9 @@ async fn fetch_resumes_after_either_side_is_killed() {
     fs::create_dir(fixture.path("bob")).unwrap();
     let partial_len = || {
         let mut files = fs::read_dir(fixture.path("bob")).unwrap().map(|file| file.unwrap());
-        files.find(|file| file.path().extension().unwrap() == "part").map_or(0, |file| file.metadata().unwrap().len())
+        // On Windows, a directory entry does not show the current size of an open file.
+        let partial = files.find(|file| file.path().extension().unwrap() == "part");
+        partial.and_then(|file| fs::metadata(file.path()).ok()).map_or(0, |metadata| metadata.len())
     };
     let (mut downloaded, mut interrupted) = (0, 0);
     for kill_index in 0..kills {
@@ -239,14 +245,16 @@ async fn peers_accept_only_current_keys() {
 
 /// When the disk fills up, the partial download is preserved and the next fetch resumes from it.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn full_disk_preserves_partial_download() {
+    const ENOSPC: i32 = 28;
     let fixture = SharingFixture::start(&["alice", "bob"]).await;
     fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
     let contents = offer_large_file(&fixture, 4).await;
     let _alice = serve(&fixture, "alice").await;
     let (directory, fault_file) = (fixture.path("bob"), fixture.path("fault"));
     fs::create_dir(&directory).unwrap();
-    fs::write(&fault_file, Errno::NOSPC.raw_os_error().to_string()).unwrap();
+    fs::write(&fault_file, ENOSPC.to_string()).unwrap();
     let mut client = fixture.cluster.client_command(&fixture.expand_args("fetch 2 --user bob -o @bob"));
     client
         .env("LD_PRELOAD", testkit::ld_preload::file_io_library())

@@ -91,6 +91,7 @@ async fn secrets_do_not_leak_to_logs_or_disk() {
     }
     let cluster_key = std::fs::read_to_string(cluster.directory().join("data/cluster/cluster.key")).unwrap();
     let token = cluster.admin_token();
+    #[cfg(target_os = "linux")]
     for pid in cluster.pids() {
         let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).unwrap();
         let core_limit = limits.lines().find(|line| line.starts_with("Max core file size")).unwrap();

@@ -2,9 +2,9 @@
 
 use futures::future::join_all;
 use image_cloud_base::protocol::problem_details::ProblemCode;
-use rustix::process::Signal;
 use testkit::SharingFixture;
 use testkit::share_link::{ShareLinkClient, remaining_views};
+use testkit::signals::Signal;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn share_link_quota_holds_across_leader_crash() {

@@ -1,11 +1,11 @@
 //! Disaster recovery after losing a majority of disks: from a backup, or from the one surviving disk.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use image_cloud_base::config::secrets;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::fs::path_mode;
 use image_cloud_base::protocol::backup;
 use testkit::users::{TestUser, read_header};
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
@@ -42,7 +42,7 @@ async fn cluster_is_restored_from_backup() {
     let (code, _, stderr) = cluster.run_client(&backup_args).await;
     assert_eq!(code, 0, "{stderr}");
     assert!(stderr.contains("2 users, 1 image with tracked views, 1 key"), "{stderr}");
-    assert_eq!(fs::metadata(&backup_path).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(path_mode(&backup_path).unwrap(), 0o600);
     let (code, _, stderr) = cluster.run_client(&backup_args).await;
     assert!(code == 1 && stderr.contains("--force"), "{stderr}");
     let (_, stdout, _) = cluster.run_client(&format!("{backup_args} --force -o json")).await;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use image_cloud_base::time::now;
-use rustix::process::Signal;
+use testkit::signals::Signal;
 use testkit::{TestCluster, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

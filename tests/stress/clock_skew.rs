@@ -1,14 +1,14 @@
 //! Clock skew test: one node's wall clock temporarily jumps a month ahead. No user loses rights or access, and the
 //! leader reports the skew. The clock is faked by the interposer (`crates/testkit/src/ld_preload/`).
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::time::Duration;
 
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::sharing_api::{UserList, route};
 use image_cloud_base::time::unix_millis;
+use testkit::files::overwrite_in_place;
 use testkit::users::{TestUser, unique_request_id};
 use testkit::{SharingFixture, TestCluster, test_png, wait_for};
 
@@ -26,8 +26,7 @@ fn spawn(cluster: &mut TestCluster, node: u16) {
 }
 
 fn set_clock_offset(cluster: &TestCluster, node: u16, offset_s: u64) {
-    let file = File::options().write(true).open(cluster.directory().join(format!("clock-{node}"))).unwrap();
-    file.write_all_at(&offset_s.to_ne_bytes(), 0).unwrap();
+    overwrite_in_place(&cluster.directory().join(format!("clock-{node}")), &offset_s.to_ne_bytes());
 }
 
 /// Waits until the leader reports exactly these clock warnings, and returns the leader.

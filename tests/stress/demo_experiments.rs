@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Output};
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use testkit::demo::{DemoSandbox, combined_output, wait_for};
+use testkit::signals::{Signal, send_signal};
 
 fn read_json(path: &Path) -> Value {
     serde_json::from_str(&fs::read_to_string(path).unwrap()).unwrap()
@@ -35,7 +35,7 @@ fn interrupted_sweep_reports_its_finished_runs() {
     let _shared = testkit::HOST_LOCK.blocking_read();
     let sandbox = DemoSandbox::new();
     let sweep = start_long_second_run(&sandbox);
-    kill_process(Pid::from_child(&sweep), Signal::INT).unwrap();
+    send_signal(sweep.id(), Signal::INT);
     assert_exit(&sweep.wait_with_output().unwrap(), 130, "1 of 3 runs finished.");
     assert_eq!(sandbox.count_node_processes(), 0);
 

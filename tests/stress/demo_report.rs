@@ -115,6 +115,7 @@ fn unwritable_csv_fails_the_run_but_keeps_the_report() {
     let _shared = testkit::HOST_LOCK.blocking_read();
     let sandbox = DemoSandbox::new();
     fs::create_dir(sandbox.output_dir()).unwrap();
+    #[cfg(unix)]
     std::os::unix::fs::symlink("/dev/full", sandbox.output_dir().join("requests.csv")).unwrap();
     let output = sandbox.demo_command(&["--clients", "2", "--duration", "3s", "--fail-for", "700ms"]).output().unwrap();
     let text = combined_output(&output);

@@ -1,12 +1,10 @@
 //! One request ID creates one invitation, whichever nodes receive it.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-
 use futures::future::join_all;
 use image_cloud_base::protocol::job::route::REQUEST_ID;
 use image_cloud_base::protocol::sharing_api::route::INVITATIONS;
 use serde_json::{Value, json};
+use testkit::files::write_private;
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 
 /// Requests an invitation, always with the same request ID.
@@ -35,8 +33,7 @@ async fn retries_return_one_invitation_across_nodes_and_failover() {
     assert_eq!(invite(&cluster, survivor, 2 * HOUR_MS).await["code"], "conflict");
 
     let file = cluster.directory().join("invitation.txt");
-    fs::write(&file, responses[0]["invitation"].as_str().unwrap()).unwrap();
-    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+    write_private(&file, responses[0]["invitation"].as_str().unwrap());
     let keys = cluster.directory().join("keys");
     let register = |name| format!("register {name} --invitation-file {} --keys {}", file.display(), keys.display());
     cluster.run_client_ok(&register("alice")).await;

@@ -15,7 +15,7 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, NodeAddress};
-use rustix::process::Signal;
+use testkit::signals::Signal;
 use testkit::{TestCluster, test_png, wait_for};
 
 /// Timeouts of several seconds, so that even on a loaded machine a faster takeover must have been a transfer.

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
-use rustix::process::{Pid, Signal, kill_process};
 use testkit::empty_home::run_in_home;
 use testkit::namespaces::{NetworkNamespaceCluster, address, command_on};
 use testkit::share_link::{ShareLinkClient, remaining_views};
+use testkit::signals::{Signal, send_signal};
 use testkit::{WAIT_TIMEOUT, test_png, wait_for};
 
 const CLIENT: &str = env!("CARGO_BIN_EXE_client");
@@ -64,10 +64,10 @@ fn caddy_serves_links_while_a_node_is_hung_or_down() {
         };
         let state = run(CLOUD_NODE, "ready 1").expect_success();
         let pid = state.split_once("(pid ").unwrap().1.split_once(')').unwrap().0;
-        let pid = Pid::from_raw(pid.parse().unwrap()).unwrap();
-        kill_process(pid, Signal::STOP).unwrap();
+        let pid = pid.parse().unwrap();
+        send_signal(pid, Signal::STOP);
         view_on_each_node(1).await;
-        kill_process(pid, Signal::CONT).unwrap();
+        send_signal(pid, Signal::CONT);
         run(CLOUD_NODE, "down 1").expect_success();
         view_on_each_node(4).await;
         let status = wait_for("the link's status is readable", async || link.status().await.ok()).await;

@@ -4,9 +4,10 @@ use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::{MemberList, route};
 use image_cloud_base::protocol::status::NodeState;
+use testkit::files::copy_dir;
 use testkit::membership::{
-    BackgroundLoad, assert_exited_as_removed, assert_removed_exit_code, change_membership, copy_dir, fetch_members,
-    follower, status_output, voters, wait_until_responsive,
+    BackgroundLoad, assert_exited_as_removed, assert_removed_exit_code, change_membership, fetch_members, follower,
+    status_output, voters, wait_until_responsive,
 };
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 

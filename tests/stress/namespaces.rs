@@ -2,12 +2,12 @@
 //! and partitions are made at the kernel level.
 
 use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::time::now;
+use testkit::files::write_private;
 use testkit::namespaces::{self, NODES, NetworkNamespaceCluster, address, command_on, hostname};
 use testkit::{test_png, wait_for};
 
@@ -88,8 +88,7 @@ fn invited_users_can_share_through_any_node() {
             let home = machines.create_home(name);
             let invite_output = machines.run_client(&NODES, &["invite"]);
             let invitation = home.join("invitation.txt");
-            fs::write(&invitation, invite_output.stdout).unwrap();
-            fs::set_permissions(&invitation, fs::Permissions::from_mode(0o600)).unwrap();
+            write_private(&invitation, invite_output.stdout);
             run(name, 2, &format!("register {name} --invitation-file invitation.txt"));
             home
         });
@@ -207,8 +206,7 @@ fn image_transfers_directly_and_via_relay() {
         };
         for (machine, name) in [(1, "alice"), (2, "bob")] {
             let invitation = homes[usize::from(machine) - 1].join("invitation.txt");
-            fs::write(&invitation, machines.run_client(&NODES, &["invite"]).stdout).unwrap();
-            fs::set_permissions(&invitation, fs::Permissions::from_mode(0o600)).unwrap();
+            write_private(&invitation, machines.run_client(&NODES, &["invite"]).stdout);
             run(machine, &format!("register {name} --invitation-file invitation.txt")).await;
         }
         fs::write(homes[0].join("photo.png"), test_png(1)).unwrap();

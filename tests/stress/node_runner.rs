@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
 use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening, pid};
+use testkit::signals::{Signal, send_signal};
 use testkit::{TestCluster, wait_for};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
@@ -24,7 +24,7 @@ async fn killed_node_is_restarted_and_rolling_restart_fails_no_requests() {
     let (_, leader, _) = cluster.run_client("leader").await;
     let leader: u16 = leader.split(' ').nth(1).unwrap().parse().unwrap();
     let killed_pid = pid(&cluster, leader).unwrap();
-    kill_process(Pid::from_raw(killed_pid).unwrap(), Signal::KILL).unwrap();
+    send_signal(killed_pid, Signal::KILL);
     cluster.run_client_ok("set color blue").await;
     wait_for("the killed node is restarted", async || pid(&cluster, leader).filter(|pid| *pid != killed_pid)).await;
 

@@ -9,7 +9,8 @@ fn profile_directory() -> PathBuf {
 
 /// Returns the path of the `client`, `cloud-node` or `demo` binary.
 pub fn binary(name: &str) -> PathBuf {
-    std::env::var_os(format!("CARGO_BIN_EXE_{name}")).map_or_else(|| profile_directory().join(name), PathBuf::from)
+    let in_profile = || profile_directory().join(name).with_extension(std::env::consts::EXE_EXTENSION);
+    std::env::var_os(format!("CARGO_BIN_EXE_{name}")).map_or_else(in_profile, PathBuf::from)
 }
 
 /// Returns a path in `target/tmp`, which outlives the test run.

@@ -1,7 +1,7 @@
 //! A cluster with registered users, driven through the `client` binary.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{MAIN_SEPARATOR, PathBuf};
 
 use crate::{RELAXED_TIMINGS, TestCluster, test_png};
 
@@ -55,7 +55,7 @@ impl SharingFixture {
 
     /// Replaces `@` in the arguments with the fixture's directory and appends the `--keys` option.
     pub fn expand_args(&self, arguments: &str) -> String {
-        let prefix = format!("{}/", self.directory.path().display());
+        let prefix = format!("{}{MAIN_SEPARATOR}", self.directory.path().display());
         format!("{} --keys {}", arguments.replace('@', &prefix), self.path("keys").display())
     }
 

@@ -20,8 +20,8 @@ use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStat
 use image_cloud_base::time::now;
 use image_cloud_client::node_runner::{NodeProcesses, find_free_addresses, find_free_addresses_with_offset};
 use image_cloud_client::{ClientError, Cluster};
-use rustix::process::Signal;
 
+use crate::signals::{Signal, send_signal};
 use crate::wait::{WAIT_TIMEOUT, wait_for};
 
 /// Election timings for tests that do not measure failover speed. A slow leader is not deposed, a nominee with a slow
@@ -66,6 +66,10 @@ impl TestCluster {
 
     /// Writes a configuration for `nodes` nodes with `extra_config` appended. Does not start them.
     pub fn configure(nodes: u16, extra_config: &str) -> TestCluster {
+        if cfg!(target_os = "macos") {
+            // The default limit of 256 is too low for the sockets of concurrent tests.
+            image_cloud_base::platform::process::raise_open_file_limit();
+        }
         let directory = tempfile::tempdir().unwrap();
         let mut text = format!("data = {:?}\n", directory.path().join("data"));
         let mut ports = BTreeMap::new();
@@ -174,6 +178,10 @@ impl TestCluster {
 
     /// Starts one node with a custom command.
     pub fn spawn_with_command(&mut self, id: u16, command: &mut Command) {
+        if cfg!(windows) {
+            // Windows has no SIGTERM, so `stop` reaches the node through stdin.
+            command.arg("--with-parent");
+        }
         let log = File::options().create(true).append(true).open(self.log_path(id)).unwrap();
         self.processes.start(NodeId(id), command.stdout(log.try_clone().unwrap()).stderr(log)).unwrap();
     }
@@ -241,17 +249,22 @@ impl TestCluster {
     }
 
     pub fn signal(&self, id: u16, signal: Signal) {
-        self.processes.signal(NodeId(id), signal).unwrap();
+        send_signal(self.processes.pid(NodeId(id)).expect("the node is not running"), signal);
     }
 
-    /// Sends SIGKILL and waits for the process to exit.
+    /// Kills the process without waiting for it to exit.
+    pub fn start_kill(&mut self, id: u16) {
+        self.processes.start_kill(NodeId(id)).unwrap();
+    }
+
+    /// Kills the process and waits for it to exit.
     pub fn kill(&mut self, id: u16) {
         self.processes.kill(NodeId(id)).unwrap();
     }
 
-    /// Sends SIGTERM and asserts that the node exits with code 0.
+    /// Stops a node gracefully, with SIGTERM on Unix, and asserts that it exits with code 0.
     pub async fn stop(&mut self, id: u16) {
-        self.signal(id, Signal::TERM);
+        self.processes.request_stop(NodeId(id)).unwrap();
         let status = self.wait_for_exit(id).await;
         assert!(status.success(), "node {id} exited with {status}:\n{}", self.log(id));
     }

@@ -1,11 +1,13 @@
 //! Runs the `demo` binary in a temporary directory and checks that it cleans up after itself.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
+use sysinfo::{Process, ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
 
 use crate::test_png;
 use crate::wait::eventually_within;
@@ -55,7 +57,7 @@ impl DemoSandbox {
             .args(arguments)
             .arg("--out")
             .arg(self.output_dir())
-            .env("TMPDIR", self.directory.path().join("tmp"))
+            .env(if cfg!(windows) { "TMP" } else { "TMPDIR" }, self.directory.path().join("tmp"))
             .env_remove("RUST_LOG")
             .current_dir(self.directory.path())
             .stdin(Stdio::null())
@@ -81,8 +83,11 @@ impl DemoSandbox {
     /// Counts the node processes whose command line refers to the sandbox.
     pub fn count_node_processes(&self) -> usize {
         let marker = self.directory.path().display().to_string();
-        let processes = fs::read_dir("/proc").unwrap().flatten();
-        let command_lines = processes.filter_map(|entry| fs::read_to_string(entry.path().join("cmdline")).ok());
+        let mut system = System::new();
+        let details = ProcessRefreshKind::nothing().without_tasks().with_cmd(UpdateKind::Always);
+        system.refresh_processes_specifics(ProcessesToUpdate::All, true, details);
+        let command_line = |process: &Process| process.cmd().join(OsStr::new(" ")).to_string_lossy().into_owned();
+        let command_lines = system.processes().values().map(command_line);
         command_lines.filter(|line| line.contains("__node") && line.contains(&marker)).count()
     }
 

@@ -5,6 +5,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+const HOME_VARIABLES: &[&str] = if cfg!(windows) { &["USERPROFILE", "LOCALAPPDATA"] } else { &["HOME"] };
+/// Windows cannot open sockets without `SystemRoot`.
+const INHERITED_VARIABLES: &[&str] = if cfg!(windows) { &["PATH", "SystemRoot"] } else { &["PATH"] };
+
 /// A command's exit code and output.
 pub struct CommandOutcome {
     pub code: Option<i32>,
@@ -12,10 +16,11 @@ pub struct CommandOutcome {
     pub stderr: String,
 }
 
-/// Runs a command with `home` as its home and working directory. The only other environment variable is `PATH`.
+/// Runs a command with `home` as its home and working directory. It inherits only essential variables such as `PATH`.
 pub fn run_in_home(mut command: Command, home: &Path, arguments: &str, input: &str) -> CommandOutcome {
-    command.args(arguments.split_whitespace()).env_clear().env("HOME", home).current_dir(home);
-    command.env("PATH", std::env::var_os("PATH").unwrap());
+    command.args(arguments.split_whitespace()).env_clear().current_dir(home);
+    command.envs(HOME_VARIABLES.iter().map(|name| (name, home)));
+    command.envs(INHERITED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
     let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     // The process may exit without reading its input.

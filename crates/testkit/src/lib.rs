@@ -1,4 +1,7 @@
 //! Shared helpers for the integration tests and benchmarks: real clusters, fault injection, and waiting on conditions.
+//!
+//! Every helper compiles on Linux, macOS and Windows. A test that cannot run on one of them says why, e.g.
+//! `#[cfg_attr(windows, ignore = "needs SIGSTOP")]`.
 
 #![allow(clippy::unwrap_used, reason = "tests and their helpers report failures by panicking")]
 
@@ -7,10 +10,12 @@ mod cli_fixture;
 mod cluster;
 pub mod demo;
 pub mod empty_home;
+pub mod files;
 pub mod json_schema;
 pub mod kv;
 pub mod ld_preload;
 pub mod linearizability;
+mod linux_only;
 pub mod local_pages;
 pub mod membership;
 pub mod namespaces;
@@ -19,17 +24,15 @@ pub mod node_runner;
 pub mod p2p;
 pub mod s3;
 pub mod share_link;
+pub mod signals;
 pub mod single_raft;
 pub mod users;
 pub mod wait;
 
 pub use cli_fixture::SharingFixture;
 pub use cluster::{RELAXED_TIMINGS, TestCluster, write_with_retries};
+pub use linux_only::{HOST_LOCK, require_linux};
 pub use wait::{WAIT_TIMEOUT, wait_for};
-
-/// Held by every stress test: exclusively by timing-sensitive tests that need the host to themselves, and shared by the
-/// rest.
-pub static HOST_LOCK: tokio::sync::RwLock<()> = tokio::sync::RwLock::const_new(());
 
 /// Reads a numeric environment variable, used to scale up a test.
 pub fn env_or(name: &str, default: u64) -> u64 {

@@ -1,6 +1,5 @@
 //! Helpers for tests that add, replace and remove members.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -165,9 +164,4 @@ pub async fn assert_removed_exit_code(cluster: &mut TestCluster, id: u16) {
 /// Returns the output of `client status`.
 pub async fn status_output(cluster: &TestCluster) -> String {
     cluster.run_client("status").await.1
-}
-
-pub fn copy_dir(from: &Path, to: &Path) {
-    let status = std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap();
-    assert!(status.success());
 }

@@ -35,7 +35,7 @@ pub fn log_output(arguments: &str, Output { status, stdout, stderr }: Output) ->
 }
 
 /// Returns the PID of a node started by the runner.
-pub fn pid(cluster: &TestCluster, node: u16) -> Option<i32> {
+pub fn pid(cluster: &TestCluster, node: u16) -> Option<u32> {
     let (_, text) = cloud_node(cluster, "ready");
     let line = text.lines().find(|line| line.starts_with(&format!("node {node}  ready (pid ")))?;
     line.split("(pid ").nth(1)?.trim_end_matches(')').parse().ok()

@@ -8,9 +8,9 @@ use image_cloud_client::keystore::KeyStore;
 use image_cloud_client::sharing::UserSession;
 use image_cloud_client::{ClientSettings, Cluster, SealedImageFile};
 use image_cloud_image::ImageSizeLimits;
-use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 
+use crate::signals::{Signal, send_signal};
 use crate::{SharingFixture, wait_for};
 
 /// An address with no listener.
@@ -35,8 +35,7 @@ pub async fn serve(fixture: &SharingFixture, name: &str) -> Child {
 
 /// Sends a signal such as SIGINT, waits for the process to exit, and returns its exit code.
 pub async fn signal_and_wait(mut server: Child, signal: Signal) -> i32 {
-    let pid = Pid::from_raw(server.id().unwrap() as i32).unwrap();
-    kill_process(pid, signal).unwrap();
+    send_signal(server.id().unwrap(), signal);
     server.wait().await.unwrap().code().unwrap_or(-1)
 }
 

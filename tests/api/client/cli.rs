@@ -10,6 +10,8 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
 use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, ImageSizeLimits, SealKeys};
 use serde_json::json;
+use testkit::files::with_forward_slashes;
+use testkit::signals::{Signal, send_signal};
 use testkit::wait::eventually;
 
 use super::fake_node::{FakeAnnounceBehavior, FakeNode, FakeUploadBehavior, fake_output};
@@ -39,8 +41,9 @@ fn positional_form_sends_requests_and_prints_output_directory() {
     let lines: Vec<&str> = stdout.lines().collect();
     assert_eq!(lines.len(), 6, "{stdout}");
     assert!(lines[4].starts_with("request 5/5: picture-1-5.png"), "{stdout}");
+    let summary = with_forward_slashes(lines[5]);
     assert!(
-        lines[5].contains("5 of 5 requests succeeded") && lines[5].ends_with("results in results/client-1"),
+        summary.contains("5 of 5 requests succeeded") && summary.ends_with("results in results/client-1"),
         "{stdout}"
     );
     let results = std::fs::read_dir(directory.path().join("results/client-1")).unwrap().count();
@@ -291,6 +294,7 @@ fn status_shows_all_nodes_as_a_table_and_as_json() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs SIGINT")]
 fn interrupt_keeps_completed_results_and_exits_with_130() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
@@ -300,8 +304,7 @@ fn interrupt_keeps_completed_results_and_exits_with_130() {
     node.configure(|script| script.uploads = uploads.collect());
     let child = client_command(directory.path(), &[&node], &["1", "5"]).stdout(Stdio::piped()).spawn().unwrap();
     eventually("a request hangs", || (node.received().uploads.len() >= 3).then_some(()));
-    let pid = rustix::process::Pid::from_child(&child);
-    rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
+    send_signal(child.id(), Signal::INT);
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(130));
     let completed = String::from_utf8(output.stdout).unwrap().lines().count();

@@ -5,6 +5,7 @@ use std::process::Stdio;
 
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use serde_json::{Value, json};
+use testkit::files::with_forward_slashes;
 use testkit::{SharingFixture, test_png};
 
 use super::cli::{client_command, run};
@@ -67,6 +68,9 @@ fn raw_data_on_stdout_is_rejected_before_any_work() {
         "keys export -o -",
         "get session --raw",
     ] {
+        if cfg!(windows) && line.contains("/dev/") {
+            continue;
+        }
         let arguments: Vec<&str> = line.split(' ').chain(["--json"]).collect();
         let (code, stdout, stderr) = run(directory.path(), &[&node], &arguments);
         assert_eq!((code, stdout.as_str()), (2, ""), "{line}: {stderr}");
@@ -83,10 +87,8 @@ fn send_prints_each_request_and_a_summary() {
     let (code, stdout, stderr) = run(directory.path(), &[&node], &["--json", "1", "2"]);
     let [_, second, summary] = &parse_lines(&stdout)[..] else { panic!("{stdout}{stderr}") };
     assert_eq!(code, 0);
-    assert_fields(
-        second,
-        &json!({"type": "encrypted", "request": 2, "node": 1, "output": "results/client-1/request-2.png"}),
-    );
+    assert_fields(second, &json!({"type": "encrypted", "request": 2, "node": 1}));
+    assert_eq!(with_forward_slashes(second["output"].as_str().unwrap()), "results/client-1/request-2.png");
     assert_fields(
         summary,
         &json!({"type": "summary", "succeeded": 2, "failed": 0, "nodes": [{"node": 1, "requests": 2}]}),

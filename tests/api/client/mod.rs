@@ -339,7 +339,8 @@ async fn status_lists_every_node_and_commands_reach_their_target() {
     set_coordinator(&nodes, 2, 1);
     nodes[2].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Hang);
     let mut settings = relaxed_settings(&nodes);
-    settings.query_timeout = Duration::from_secs(2);
+    // Windows takes two seconds to refuse a connection.
+    settings.query_timeout = Duration::from_secs(if cfg!(windows) { 5 } else { 2 });
     settings.nodes.push(unreachable_address());
     let cluster = Cluster::new(settings).unwrap();
 

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use image_cloud_base::time::now;
 use image_cloud_client::web::{PageAssets, WebPageServer};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use testkit::WAIT_TIMEOUT;
+use testkit::signals::{Signal, send_signal};
 use thirtyfour::prelude::*;
 use thirtyfour::stringmatch::StringMatch;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -112,7 +112,7 @@ impl WebDriverBrowser {
         let driver_pid = self._process.id().unwrap();
         let children = fs::read_to_string(format!("/proc/{driver_pid}/task/{driver_pid}/children")).unwrap();
         for browser_pid in children.split_whitespace() {
-            kill_process(Pid::from_raw(browser_pid.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+            send_signal(browser_pid.parse().unwrap(), Signal::KILL);
         }
     }
 

@@ -18,10 +18,10 @@ use image_cloud_base::config::secrets::{AdminToken, read_certificates};
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::now;
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::ld_preload::compiler;
+use crate::signals::{Signal, send_signal};
 use crate::wait::full_test_name;
 use crate::{HOST_LOCK, wait_for};
 
@@ -211,7 +211,7 @@ impl NetworkNamespaceCluster {
     pub fn stop(&mut self, node: u16) -> Duration {
         let mut child = self.nodes.remove(&node).unwrap();
         let start = now();
-        kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+        send_signal(child.id(), Signal::TERM);
         assert!(child.wait().unwrap().success(), "{}", self.read_log(node));
         now().since(start)
     }

@@ -1,9 +1,9 @@
 //! Injects wall clock skew into individual nodes.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::path::PathBuf;
 
+use crate::files::overwrite_in_place;
 use crate::nemesis::{packet_loss, slow_disk};
 use crate::{TestCluster, ld_preload};
 
@@ -19,8 +19,12 @@ impl ClockSkewInjector {
         ClockSkewInjector { directory }
     }
 
-    /// Starts a node with an adjustable clock, packet loss and disk latency. All three persist across restarts.
+    /// Starts a node with an adjustable clock, packet loss and disk latency. All three persist across restarts. They
+    /// need `LD_PRELOAD`, so they take effect only on Linux.
     pub fn spawn(&self, cluster: &mut TestCluster, node: u16) {
+        if !cfg!(target_os = "linux") {
+            return cluster.spawn(node);
+        }
         let clock_file = self.offset_file(node);
         if !clock_file.exists() {
             self.set_offset(node, 0);
@@ -38,9 +42,7 @@ impl ClockSkewInjector {
 
     /// Sets a node's clock offset in seconds. Positive values run ahead of real time, negative values behind.
     pub fn set_offset(&self, node: u16, offset_secs: i64) {
-        // The node memory-maps this file, so it must never be truncated.
-        let file = File::options().create(true).truncate(false).write(true).open(self.offset_file(node)).unwrap();
-        file.write_all_at(&offset_secs.to_ne_bytes(), 0).unwrap();
+        overwrite_in_place(&self.offset_file(node), &offset_secs.to_ne_bytes());
     }
 
     fn offset_file(&self, node: u16) -> PathBuf {

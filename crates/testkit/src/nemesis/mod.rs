@@ -20,10 +20,11 @@ use image_cloud_base::time::now;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use rustix::process::Signal;
 use serde_json::json;
 
+use crate::files::copy_dir;
 use crate::node_runner::wait_until_ready;
+use crate::signals::Signal;
 use crate::{TestCluster, wait_for};
 use clock_skew::ClockSkewInjector;
 pub use slow_disk::set_sync_delay;
@@ -58,6 +59,15 @@ pub enum NemesisFault {
     /// Empties one node's blob disk, while the node is running or after a SIGKILL. Like an operator, the nemesis waits
     /// for `cloud-node ready` first. Requires [`start_cluster_with_blob_disks`].
     LoseBlobDisk,
+}
+
+impl NemesisFault {
+    /// Whether this operating system can inject the fault.
+    fn is_supported(self) -> bool {
+        let needs_ld_preload =
+            matches!(self, NemesisFault::DropLargePackets | NemesisFault::SlowDisks | NemesisFault::ClockSkew);
+        (cfg!(target_os = "linux") || !needs_ld_preload) && (cfg!(unix) || self != NemesisFault::Pause)
+    }
 }
 
 /// The default faults in one round, shuffled each time.
@@ -126,7 +136,7 @@ impl Nemesis {
             rng,
             http,
             clocks,
-            round: FAULTS_PER_ROUND.into(),
+            round: FAULTS_PER_ROUND.into_iter().filter(|fault| fault.is_supported()).collect(),
             pending_faults: Vec::new(),
             fault_counts: BTreeMap::new(),
         }
@@ -261,8 +271,7 @@ impl Nemesis {
         let data = cluster.directory().join(format!("data/node-{victim}"));
         let backup = cluster.directory().join("copy");
         cluster.kill(victim);
-        let copy_status = Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap();
-        assert!(copy_status.success());
+        copy_dir(&data, &backup);
         // The backup may contain every entry that the other nodes currently have.
         let statuses = join_all(cluster.running().into_iter().map(|node| cluster.status(node))).await;
         let backup_last_log = statuses.into_iter().flatten().map(|status| status.last_log).max();

@@ -1,10 +1,10 @@
 //! Drops a node's large outgoing packets. Each node is controlled independently.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::path::PathBuf;
 
 use crate::TestCluster;
+use crate::files::overwrite_in_place;
 
 /// Returns the file that toggles packet loss for a node, creating it if necessary.
 pub fn control_file(cluster: &TestCluster, node: u16) -> PathBuf {
@@ -17,7 +17,5 @@ pub fn control_file(cluster: &TestCluster, node: u16) -> PathBuf {
 
 /// Enables or disables dropping of a node's large packets.
 pub fn set_drop_large(cluster: &TestCluster, node: u16, is_enabled: bool) {
-    // The node memory-maps this file, so it must never be truncated.
-    let file = File::options().write(true).open(control_file(cluster, node)).unwrap();
-    file.write_all_at(&[u8::from(is_enabled)], 0).unwrap();
+    overwrite_in_place(&control_file(cluster, node), &[u8::from(is_enabled)]);
 }

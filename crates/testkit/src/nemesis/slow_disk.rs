@@ -1,11 +1,11 @@
 //! Delays a node's fsyncs. Each node is controlled independently.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::TestCluster;
+use crate::files::overwrite_in_place;
 
 /// Returns the file that holds a node's fsync delay, creating it if necessary.
 pub fn control_file(cluster: &TestCluster, node: u16) -> PathBuf {
@@ -18,7 +18,5 @@ pub fn control_file(cluster: &TestCluster, node: u16) -> PathBuf {
 
 /// Delays every later fsync of a node that [`start_cluster`](super::start_cluster) started.
 pub fn set_sync_delay(cluster: &TestCluster, node: u16, delay: Duration) {
-    // The node memory-maps this file, so it must never be truncated.
-    let file = File::options().write(true).open(control_file(cluster, node)).unwrap();
-    file.write_all_at(&(delay.as_millis() as u32).to_ne_bytes(), 0).unwrap();
+    overwrite_in_place(&control_file(cluster, node), &(delay.as_millis() as u32).to_ne_bytes());
 }

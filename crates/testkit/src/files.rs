@@ -1,0 +1,58 @@
+//! File helpers that work on every operating system.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{MAIN_SEPARATOR, Path};
+
+use image_cloud_base::platform::fs::create_private_file;
+
+/// How the commands start that errors suggest for making a file or a directory private.
+pub const RESTRICT_FILE_COMMAND: &str = if cfg!(windows) { "icacls" } else { "chmod 600" };
+pub const RESTRICT_DIRECTORY_COMMAND: &str = if cfg!(windows) { "icacls" } else { "chmod 700" };
+
+/// Creates or replaces a file that only this user can read.
+pub fn write_private(path: &Path, contents: impl AsRef<[u8]>) {
+    let _ = fs::remove_file(path);
+    create_private_file(path).unwrap().write_all(contents.as_ref()).unwrap();
+}
+
+/// Lets every user read a file or directory.
+#[cfg(unix)]
+pub fn make_world_readable(path: &Path) {
+    use std::os::unix::fs::PermissionsExt;
+
+    fs::set_permissions(path, fs::Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 })).unwrap();
+}
+
+/// Lets every user read a file or directory.
+#[cfg(windows)]
+pub fn make_world_readable(path: &Path) {
+    // S-1-1-0 is the group Everyone, whose name depends on the system's language.
+    let output = std::process::Command::new("icacls").arg(path).args(["/grant", "*S-1-1-0:R"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+/// Copies a directory tree, including its permissions.
+pub fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        let target = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy_dir(&entry.path(), &target);
+        } else {
+            fs::copy(entry.path(), target).unwrap();
+        }
+    }
+    fs::set_permissions(to, fs::metadata(from).unwrap().permissions()).unwrap();
+}
+
+/// Writes to the start of a file without truncating it, because a node may have it memory-mapped.
+pub fn overwrite_in_place(path: &Path, bytes: &[u8]) {
+    File::options().create(true).truncate(false).write(true).open(path).unwrap().write_all(bytes).unwrap();
+}
+
+/// Replaces the system's path separator with `/`, so that assertions on output hold on Windows too.
+pub fn with_forward_slashes(text: &str) -> String {
+    text.replace(MAIN_SEPARATOR, "/")
+}

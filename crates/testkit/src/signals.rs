@@ -1,0 +1,30 @@
+//! Sends signals to the processes under test. On Windows, only [`Signal::KILL`] can be sent, so tests that need another
+//! signal are ignored there.
+
+#[cfg(unix)]
+pub use rustix::process::Signal;
+
+/// The Unix signals that tests use.
+#[cfg(windows)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Signal {
+    INT,
+    TERM,
+    KILL,
+    STOP,
+    CONT,
+}
+
+/// Sends a signal to a running process.
+#[cfg(unix)]
+pub fn send_signal(pid: u32, signal: Signal) {
+    rustix::process::kill_process(rustix::process::Pid::from_raw(pid as i32).unwrap(), signal).unwrap();
+}
+
+/// Sends a signal to a running process.
+#[cfg(windows)]
+pub fn send_signal(pid: u32, signal: Signal) {
+    assert_eq!(signal, Signal::KILL, "Windows has no SIG{signal:?}");
+    let output = std::process::Command::new("taskkill").args(["/F", "/PID", &pid.to_string()]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
