@@ -31,7 +31,7 @@ use up::NodeSelector;
 
 #[cfg(feature = "dist")]
 #[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+static ALLOCATOR: image_cloud_base::platform::allocator::Allocator = image_cloud_base::platform::allocator::Allocator;
 
 const AFTER_HELP: &str = "\
 Examples:
