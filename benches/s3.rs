@@ -27,6 +27,7 @@ async fn main() -> ExitCode {
     if print_help_if_requested(HELP) {
         return ExitCode::SUCCESS;
     }
+    testkit::require_linux("this benchmark");
     if !is_in_namespace() {
         let mut command = reexec_in_namespace(std::env::args().skip(1)).expect("cannot create a network namespace");
         return if command.status().unwrap().success() { ExitCode::SUCCESS } else { ExitCode::FAILURE };

@@ -115,7 +115,8 @@ impl S3Fixture {
 
     /// Waits until `client status` shows a warning that contains `text`.
     pub async fn wait_for_warning(&self, text: &str) {
-        let status = wait_for(&format!("`client status` shows {text:?}"), async || {
+        let description = format!("`client status` shows {text:?}");
+        let status = wait_for(&description, async || {
             let (_, stdout, stderr) = self.sharing.cluster.run_client("status").await;
             Some(stdout + stderr.as_str()).filter(|status| status.contains(text))
         });
