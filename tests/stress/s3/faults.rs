@@ -66,7 +66,10 @@ fn misconfigured_nodes_explain_the_problem_and_change_nothing() {
             fixture.environment = vec![FAST_COLLECTION, ("AWS_SECRET_ACCESS_KEY", secret_key)];
             fixture.restart_all().await;
             fixture.wait_for_warning(reason).await;
-            assert_explains(&fixture.cloud_node(4, "ready").await, reason);
+            wait_for("`cloud-node ready` gives the reason", async || {
+                fixture.cloud_node(4, "ready").await.contains(reason).then_some(())
+            })
+            .await;
             assert_explains(&fixture.sharing.run_expecting(1, &fixture.share_command(2..3)).await, reason);
             let migrate = format!("migrate-images {location} --from {}", source.display());
             assert_explains(&fixture.cloud_node(1, &migrate).await, reason);

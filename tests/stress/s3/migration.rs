@@ -58,7 +58,7 @@ fn migrated_images_open_without_local_blobs_and_are_backed_up() {
     run_test(module_path!(), "migrated_images_open_without_local_blobs_and_are_backed_up", async || {
         let mut fixture = S3Fixture::start_on_disks().await;
         fixture.share(0..40).await;
-        let url = fixture.sharing.run_client("share @photo.png --link Grandma=3 --user alice").await.1;
+        let url = fixture.sharing.run_client("share @photo.png --link Grandma=3 --original --user alice").await.1;
         fixture.wait_until_ready().await;
         let source = fixture.sharing.cluster.blob_disk(1);
         let blobs = read_blobs(&source);
