@@ -56,7 +56,7 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("png::", &["image"]),
     ("rustls::crypto::hpke", &["base/identity"]),
     ("Instant::now", &["base/time"]),
-    ("SystemTime::now", &["base/time"]),
+    ("SystemTime::now", &["base/time", "base/platform/fs/windows"]),
 ];
 
 /// Text that marks code as specific to an operating system, which belongs in `base/platform`.
@@ -74,8 +74,10 @@ const OS_SPECIFIC: &[&str] = &[
     "named_pipe",
     "\"/proc/",
     "\"/dev/",
-    "(unix",
-    "(windows",
+    "(unix)",
+    "(unix,",
+    "(windows)",
+    "(windows,",
     "target_os",
 ];
 

@@ -29,7 +29,7 @@ pub struct NodeArguments {
     /// data/cluster
     #[arg(long, env = "CLOUD_SECRETS", value_name = "DIR")]
     pub secrets: Option<PathBuf>,
-    /// Serve plain HTTP, for use behind a local TLS proxy; every request requires the admin token
+    /// Serve plain HTTP, for use behind a local TLS proxy; requests still require credentials
     #[arg(long, env = "CLOUD_INSECURE_HTTP")]
     pub insecure_http: bool,
     /// Election strategy

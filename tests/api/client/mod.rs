@@ -310,7 +310,7 @@ async fn announcements_are_batched_and_reach_every_node() {
     }
     let cluster = Cluster::new(ClientSettings { upload_limit: REQUESTS, ..relaxed_settings(&nodes) }).unwrap();
     let results = join_all((0..REQUESTS as u128).map(|number| cluster.run(job(number)))).await;
-    assert!(results.iter().all(Result::is_ok));
+    assert!(results.iter().all(Result::is_ok), "{:?}", results.iter().find_map(|result| result.as_ref().err()));
     let has_all = |node: &FakeNode| node.received().announced.into_iter().collect::<BTreeSet<_>>().len() == REQUESTS;
     wait_for("every request is announced to every node", async || nodes.iter().all(has_all).then_some(())).await;
     let announce_calls: usize = nodes.iter().map(|node| node.received().announce_calls).sum();

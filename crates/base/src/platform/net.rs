@@ -7,11 +7,12 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::TcpStream;
 
-/// Time after which a loopback connection is overdue. An open port accepts it within microseconds.
-const LOOPBACK_CONNECT_DELAY: Duration = Duration::from_millis(2);
+/// The delays before each check of an overdue loopback connection; an open port accepts one within microseconds. The
+/// check is repeated, because the same check in another process makes the port look bound.
+const UNBOUND_CHECK_DELAYS_MS: [u64; 3] = [2, 20, 200];
 
-/// Interval at which [`wait_until_unbound`] repeats its check.
-const UNBOUND_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long [`connect_blocking`] waits before it checks whether a loopback port is bound.
+const LOOPBACK_CONNECT_TIMEOUT: Duration = Duration::from_millis(10);
 
 fn bind(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
@@ -48,16 +49,15 @@ fn is_unbound(address: SocketAddr) -> bool {
     address.ip().is_loopback() && bind(address).is_ok() && !others.into_iter().any(is_in_use)
 }
 
-/// Resolves once a connection to `address` is overdue and no local socket listens there. Never resolves for
-/// other than loopback addresses.
+/// Resolves if `address` is a loopback address without a listener, once a connection to it is overdue.
 pub async fn wait_until_unbound(address: SocketAddr) {
-    if !address.ip().is_loopback() {
-        return std::future::pending().await;
+    for delay in UNBOUND_CHECK_DELAYS_MS {
+        tokio::time::sleep(Duration::from_millis(delay)).await;
+        if is_unbound(address) {
+            return;
+        }
     }
-    tokio::time::sleep(LOOPBACK_CONNECT_DELAY).await;
-    while !is_unbound(address) {
-        tokio::time::sleep(UNBOUND_POLL_INTERVAL).await;
-    }
+    std::future::pending().await
 }
 
 /// Connects to `address`. A closed loopback port fails within milliseconds, even on Windows, which retries a refused
@@ -79,7 +79,7 @@ pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 /// Fails like [`std::net::TcpStream::connect_timeout`].
 pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<std::net::TcpStream> {
     if address.ip().is_loopback() {
-        match std::net::TcpStream::connect_timeout(&address, 5 * LOOPBACK_CONNECT_DELAY) {
+        match std::net::TcpStream::connect_timeout(&address, LOOPBACK_CONNECT_TIMEOUT) {
             Err(error) if error.kind() != ErrorKind::TimedOut => return Err(error),
             Err(_) if is_unbound(address) => return Err(ErrorKind::ConnectionRefused.into()),
             Err(_) => {}
