@@ -42,6 +42,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// Libraries and calls, each with the only places that may use it. The binaries are exempt.
 const CONFINED: &[(&str, &[&str])] = &[
     ("openraft::", &["node/raft"]),
+    ("object_store::", &["node/services/blobs/bucket/s3"]),
     ("bincode::", &["base/protocol/codec"]),
     ("actix_web::", &["node/http", "client/p2p", "client/web"]),
     ("actix_tls::", &["node/http", "client/p2p"]),
