@@ -35,9 +35,16 @@ pub fn is_pipe(path: &Path) -> bool {
 
 /// Opens an image file and returns it with its length.
 fn open(path: &Path) -> Result<(File, u64), CommandError> {
-    let read_error =
-        |error| CommandError::from_io(format!("cannot read {}", path.display()), &error, "specify an image file");
-    let file = File::open(path).map_err(read_error)?;
+    let read_error = |error: io::Error| {
+        CommandError::from_io(format!("cannot read {}", path.display()), &error, "specify an image file")
+    };
+    let file = File::open(path).map_err(|error| match error.kind() {
+        // Windows rejects a pattern without matches as an invalid name.
+        io::ErrorKind::InvalidFilename if wildcards::is_pattern(path) => {
+            read_error(io::Error::new(io::ErrorKind::NotFound, "no files match"))
+        }
+        _ => read_error(error),
+    })?;
     let metadata = file.metadata().map_err(read_error)?;
     if metadata.is_dir() {
         let message = format!("{} is a directory; hint: specify an image file", path.display());
@@ -169,6 +176,7 @@ mod tests {
     fn unreadable_paths_map_to_exit_codes() {
         let (directory, limits) = (tempfile::tempdir().unwrap(), ImageSizeLimits::default());
         assert_eq!(read(&directory.path().join("no/such.png"), &limits).unwrap_err().exit, CliExitCode::NotFound);
+        assert_eq!(read(&directory.path().join("*.png"), &limits).unwrap_err().exit, CliExitCode::NotFound);
         assert_eq!(read(directory.path(), &limits).unwrap_err().exit, CliExitCode::Usage);
     }
 }

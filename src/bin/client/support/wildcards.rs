@@ -10,9 +10,14 @@ pub fn expand(paths: &[PathBuf]) -> Vec<PathBuf> {
     paths.iter().flat_map(|path| expand_one(path, ShellSyntax::NATIVE)).collect()
 }
 
+/// Whether `path` contains a wildcard.
+pub fn is_pattern(path: &Path) -> bool {
+    path.components().any(|component| as_pattern(component).is_some())
+}
+
 fn expand_one(path: &Path, syntax: ShellSyntax) -> Vec<PathBuf> {
     let exists = |path: &Path| path.symlink_metadata().is_ok();
-    if !path.components().any(|component| as_pattern(component).is_some()) || exists(path) {
+    if !is_pattern(path) || exists(path) {
         return vec![path.to_owned()];
     }
     let mut found = vec![PathBuf::new()];
