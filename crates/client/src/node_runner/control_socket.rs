@@ -86,9 +86,11 @@ async fn handle_connection(stream: impl AsyncRead + AsyncWrite, runner: Arc<Node
     let (reader, mut writer) = tokio::io::split(stream);
     let Some(line) = next_line(&mut BufReader::new(reader)).await? else { return Ok(()) };
     let (progress, mut lines) = channel::<String>(64);
+    // The runner does not exit while this function holds a reference, so keep it until the response is written.
+    let runner = &runner;
     let execute = async move {
         let success = match serde_json::from_str(&line) {
-            Ok(request) => dispatch(&runner, &request, &progress).await,
+            Ok(request) => dispatch(runner, &request, &progress).await,
             Err(error) => {
                 let _ = progress
                     .send(format_error(format!(
