@@ -489,7 +489,7 @@ mod tests {
         let _guard = DataDir::open(root.path(), NodeId(1)).unwrap();
         match DataDir::open(root.path(), NodeId(1)) {
             Err(DataDirError::AlreadyRunning { pid, .. }) => {
-                assert!(pid == std::process::id().to_string() || cfg!(windows) && pid == "?", "{pid}")
+                assert!(pid == std::process::id().to_string() || cfg!(windows) && pid == "?", "{pid}");
             }
             other => panic!("{other:?}"),
         }

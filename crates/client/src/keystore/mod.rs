@@ -84,7 +84,9 @@ impl KeyStore {
         // fewer names, and their directories remain valid.
         let is_dots = name.chars().all(|c| c == '.');
         let earlier_name = if is_dots { format!("dots-{}", name.len()) } else { name.replace('/', "_") };
-        if parent.names()?.contains(&earlier_name) {
+        let has_keys =
+            || [IDENTITY_FILE, REGISTERING_FILE].iter().any(|file| parent.path(&earlier_name).join(file).exists());
+        if parent.names()?.contains(&earlier_name) && has_keys() {
             return parent.child(&earlier_name);
         }
         parent.child(&format!("%{}", utf8_percent_encode(name, NON_ALPHANUMERIC)))

@@ -33,7 +33,8 @@ pub(super) fn is_private(descriptor: &str, user: &str) -> bool {
 
 /// Tells `user`, whose SID is `sid`, how to make `path` private.
 pub(super) fn restrict_hint(descriptor: &str, user: &str, sid: &str, path: &Path, is_directory: bool) -> String {
-    let path = path.display();
+    // A trailing backslash would escape the closing quote.
+    let path = path.components().as_path().display();
     // FAT reports Everyone as the owner.
     if !has_access_list(descriptor) || descriptor.starts_with("O:WD") {
         return format!("move {path} to an NTFS drive");

@@ -8,7 +8,7 @@ use std::path::{self, Component, Path, PathBuf, Prefix};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use windows_permissions::constants::SeObjectType::SE_FILE_OBJECT;
+use windows_permissions::constants::SeObjectType::{self, SE_FILE_OBJECT, SE_KERNEL_OBJECT};
 use windows_permissions::constants::SecurityInformation;
 use windows_permissions::utilities::current_process_sid;
 use windows_permissions::{LocalBox, SecurityDescriptor, wrappers};
@@ -89,7 +89,12 @@ pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 
 fn set_file_mode(file: &mut File, mode: u32) -> io::Result<()> {
     let list = sddl::access_list(&current_user()?, mode, file.metadata()?.is_dir());
-    set_access_list(file, &list)
+    set_access_list(file, SE_FILE_OBJECT, &list)?;
+    // Wine adds the parent's entries even to a protected list, unless the handle is treated as a kernel object.
+    if mode & 0o077 == 0 && file_mode(file)? & 0o077 != 0 {
+        let _ = set_access_list(file, SE_KERNEL_OBJECT, &list);
+    }
+    Ok(())
 }
 
 /// Returns the private mode if the access list is private, and otherwise a mode that admits everybody.
@@ -137,7 +142,7 @@ pub fn copy_permissions(source: &Path, _file: &File, path: &Path) -> io::Result<
     if !sddl::has_access_list(&old) || access_list(path)? == old {
         return Ok(());
     }
-    set_access_list(&mut open_with_access(path, READ_CONTROL | WRITE_DAC)?, &old)
+    set_access_list(&mut open_with_access(path, READ_CONTROL | WRITE_DAC)?, SE_FILE_OBJECT, &old)
 }
 
 /// Returns this process's user as SDDL writes it, which is an alias for some built-in accounts.
@@ -160,12 +165,12 @@ fn to_sddl(descriptor: &SecurityDescriptor, information: SecurityInformation) ->
 }
 
 /// Does nothing on a file system without access lists.
-fn set_access_list(file: &mut File, list: &str) -> io::Result<()> {
+fn set_access_list(file: &mut File, object_type: SeObjectType, list: &str) -> io::Result<()> {
     let descriptor: LocalBox<SecurityDescriptor> = list.parse()?;
     let inheritance =
         if list.starts_with("D:P") { SecurityInformation::ProtectedDacl } else { SecurityInformation::UnprotectedDacl };
     let information = SecurityInformation::Dacl | inheritance;
-    match wrappers::SetSecurityInfo(file, SE_FILE_OBJECT, information, None, None, descriptor.dacl(), None) {
+    match wrappers::SetSecurityInfo(file, object_type, information, None, None, descriptor.dacl(), None) {
         Err(error) if is_unsupported(&error) => Ok(()),
         result => result,
     }
