@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryFutureExt, TryStreamExt};
+use futures::{StreamExt, TryFutureExt};
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -15,6 +15,7 @@ use tokio::sync::Semaphore;
 
 use super::bucket::BucketObject;
 use super::peers::{BlobSource, FetchError};
+use super::verify::verify_stream;
 use super::{BlobBackend, BlobService, BlobTransferPermit, store_problem};
 
 /// Maximum number of concurrent downloads per share link. Further requests wait.
@@ -59,25 +60,6 @@ impl BlobDownload {
         // The closure owns the permit for as long as the stream lives.
         Ok(chunks.inspect(move |_| _ = &permit).boxed())
     }
-}
-
-/// Hashes all of `chunks` and passes on the bytes from `offset`. A mismatch replaces the last chunk with an error.
-pub(super) fn verify_stream(
-    chunks: BoxStream<'static, io::Result<Bytes>>,
-    blob: BlobRef,
-    offset: u64,
-) -> BoxStream<'static, io::Result<Bytes>> {
-    let mut hasher = blake3::Hasher::new();
-    let verify = move |chunk: io::Result<Bytes>| {
-        let chunk = chunk?;
-        let skipped = offset.saturating_sub(hasher.count()).min(chunk.len() as u64);
-        hasher.update(&chunk);
-        if hasher.count() >= blob.bytes && hasher.finalize() != blob.hash.0 {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the stored copy is corrupt"));
-        }
-        Ok(chunk.slice(skipped as usize..))
-    };
-    chunks.map(verify).try_filter(|chunk| std::future::ready(!chunk.is_empty())).boxed()
 }
 
 impl BlobService {
@@ -176,22 +158,4 @@ impl BlobService {
 
 fn unavailable() -> ProblemDetails {
     ProblemDetails::new(ProblemCode::NotFound, "no reachable node has an intact copy of this image")
-}
-
-#[cfg(test)]
-mod tests {
-    use image_cloud_base::protocol::blobs::FileHash;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn stream_from_a_peer_completes_only_if_it_is_intact() {
-        let blob = BlobRef { hash: FileHash(*blake3::hash(b"abcdef").as_bytes()), bytes: 6 };
-        let receive = async |chunks: [&'static str; 3], offset| {
-            let chunks = stream::iter(chunks.map(|chunk| Ok(Bytes::from(chunk)))).boxed();
-            verify_stream(chunks, blob, offset).map(Result::ok).collect::<Vec<_>>().await
-        };
-        assert_eq!(receive(["ab", "cd", "ef"], 3).await, [Some(Bytes::from("d")), Some(Bytes::from("ef"))]);
-        assert_eq!(receive(["aX", "cd", "ef"], 3).await, [Some(Bytes::from("d")), None]);
-    }
 }

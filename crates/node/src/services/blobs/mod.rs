@@ -33,7 +33,9 @@ mod scrub;
 mod store;
 mod survey;
 mod uploads;
+mod verify;
 mod warnings;
+mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -47,7 +49,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-pub use self::store::{BlobStore, BlobWriter};
+pub use self::store::BlobStore;
+pub use self::writer::BlobWriter;
 
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::{MemberId, UserId};

@@ -14,8 +14,6 @@ use image_cloud_base::units::format::format_size;
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 
-use super::bucket::BucketWriter;
-
 pub const QUARANTINE_DIR: &str = "quarantine";
 
 /// The extension of a corrupt copy in the quarantine directory.
@@ -175,19 +173,18 @@ impl BlobStore {
         self.directory.join(format!("{hash}.{:016x}.part", rand::random::<u64>()))
     }
 
-    /// Starts writing a new blob to a temporary file.
-    pub async fn start_write(&self, file: BlobRef) -> Result<BlobWriter, BlobStoreError> {
+    pub(super) async fn create_writer(&self, file: BlobRef) -> Result<FileWriter, BlobStoreError> {
         let store = self.clone();
         let result = tokio::task::spawn_blocking(move || store.create_temp_file(file)).await;
         let (path, temp_file) = result.unwrap_or_else(|error| Err(self.disk_error(io::Error::other(error))))?;
-        Ok(BlobWriter(Destination::File(Box::new(FileWriter {
+        Ok(FileWriter {
             store: self.clone(),
             expected: file,
             temp_path: TempFileGuard(path),
             file: tokio::fs::File::from_std(temp_file),
             hasher: blake3::Hasher::new(),
             written: 0,
-        }))))
+        })
     }
 
     fn create_temp_file(&self, file: BlobRef) -> Result<(PathBuf, File), BlobStoreError> {
@@ -221,37 +218,8 @@ pub(super) fn read_chunk_at(mut file: File, offset: u64) -> io::Result<Vec<u8>> 
     Ok(chunk)
 }
 
-/// Writes an incoming blob and verifies its size and hash.
-pub struct BlobWriter(Destination);
-
-enum Destination {
-    File(Box<FileWriter>),
-    Bucket(BucketWriter),
-}
-
-impl BlobWriter {
-    pub(super) fn for_bucket(writer: BucketWriter) -> BlobWriter {
-        BlobWriter(Destination::Bucket(writer))
-    }
-
-    /// Appends a chunk.
-    pub async fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), BlobStoreError> {
-        match &mut self.0 {
-            Destination::File(writer) => writer.write_chunk(chunk).await,
-            Destination::Bucket(writer) => writer.write_chunk(chunk).await.map_err(|error| writer.bucket.error(error)),
-        }
-    }
-
-    /// Verifies the blob and puts it in place. The blob is durable when this returns.
-    pub async fn finish(self) -> Result<(), BlobStoreError> {
-        match self.0 {
-            Destination::File(writer) => writer.finish().await,
-            Destination::Bucket(mut writer) => writer.finish().await.map_err(|error| writer.bucket.error(error)),
-        }
-    }
-}
-
-struct FileWriter {
+/// Writes a blob to a temporary file, and renames it into place if it matches its size and hash.
+pub(super) struct FileWriter {
     store: BlobStore,
     expected: BlobRef,
     temp_path: TempFileGuard,
@@ -271,7 +239,7 @@ impl Drop for TempFileGuard {
 }
 
 impl FileWriter {
-    async fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), BlobStoreError> {
+    pub async fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), BlobStoreError> {
         self.written += chunk.len() as u64;
         if self.written > self.expected.bytes {
             return Err(BlobStoreError::OtherFile);
@@ -280,7 +248,7 @@ impl FileWriter {
         self.file.write_all(chunk).await.map_err(|source| self.store.disk_error(source))
     }
 
-    async fn finish(self) -> Result<(), BlobStoreError> {
+    pub async fn finish(self) -> Result<(), BlobStoreError> {
         if self.written != self.expected.bytes || self.hasher.finalize() != self.expected.hash.0 {
             return Err(BlobStoreError::OtherFile);
         }

@@ -91,8 +91,10 @@ impl BlobWarnings {
         }
         // The text is the same on all nodes, so that `client status` lists them on one line.
         let lost = (status.lost > 0).then(|| {
+            let former =
+                if has_bucket { "mount the former `kept` directory if it has unmigrated images, " } else { "" };
             format!(
-                "the cluster has lost {}: no node has an intact copy; hint: run `cloud-node restore BACKUP \
+                "the cluster has lost {}: no node has an intact copy; hint: {former}run `cloud-node restore BACKUP \
                  --images-only` on a node's machine, or ask the owners to share the images again",
                 images(status.lost)
             )

@@ -50,6 +50,7 @@ struct Collector {
 
 impl BlobService {
     pub(in crate::services::blobs) async fn run_bucket_gc(&self, bucket: &Bucket) {
+        log::info!("node {}: storing images in {}", self.ledger.shared.node(), bucket.url);
         let mut collector = Collector::default();
         loop {
             let result = self.collect_bucket(bucket, &mut collector).await;

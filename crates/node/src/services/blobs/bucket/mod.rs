@@ -38,8 +38,8 @@ use tokio::runtime::{self, Handle, Runtime};
 
 pub(crate) use self::writer::BucketWriter;
 use super::directory::{OWNER_FILE, ignore_not_found};
-use super::download::verify_stream;
 use super::store::{BlobStoreError, QUARANTINE_DIR};
+use super::verify::verify_stream;
 
 /// Number of blobs that decide whether a prefix without an owner is adopted: one page of a listing.
 const MAX_ADOPTION_SAMPLE: usize = 1000;

@@ -70,7 +70,7 @@ fn configure(variable: impl Fn(&str) -> Option<String>) -> Result<AmazonS3Builde
         match endpoint.split_once("://").filter(|(_, host)| is_host(host)) {
             Some(("https", _)) => {}
             Some(("http", _)) if allows_http => {
-                options = options.with_allow_http(true).with_no_system_certificates(true)
+                options = options.with_allow_http(true).with_no_system_certificates(true);
             }
             Some(("http", _)) => {
                 return Err("the endpoint does not use TLS; hint: use https://, or set AWS_ALLOW_HTTP=true".to_owned());
