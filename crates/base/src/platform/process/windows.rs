@@ -70,6 +70,8 @@ impl Daemon {
         // The console is hidden, not absent. Without one, each of the process's children would open a window.
         let flags = co::CREATE::NEW_PROCESS_GROUP | co::CREATE::NO_WINDOW;
         let mut startup = STARTUPINFO::default();
+        // Passes null handles. Otherwise the process may get copies of this one's standard streams.
+        startup.dwFlags = co::STARTF::USESTDHANDLES;
         CreateProcess(program.to_str(), Some(&line), None, None, false, flags, &[], None, &mut startup)
             .map(Daemon)
             .map_err(to_io_error)
