@@ -85,7 +85,9 @@ impl BlobWarnings {
     fn describe(&mut self, now: MonotonicTime, health: &BlobHealth<'_>) -> [(Topic, Option<String>); 4] {
         let BlobHealth { node, status, corrupt, free_bytes, store, has_bucket, max_blob_bytes } = *health;
         let images = |count| pluralize(count, "stored image", "stored images");
-        self.missing_since = (status.missing > 0).then(|| self.missing_since.unwrap_or(now));
+        // An unreachable bucket has its own warning, and is not known to lack anything.
+        let is_missing = status.missing > 0 && (status.is_current || !has_bucket);
+        self.missing_since = is_missing.then(|| self.missing_since.unwrap_or(now));
         if corrupt != self.corrupt.0 {
             self.corrupt = (corrupt, now);
         }

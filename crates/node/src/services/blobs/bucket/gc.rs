@@ -67,7 +67,9 @@ impl BlobService {
 
     async fn collect_bucket(&self, bucket: &Bucket, collector: &mut Collector) -> io::Result<()> {
         let Some(ledger) = self.read_as_leader().await else {
-            *collector = Collector::default();
+            if !self.ledger.raft.is_leader() {
+                *collector = Collector::default();
+            }
             return Ok(());
         };
         // The survey reports this failure.

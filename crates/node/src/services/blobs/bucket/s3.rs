@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,10 +54,14 @@ fn configure(variable: impl Fn(&str) -> Option<String>) -> Result<AmazonS3Builde
         let hint = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the credentials for the bucket";
         optional(&[name])?.ok_or_else(|| format!("{name} is not set; hint: {hint}"))
     };
+    let region = optional(&["AWS_REGION", "AWS_DEFAULT_REGION"])?.unwrap_or_else(|| "us-east-1".to_owned());
+    if !is_plain(&region, b"-_") {
+        return Err("the region is invalid; hint: set AWS_REGION to a name such as us-east-1".to_owned());
+    }
     let mut builder = AmazonS3Builder::new()
         .with_access_key_id(required("AWS_ACCESS_KEY_ID")?)
         .with_secret_access_key(required("AWS_SECRET_ACCESS_KEY")?)
-        .with_region(optional(&["AWS_REGION", "AWS_DEFAULT_REGION"])?.as_deref().unwrap_or("us-east-1"))
+        .with_region(region)
         .with_retry(RetryConfig { max_retries: MAX_RETRIES, retry_timeout: RESPONSE_TIMEOUT, ..RetryConfig::default() })
         .with_disable_bulk_delete(true);
     if let Some(token) = optional(&["AWS_SESSION_TOKEN"])? {
@@ -66,8 +71,7 @@ fn configure(variable: impl Fn(&str) -> Option<String>) -> Result<AmazonS3Builde
     if let Some(endpoint) = optional(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])? {
         let allows_http =
             optional(&["AWS_ALLOW_HTTP"])?.is_some_and(|value| ["true", "1"].contains(&&*value.to_lowercase()));
-        let is_host = |host: &str| !host.is_empty() && !host.contains(['@', '?', '#']);
-        match endpoint.split_once("://").filter(|(_, host)| is_host(host)) {
+        match endpoint.split_once("://").filter(|(_, address)| is_valid_address(address)) {
             Some(("https", _)) => {}
             Some(("http", _)) if allows_http => {
                 options = options.with_allow_http(true).with_no_system_certificates(true);
@@ -80,6 +84,23 @@ fn configure(variable: impl Fn(&str) -> Option<String>) -> Result<AmazonS3Builde
         builder = builder.with_endpoint(endpoint);
     }
     Ok(builder.with_client_options(options))
+}
+
+fn is_plain(text: &str, punctuation: &[u8]) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
+}
+
+/// Checks `HOST[:PORT][/PATH]`, because `object_store` panics on a URL that it cannot parse.
+fn is_valid_address(address: &str) -> bool {
+    let (authority, path) = address.split_once('/').unwrap_or((address, ""));
+    let (host, port) = authority.rsplit_once(':').filter(|_| !authority.ends_with(']')).unwrap_or((authority, "0"));
+    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(ip) => ip.parse::<Ipv6Addr>().is_ok(),
+        // This includes an empty host.
+        None if host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') => host.parse::<Ipv4Addr>().is_ok(),
+        None => is_plain(host, b"-_."),
+    };
+    is_host && port.parse::<u16>().is_ok() && is_plain(path, b"-_./")
 }
 
 /// The outer errors contain the endpoint.
@@ -290,6 +311,16 @@ mod tests {
         assert!(error(&[id, (secret.0, "")]).unwrap().starts_with("AWS_SECRET_ACCESS_KEY is not set"));
         assert!(error(&[id, secret, endpoint]).unwrap().contains("AWS_ALLOW_HTTP"));
         assert_eq!(error(&[id, secret, endpoint, ("AWS_ALLOW_HTTP", "true")]), None);
+    }
+
+    #[test]
+    fn mistyped_addresses_are_rejected() {
+        for address in ["s3.example.org", "127.0.0.1:8333/", "[::1]", "[::1]:80/s3"] {
+            assert!(is_valid_address(address), "{address}");
+        }
+        for address in ["", ":80", "127.0.0.1:99999", "127.0.0.256", "[::1", "<host>", "key:secret@host", "host/?a"] {
+            assert!(!is_valid_address(address), "{address}");
+        }
     }
 
     #[test]
