@@ -9,6 +9,7 @@ use image_cloud_node::transport::probe;
 use testkit::namespaces;
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs a debug build")]
 fn closed_local_port_is_refused_without_a_reset() {
     namespaces::run_test(module_path!(), "closed_local_port_is_refused_without_a_reset", async || {
         let setup = "ip link set lo up && nft 'add table inet slow; \

@@ -14,6 +14,10 @@ const UNBOUND_CHECK_DELAYS_MS: [u64; 3] = [2, 20, 200];
 /// How long [`connect_blocking`] waits before it checks whether a loopback port is bound.
 const LOOPBACK_CONNECT_TIMEOUT: Duration = Duration::from_millis(10);
 
+/// Whether to check the port of an overdue loopback connection. Only Windows needs this, and on Linux it mistakes a port
+/// that the kernel forwards without a socket for a closed one. Debug builds check anyway, so that tests cover it.
+const CHECKS_OVERDUE_CONNECTIONS: bool = cfg!(any(windows, debug_assertions));
+
 fn bind(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     // Lets a server restart immediately. Windows does that by default; there, the option would allow taking over a port.
@@ -51,6 +55,9 @@ fn is_unbound(address: SocketAddr) -> bool {
 
 /// Resolves if `address` is a loopback address without a listener, once a connection to it is overdue.
 pub async fn wait_until_unbound(address: SocketAddr) {
+    if !CHECKS_OVERDUE_CONNECTIONS {
+        return std::future::pending().await;
+    }
     for delay in UNBOUND_CHECK_DELAYS_MS {
         tokio::time::sleep(Duration::from_millis(delay)).await;
         if is_unbound(address) {
@@ -78,7 +85,7 @@ pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 /// # Errors
 /// Fails like [`std::net::TcpStream::connect_timeout`].
 pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<std::net::TcpStream> {
-    if address.ip().is_loopback() {
+    if CHECKS_OVERDUE_CONNECTIONS && address.ip().is_loopback() {
         match std::net::TcpStream::connect_timeout(&address, LOOPBACK_CONNECT_TIMEOUT) {
             Err(error) if error.kind() != ErrorKind::TimedOut => return Err(error),
             Err(_) if is_unbound(address) => return Err(ErrorKind::ConnectionRefused.into()),
