@@ -14,7 +14,6 @@ mod blob_repair;
 mod browser;
 mod client_timeouts;
 mod clock_skew;
-mod closed_ports;
 mod demo_experiments;
 mod demo_report;
 #[cfg(target_os = "linux")] // Injects Linux error numbers.

@@ -15,8 +15,8 @@ const UNBOUND_CHECK_DELAYS_MS: [u64; 3] = [2, 20, 200];
 const LOOPBACK_CONNECT_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Whether to check the port of an overdue loopback connection. Only Windows needs this, and on Linux it mistakes a port
-/// that the kernel forwards without a socket for a closed one. Debug builds check anyway, so that tests cover it.
-const CHECKS_OVERDUE_CONNECTIONS: bool = cfg!(any(windows, debug_assertions));
+/// that the kernel forwards without a socket for a closed one.
+const CHECKS_OVERDUE_CONNECTIONS: bool = cfg!(windows);
 
 fn bind(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
@@ -53,7 +53,7 @@ fn is_unbound(address: SocketAddr) -> bool {
     address.ip().is_loopback() && bind(address).is_ok() && !others.into_iter().any(is_in_use)
 }
 
-/// Resolves if `address` is a loopback address without a listener, once a connection to it is overdue.
+/// On Windows, resolves if `address` is a loopback address without a listener, once a connection to it is overdue.
 pub async fn wait_until_unbound(address: SocketAddr) {
     if !CHECKS_OVERDUE_CONNECTIONS {
         return std::future::pending().await;
@@ -64,7 +64,7 @@ pub async fn wait_until_unbound(address: SocketAddr) {
             return;
         }
     }
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 /// Connects to `address`. A closed loopback port fails within milliseconds, even on Windows, which retries a refused

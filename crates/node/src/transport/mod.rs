@@ -58,6 +58,7 @@ use self::dial::DialTarget;
 use self::handshake_state::PeerRegistry;
 use self::log_position::LogPositionSource;
 use self::rpc::{OutgoingFrame, SEND_QUEUE_CAPACITY};
+use self::watchdog::probe_host;
 
 /// Heartbeat interval while the node is muted (see [`PeerPool::set_muted`]). Heartbeats must not stop entirely, or two
 /// nodes that muted themselves after losing contact would never reconnect. One second is enough for the other nodes to
@@ -142,7 +143,7 @@ impl PeerPoolState {
         ));
         let (watchdog, addresses, timeout) =
             (peer.watchdog.clone(), peer.addresses.clone(), self.dialer.connect_timeout);
-        tasks.spawn(async move { watchdog.run(timeout, || probe(addresses.last_reached(), timeout)).await });
+        tasks.spawn(async move { watchdog.run(timeout, || probe_host(addresses.last_reached(), timeout)).await });
         let mut queues = BTreeMap::new();
         for purpose in RaftConnectionKind::ALL.map(PeerTrafficClass::Raft).into_iter().chain([
             PeerTrafficClass::Control,

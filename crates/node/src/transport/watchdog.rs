@@ -7,9 +7,19 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use tokio::sync::watch;
+
+use crate::transport::dial::probe;
+use crate::transport::dns::resolve;
+
+/// Probes a peer's port. Returns `None` if its name cannot be resolved, which says nothing about its host.
+pub(crate) async fn probe_host(address: &HostAndPort, timeout: Duration) -> Option<PortProbeOutcome> {
+    resolve(address).await.ok()?;
+    Some(probe(address, timeout).await)
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct PeerWatchdog {
@@ -25,14 +35,14 @@ impl PeerWatchdog {
     }
 
     /// Probes the peer after each `interval` without a heartbeat. Never returns.
-    pub async fn run<F: Future<Output = PortProbeOutcome>>(&self, interval: Duration, probe: impl Fn() -> F) {
+    pub async fn run<F: Future<Output = Option<PortProbeOutcome>>>(&self, interval: Duration, probe: impl Fn() -> F) {
         loop {
             tokio::time::sleep(interval).await;
             if self.has_heartbeat.swap(false, Ordering::Relaxed) {
                 continue;
             }
             let started_at = time::now();
-            if probe().await == PortProbeOutcome::NoAnswer && !self.has_heartbeat.load(Ordering::Relaxed) {
+            if probe().await == Some(PortProbeOutcome::NoAnswer) && !self.has_heartbeat.load(Ordering::Relaxed) {
                 self.unreachable_at.send_replace(Some(started_at));
             }
         }
@@ -59,7 +69,7 @@ mod tests {
             if probes.replace(probes.get() + 1) == 3 {
                 done.notify_one();
             }
-            std::future::ready(outcome)
+            std::future::ready(Some(outcome))
         };
         let connected_at = time::now();
         tokio::select! {
