@@ -14,7 +14,7 @@ pub struct TextEncodingError {
 /// newlines.
 ///
 /// # Errors
-/// Returns [`TextEncodingError`] for any other encoding.
+/// Fails for any other encoding.
 pub fn decode(bytes: &[u8]) -> Result<String, TextEncodingError> {
     let (text, _, has_errors) = UTF_8.decode(bytes);
     if has_errors {
