@@ -1,5 +1,5 @@
 
-// Shows the frames of a running cluster or of a recorded run. All logic is in the server; this script only decides how a frame looks.
+// Shows the frames of a running cluster or of a recorded run. All rules are in the program; this script only decides how a frame looks.
 const MINUTE = 60_000;
 const GAP = 3000;
 const GOOD = ['leader', 'active'];
@@ -65,7 +65,7 @@ async function live() {
   const more = await ask();
   show();
   if (run !== null && !more && frames.length) return record();
-  // A rejected access code belongs to another run and never becomes valid, so poll less often.
+  // A page that is refused stays refused, because its code is that of another run. So it asks less often.
   setTimeout(live, more ? 0 : refused ? 5000 : 500);
 }
 
@@ -178,7 +178,7 @@ function emptyRow(node) {
     element('td', { class: 'action' }, button));
 }
 
-// Each state has its own shape, so that it does not rely on color.
+// Each state has a shape of its own, so that colour is not needed.
 function shape(kind, x, y, r) {
   const corners = (angles, radius) => angles.map((angle) => {
     const turned = (angle - 90) * Math.PI / 180;
@@ -222,7 +222,7 @@ function picture({ nodes, links }) {
     ...lines, ...marks));
 }
 
-// The periods during which a node was unreachable, partitioned or recovering.
+// The times in which a node was away, cut off or catching up.
 function bands(shown) {
   const found = [];
   const open = new Map();
@@ -276,7 +276,7 @@ function chart(id, title, { at: now, figures: latest }, shown, lines, written) {
   });
   const named = [];
   const away = bands(shown).map(({ node, from, to }) => {
-    // The label is above the start of the band, clear of the scale. It is omitted if it does not fit.
+    // The label stands above the beginning of the band, but not over the scale. It is left out where there is no room.
     const left = Math.min(Math.max(x(from), 70), width - 42);
     const label = named.some((other) => Math.abs(other - left) < 46) ? null : draw('text', { x: left, y: 11 }, `node ${node ?? '?'}`);
     if (label) named.push(left);
@@ -299,7 +299,7 @@ function happened({ at }) {
   }));
 }
 
-// Shows the end of the log while its section is expanded.
+// Shows the end of the log, as long as it is unfolded.
 async function log() {
   const isOpen = byId('log').open && run === null && !over;
   try {
@@ -336,7 +336,7 @@ function tell(story) {
   byId('story').replaceChildren(...story.map((sentence) => element('li', {}, sentence)));
 }
 
-// Shows a lesson, which continues when its button is pressed.
+// Shows a lesson, which goes on when its button is pressed.
 function teach({ lesson, go_on }) {
   byId('lesson').hidden = !lesson;
   if (!lesson) return;
