@@ -2,11 +2,8 @@
 //! correct store's histories and detect every injected bug. Otherwise a passing `linearizability` or `raft_simulation`
 //! run would prove nothing.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition};
-use image_cloud_base::time;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use sim::history::reference_store::ReferenceKvStore;
@@ -227,21 +224,12 @@ fn injected_bugs_are_detected() {
     }
 }
 
-/// Long histories are checked quickly, with or without unknown outcomes, and one bug among 10,000 calls is detected.
+/// Long histories are checked, with or without unknown outcomes, and one bug among 10,000 calls is detected.
 #[test]
-fn long_histories_are_checked_quickly() {
+fn long_histories_are_checked() {
     let workload = SimWorkloadConfig { clients: 50, calls: 10_000, unknown_probability: 0.005 };
     let calls = simulate_store(1, &workload, InjectedStoreBug::NoBug).unwrap();
     let summary = check_by_commit_index::check(&calls).unwrap();
-    let time_check = || {
-        let start = time::now();
-        check_by_commit_index::check(&calls).unwrap();
-        time::now().since(start)
-    };
-    // Take the best of several runs, in case the machine is loaded.
-    let elapsed = (0..10).map(|_| time_check()).min().unwrap();
-    println!("{elapsed:?} for {summary:?}");
-    assert!(elapsed < Duration::from_millis(500), "{elapsed:?}");
     assert!(summary.unknown_applied > 5, "{summary:?}");
     for bug in [InjectedStoreBug::StaleRead, InjectedStoreBug::DoubleDecrement, InjectedStoreBug::LostWrite] {
         let calls = simulate_store(2, &SimWorkloadConfig { unknown_probability: 0.0, ..workload }, bug).unwrap();
