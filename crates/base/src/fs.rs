@@ -16,7 +16,8 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     // Sync the ancestors even if this call created none, since the process that created them may have been killed
-    // before syncing. An ancestor that is on another device or is unreadable must have existed already.
+    // before syncing. An ancestor that is on another device, unreadable or read-only must have existed already. On
+    // macOS, the read-only system volume has the same device number as the data volume.
     // Some virtual drives on Windows have no canonical paths.
     let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
     let device = file_id(&path)?.device;
@@ -26,7 +27,7 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
             id => id.and_then(|_| sync_directory(ancestor)),
         };
         match result {
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
+            Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => break,
             result => result?,
         }
     }

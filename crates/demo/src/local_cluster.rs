@@ -15,7 +15,7 @@ use image_cloud_base::cli::format_error;
 use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsError};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, JobsConfig};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::platform::fs::create_new_private_directory;
+use image_cloud_base::platform::fs::{create_new_private_directory, remove_dir_all};
 use image_cloud_client::ClientSettings;
 use image_cloud_client::node_runner::{CombinedNodeLog, NodeProcesses, StdinHandles, find_free_addresses};
 use image_cloud_core::election::BootstrapMode;
@@ -310,7 +310,7 @@ fn is_abandoned(directory: &Path) -> bool {
 }
 
 fn remove_directory(directory: &Path) {
-    if let Err(error) = fs::remove_dir_all(directory)
+    if let Err(error) = remove_dir_all(directory)
         && error.kind() != std::io::ErrorKind::NotFound
     {
         log::warn!("cannot remove {}: {error}", directory.display());

@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow};
-use image_cloud_base::platform::fs::link_directory;
+use image_cloud_base::platform::fs::{link_directory, remove_dir_all};
 use image_cloud_base::protocol::event::NodeEvent;
 
 use crate::report::{LoadTestReport, hdr_histogram, html, json, svg, text};
@@ -67,7 +67,7 @@ pub fn update_latest_link(run_id: &str) {
 fn replace_latest(runs: &Path, run_id: &str, link: fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
     let latest = runs.join("latest");
     if latest.join(COPY_MARKER_FILE).exists() {
-        fs::remove_dir_all(&latest)?;
+        remove_dir_all(&latest)?;
     }
     link(Path::new(run_id), &latest).or_else(|error| {
         // This fails if `latest` is the user's own directory.

@@ -32,8 +32,12 @@ struct ElectionViewerArguments {
     write: Option<PathBuf>,
 }
 
+fn main() -> ExitCode {
+    image_cloud_base::platform::console::run_main(run)
+}
+
 #[actix_web::main]
-async fn main() -> ExitCode {
+async fn run() -> ExitCode {
     let ElectionViewerArguments { port, write } = ElectionViewerArguments::parse();
     let result = match write {
         Some(path) => page::render_standalone()

@@ -19,7 +19,8 @@ use image_cloud_base::config::max_supported_version;
 use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
 use image_cloud_base::platform::fs::{
-    OPEN_FILES_PREVENT_DIRECTORY_RENAME, PRIVATE_DIRECTORY_MODE, exchange, rename, restrict_hint, sync_file,
+    OPEN_FILES_PREVENT_DIRECTORY_RENAME, PRIVATE_DIRECTORY_MODE, exchange, is_file_manager_metadata, remove_dir_all,
+    rename, restrict_hint, sync_file,
 };
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::log_tail::LogTail;
@@ -205,7 +206,7 @@ impl DataDir {
         let io_error = |error| DataDirError::Io { what: "read", path: self.path.clone(), error };
         for entry in fs::read_dir(&self.path).map_err(io_error)? {
             let name = entry.map_err(io_error)?.file_name().to_string_lossy().into_owned();
-            if !KNOWN_ENTRIES.contains(&name.as_str()) {
+            if !KNOWN_ENTRIES.contains(&name.as_str()) && !is_file_manager_metadata(&name) {
                 return Err(DataDirError::Foreign { path: self.path.clone(), name });
             }
         }
@@ -327,7 +328,7 @@ fn swap_by_renaming(first: &Path, second: &Path) -> io::Result<()> {
 }
 
 fn remove_dir_if_exists(directory: &Path) -> Result<(), DataDirError> {
-    match fs::remove_dir_all(directory) {
+    match remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(DataDirError::Io { what: "delete", path: directory.to_owned(), error })
         }
@@ -469,6 +470,18 @@ mod tests {
         set_mode(&path, 0o755).unwrap();
         DataDir::open(&path, NodeId(1)).unwrap();
         assert_eq!(mode(&path), 0o700);
+    }
+
+    #[test]
+    fn only_file_manager_metadata_is_not_an_unexpected_entry() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = DataDir::open(root.path(), NodeId(1)).unwrap();
+        for name in [".DS_Store", "._node.toml", "desktop.ini"] {
+            fs::write(root.path().join(name), "").unwrap();
+        }
+        directory.size_bytes().unwrap();
+        fs::write(root.path().join("notes.txt"), "").unwrap();
+        assert!(matches!(directory.size_bytes(), Err(DataDirError::Foreign { name, .. }) if name == "notes.txt"));
     }
 
     #[test]

@@ -122,7 +122,7 @@ pub struct RotatingLogFile {
 }
 
 impl RotatingLogFile {
-    /// The rotation threshold. The two files together use at most twice this size.
+    /// The rotation threshold. The two files together use about twice this size.
     const MAX_BYTES: u64 = 32 << 20;
 
     /// Opens the file for appending, creating it if necessary.
@@ -136,7 +136,8 @@ impl RotatingLogFile {
 impl Write for RotatingLogFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.bytes > RotatingLogFile::MAX_BYTES {
-            std::fs::rename(&self.path, self.path.with_added_extension("old"))?;
+            // On Windows, a program that follows the log prevents the rename. The next write tries again.
+            let _ = std::fs::rename(&self.path, self.path.with_added_extension("old"));
             *self = RotatingLogFile::open(&self.path)?;
         }
         let written = self.file.write(bytes)?;
@@ -179,5 +180,19 @@ mod tests {
         RotatingLogFile::open(&path).unwrap().write_all(b"new").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"new");
         assert!(directory.path().join("nodes.log.old").exists());
+    }
+
+    #[test]
+    fn failed_rotation_loses_no_lines_and_is_retried() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, old) = (directory.path().join("nodes.log"), directory.path().join("nodes.log.old"));
+        File::create(&path).unwrap().set_len(RotatingLogFile::MAX_BYTES + 1).unwrap();
+        std::fs::create_dir_all(old.join("obstacle")).unwrap();
+        let mut log = RotatingLogFile::open(&path).unwrap();
+        log.write_all(b"first").unwrap();
+        std::fs::remove_dir_all(&old).unwrap();
+        log.write_all(b"second").unwrap();
+        assert!(std::fs::read(&old).unwrap().ends_with(b"first"));
+        assert_eq!(std::fs::read(&path).unwrap(), b"second");
     }
 }

@@ -10,7 +10,7 @@ use std::{env, thread};
 
 use data_encoding::HEXLOWER;
 use image_cloud_base::config::secrets::random_bytes;
-use image_cloud_base::platform::fs::create_new_private_directory;
+use image_cloud_base::platform::fs::{create_new_private_directory, remove_dir_all};
 use image_cloud_base::time::now;
 use image_cloud_image::HeifFile;
 use thiserror::Error;
@@ -140,23 +140,27 @@ impl TemporaryDirectory {
 impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
         self.lock = None;
-        let _ = fs::remove_dir_all(&self.path);
+        let _ = remove_dir_all(&self.path);
     }
 }
 
 /// Deletes the photos that killed processes left in `parent`.
 fn remove_abandoned_directories(parent: &Path) {
     for entry in parent.read_dir().into_iter().flatten().flatten() {
-        // A directory is locked before its input is written.
         if entry.file_name().to_string_lossy().starts_with(DIRECTORY_PREFIX)
             && entry.file_type().is_ok_and(|kind| kind.is_dir())
-            && entry.path().join(INPUT_FILE).exists()
-            && entry.path().join(LOCK_FILE).is_file()
-            && File::open(entry.path().join(LOCK_FILE)).is_ok_and(|file| file.try_lock().is_ok())
+            && is_abandoned(&entry.path())
         {
-            let _ = fs::remove_dir_all(entry.path());
+            let _ = remove_dir_all(&entry.path());
         }
     }
+}
+
+/// A directory is locked before any other file is written, so files without a lock file remain from a partial deletion.
+fn is_abandoned(directory: &Path) -> bool {
+    let lock = directory.join(LOCK_FILE);
+    let has_other_files = directory.read_dir().into_iter().flatten().flatten().any(|entry| entry.path() != lock);
+    has_other_files && (!lock.exists() || lock.is_file() && File::open(&lock).is_ok_and(|file| file.try_lock().is_ok()))
 }
 
 #[cfg(test)]
@@ -189,6 +193,20 @@ mod tests {
         }
         let in_use = File::open(directories[1].join(LOCK_FILE)).unwrap();
         in_use.lock().unwrap();
+        remove_abandoned_directories(parent.path());
+        assert_eq!(directories.map(|directory| directory.exists()), [false, true, true]);
+    }
+
+    #[test]
+    fn partly_deleted_directory_is_removed_but_a_new_one_is_not() {
+        let parent = tempfile::tempdir().unwrap();
+        let directories = ["partly-deleted", "new", "not-yet-locked"]
+            .map(|name| parent.path().join(format!("{DIRECTORY_PREFIX}{name}")));
+        for directory in &directories {
+            fs::create_dir(directory).unwrap();
+        }
+        fs::write(directories[0].join("output.jpg"), b"photo").unwrap();
+        fs::write(directories[2].join(LOCK_FILE), b"").unwrap();
         remove_abandoned_directories(parent.path());
         assert_eq!(directories.map(|directory| directory.exists()), [false, true, true]);
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::fs::remove_dir_all;
 use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_base::units::format::{self, format_size};
 
@@ -72,7 +73,7 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
     nodes.into_iter().try_for_each(DataDir::delete)?;
     // Secrets stored elsewhere, such as in a bundle, were not generated on this machine and are left alone.
     for subdirectory in ["cluster", "run"] {
-        match std::fs::remove_dir_all(data.join(subdirectory)) {
+        match remove_dir_all(&data.join(subdirectory)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(io_error("delete")(error).into()),
             _ => {}
         }

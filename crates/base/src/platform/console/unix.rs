@@ -40,7 +40,10 @@ pub fn open_input(path: &Path) -> io::Result<File> {
 /// Whether `path` names the file that stdout writes to, unless that is the null device.
 pub fn is_stdout(path: &Path) -> bool {
     let identity = |file: rustix::io::Result<Stat>| file.ok().map(|file| (file.st_dev, file.st_ino));
-    path != Path::new("/dev/null") && identity(stat(path)).is_some_and(|file| Some(file) == identity(fstat(stdout())))
+    // On macOS, the entries of /dev/fd have the device number of /dev.
+    path == Path::new("/dev/fd/1")
+        || path != Path::new("/dev/null")
+            && identity(stat(path)).is_some_and(|file| Some(file) == identity(fstat(stdout())))
 }
 
 /// Reads lines from stdin, which must be a terminal, without blocking.

@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 pub use system::{
     copy_permissions, create_new_private_directory, create_private_directories, create_private_file, describe_mode,
     evict_from_cache, exchange, file_id, file_mode, file_version, is_stream, link_directory, open_file_id,
-    open_private_file, os_string_from_bytes, ownership_hint, path_mode, preallocate, read_exact_at, remove_file,
-    rename, restrict_directory, restrict_hint, set_mode, sync_data, sync_directory, sync_file, touch,
+    open_private_file, os_string_from_bytes, ownership_hint, path_mode, preallocate, read_exact_at, remove_dir_all,
+    remove_file, rename, restrict_directory, restrict_hint, set_mode, sync_data, sync_directory, sync_file, touch,
     user_data_directory, write_all_at,
 };
 
@@ -60,6 +60,11 @@ pub struct DiskSpace {
 pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     let disk = fs4::statvfs(path)?;
     Ok(DiskSpace { free_bytes: disk.available_space(), total_bytes: disk.total_space() })
+}
+
+/// Whether Finder or Explorer may have created this file, which they hide, in a directory that the user opened.
+pub fn is_file_manager_metadata(name: &str) -> bool {
+    name.starts_with("._") || [".DS_Store", "Thumbs.db", "desktop.ini"].contains(&name)
 }
 
 fn path_from_environment(name: &str) -> Option<PathBuf> {

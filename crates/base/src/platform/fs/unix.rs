@@ -161,6 +161,11 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
 }
 
+/// Like [`fs::remove_dir_all`], and waits like [`rename`].
+pub fn remove_dir_all(path: &Path) -> io::Result<()> {
+    fs::remove_dir_all(path)
+}
+
 /// Swaps two names atomically. Returns `false`, and changes nothing, if the file system cannot do that.
 pub fn exchange(first: &Path, second: &Path) -> io::Result<bool> {
     match renameat_with(CWD, first, CWD, second, RenameFlags::EXCHANGE) {

@@ -31,6 +31,7 @@ const ERROR_ACCESS_DENIED: i32 = 5;
 const ERROR_SHARING_VIOLATION: i32 = 32;
 const ERROR_NOT_SUPPORTED: i32 = 50;
 const ERROR_INVALID_PARAMETER: i32 = 87;
+const ERROR_DIR_NOT_EMPTY: i32 = 145;
 
 /// The delays between attempts on a file that is in use, about one second in total.
 const RETRY_DELAYS_MS: [u64; 8] = [1, 5, 15, 30, 60, 125, 250, 500];
@@ -247,6 +248,10 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     retry_while_in_use(|| fs::remove_file(path))
 }
 
+pub fn remove_dir_all(path: &Path) -> io::Result<()> {
+    retry_while_in_use(|| fs::remove_dir_all(path))
+}
+
 pub fn exchange(_first: &Path, _second: &Path) -> io::Result<bool> {
     Ok(false)
 }
@@ -290,9 +295,10 @@ fn retry_while_in_use<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Re
     operation()
 }
 
-/// Access is also denied while a file is being deleted, or while a file in a directory to be renamed is open.
+/// Access is also denied while a file is being deleted, or while a file in a directory to be renamed is open. A
+/// deleted file stays in its directory until its last handle is closed.
 fn is_in_use(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(ERROR_ACCESS_DENIED | ERROR_SHARING_VIOLATION))
+    matches!(error.raw_os_error(), Some(ERROR_ACCESS_DENIED | ERROR_SHARING_VIOLATION | ERROR_DIR_NOT_EMPTY))
 }
 
 fn is_unsupported(error: &io::Error) -> bool {
