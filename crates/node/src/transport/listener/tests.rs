@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 use crate::transport::dial::{DialError, DialTarget, OutboundPeerConnection, dial};
+use crate::transport::framing::FRAME_TIMEOUT;
 use crate::transport::log_position::EmptyLogStub;
 use crate::transport::tls::test_util::{new_ca, node_tls, node_tls_with_validity, now_secs};
 use crate::transport::tls::{PeerTlsFailure, TlsHandshakeError};
@@ -275,15 +276,17 @@ async fn idle_or_slow_handshake_times_out() {
 #[tokio::test]
 async fn oversized_length_prefix_is_rejected() {
     let server = start_server(8).await;
+    // Waiting any longer would let the frame timeout close the connection instead.
+    let read_promptly = async |stream| tokio::time::timeout(FRAME_TIMEOUT * 4 / 5, read_until_closed(stream)).await;
     // The limit is small during the handshake.
     let mut handshake = peer_frame::preamble(ClusterVersion::OLDEST).to_vec();
-    handshake.extend(1000u32.to_be_bytes());
-    assert_eq!(read_until_closed(server.connect_tls(&handshake).await).await, b"");
+    handshake.extend((peer_frame::MAX_HANDSHAKE_BYTES as u32 + 1).to_be_bytes());
+    assert_eq!(read_promptly(server.connect_tls(&handshake).await).await.unwrap(), b"");
     // After the handshake the limit is 1 MiB. The announced payload is never sent.
     let mut stream = server.connect_with_handshake(PeerTrafficClass::Control).await;
     stream.write_all(&u32::MAX.to_be_bytes()).await.unwrap();
     stream.flush().await.unwrap();
-    assert_eq!(read_until_closed(stream).await, b"");
+    assert_eq!(read_promptly(stream).await.unwrap(), b"");
 }
 
 #[tokio::test]
