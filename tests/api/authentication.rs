@@ -232,7 +232,7 @@ async fn node_fails_to_start_with_wrong_bundle() {
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_routes_require_token_on_loopback() {
     let cluster = TestCluster::single("").await;
-    let http = reqwest::Client::new();
+    let http = testkit::http::client();
     let fail = |path: &str| {
         http.post(cluster.url(1) + path).header("content-type", "application/json").body(LONG_FAILURE_BODY)
     };
@@ -338,14 +338,14 @@ async fn bundles_enable_tls_and_require_token_on_all_interfaces() {
 
     // Only health checks are allowed without the token, and TLS is always required.
     let ca_certificate = reqwest::Certificate::from_der(&read_certificates(&ca).unwrap()[0]).unwrap();
-    let http = reqwest::Client::builder().tls_certs_only([ca_certificate]).build().unwrap();
+    let http = testkit::http::builder().tls_certs_only([ca_certificate]).build().unwrap();
     let get = async |path: &str| http.get(format!("https://{}{path}", cluster.http_address(1))).send().await.unwrap();
     assert_eq!(get(route::LIVEZ).await.status().as_u16(), 200);
     assert_ne!(get(route::READYZ).await.status().as_u16(), 401);
     for path in [route::STATUS, route::EVENTS, "/api/v1/nothing", "/livez/", "//livez", "/"] {
         assert_eq!(get(path).await.status().as_u16(), 401, "{path}");
     }
-    assert!(reqwest::get(cluster.url(1) + route::LIVEZ).await.is_err(), "plaintext HTTP should be rejected");
+    assert!(testkit::http::get(cluster.url(1) + route::LIVEZ).await.is_err(), "plaintext HTTP should be rejected");
 
     // A health check on the node's host needs only that node's bundle.
     let (bundle, tls_config) = (bundles_dir.join("node-1"), root.join("served.toml"));
@@ -366,7 +366,7 @@ async fn insecure_http_warns_and_always_requires_token() {
         AdminToken::read(&cluster.directory().join("data/cluster/admin.token")).ok()
     })
     .await;
-    let http = reqwest::Client::new();
+    let http = testkit::http::client();
     let get = async |host: &str, token: Option<&AdminToken>| {
         let mut request = http.get(cluster.url(1) + route::STATUS).header("host", host);
         if let Some(token) = token {
@@ -387,7 +387,7 @@ async fn invited_users_authenticate_by_signature() {
     cluster.spawn_with_args(1, &["--insecure-http"]);
     let identity = testkit::users::cluster_identity(&cluster).await;
     assert!(identity.needs_invitation);
-    let (url, http, token) = (cluster.url(1), reqwest::Client::new(), cluster.admin_token());
+    let (url, http, token) = (cluster.url(1), testkit::http::client(), cluster.admin_token());
     let new_user = |seed: u8| {
         let secret = UserPrivateKeys::from_bytes(&[seed; 64]);
         let user = secret.public().user();

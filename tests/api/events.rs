@@ -11,7 +11,7 @@ async fn released_clients_receive_only_event_kinds_they_can_parse() {
     cluster.run_client_ok(&format!("backup {}", cluster.directory().join("backup.icb").display())).await;
     let fetch_event_kinds = async |customize: fn(reqwest::RequestBuilder) -> reqwest::RequestBuilder,
                                    cluster_name: &str| {
-        let get = reqwest::Client::new().get(cluster.url(1) + "/api/v1/events?since=1");
+        let get = testkit::http::client().get(cluster.url(1) + "/api/v1/events?since=1");
         let get = if cluster_name.is_empty() { get } else { get.header(route::CLUSTER, cluster_name) };
         let body = customize(get).send().await.unwrap().text().await.unwrap();
         (body.contains("\"elected\""), body.contains("\"administered\""))

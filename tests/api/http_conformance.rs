@@ -47,7 +47,7 @@ async fn json_body(response: reqwest::Response) -> Value {
 
 /// Sets a key and returns the revision of the write.
 async fn put(cluster: &TestCluster, key: &str) -> u64 {
-    let request = reqwest::Client::new().put(format!("{}{}/{key}", cluster.url(1), kv::KV)).body("blue");
+    let request = testkit::http::client().put(format!("{}{}/{key}", cluster.url(1), kv::KV)).body("blue");
     json_body(request.send().await.unwrap()).await["revision"].as_u64().unwrap()
 }
 
@@ -57,7 +57,7 @@ async fn put(cluster: &TestCluster, key: &str) -> u64 {
 async fn head_mirrors_get_and_405_lists_allowed_methods() {
     let cluster = TestCluster::single("").await;
     put(&cluster, "color").await;
-    let document = json_body(reqwest::get(cluster.url(1) + job::OPENAPI).await.unwrap()).await;
+    let document = json_body(testkit::http::get(cluster.url(1) + job::OPENAPI).await.unwrap()).await;
     for (path, operations) in document["paths"].as_object().unwrap() {
         let mut methods: BTreeSet<String> =
             operations.as_object().unwrap().keys().map(|method| method.to_uppercase()).collect();
@@ -74,7 +74,7 @@ async fn head_mirrors_get_and_405_lists_allowed_methods() {
                 assert_eq!(head.headers["content-length"], get.body.len().to_string(), "{path}");
             }
         }
-        let patch_response = reqwest::Client::new().patch(cluster.url(1) + path.as_str()).send().await.unwrap();
+        let patch_response = testkit::http::client().patch(cluster.url(1) + path.as_str()).send().await.unwrap();
         assert_eq!(patch_response.status().as_u16(), 405, "{path}");
         assert_eq!(patch_response.headers()[CONTENT_TYPE], "application/problem+json", "{path}");
         let allowed = patch_response.headers()[ALLOW].to_str().unwrap();
@@ -91,7 +91,7 @@ async fn watch_resumes_after_last_event_id() {
     put(&cluster, "b").await;
     let last = put(&cluster, "c").await;
     let watch = |after: u64, last_event_id: &str| {
-        let request = reqwest::Client::new().get(format!("{}{}?after={after}", cluster.url(1), kv::WATCH));
+        let request = testkit::http::client().get(format!("{}{}?after={after}", cluster.url(1), kv::WATCH));
         request.header("last-event-id", last_event_id).send()
     };
     for (after, last_event_id, key) in [(last, first.to_string(), "b"), (first - 1, String::new(), "a")] {
@@ -134,7 +134,7 @@ async fn request_id_encodings_are_equivalent() {
         "\"0123456789abcdef0123456789abcdef\"",
     ];
     for encoding in encodings {
-        let request = reqwest::Client::new().post(format!("{}{}/visits?add=1", cluster.url(1), kv::KV));
+        let request = testkit::http::client().post(format!("{}{}/visits?add=1", cluster.url(1), kv::KV));
         let response = json_body(request.header(job::REQUEST_ID, encoding).send().await.unwrap()).await;
         assert_eq!(response["results"], json!([{"sum": 1}]), "{encoding}: {response}");
     }
@@ -146,7 +146,7 @@ async fn request_id_encodings_are_equivalent() {
 async fn matching_etag_returns_not_modified() {
     let cluster = TestCluster::single("").await;
     let get_document = async |etags: &[&str]| {
-        let request = reqwest::Client::new().get(cluster.url(1) + job::OPENAPI);
+        let request = testkit::http::client().get(cluster.url(1) + job::OPENAPI);
         etags.iter().fold(request, |request, etag| request.header(IF_NONE_MATCH, *etag)).send().await.unwrap()
     };
     let initial = get_document(&[]).await;
@@ -174,9 +174,9 @@ async fn http_1_0_and_form_content_type_are_accepted() {
     let batch = r#"{"operations": [{"op": "put", "key": "color", "value": "blue"}]}"#;
     let form_content_type = "application/x-www-form-urlencoded";
     let request =
-        reqwest::Client::new().post(cluster.url(1) + kv::KV).header(CONTENT_TYPE, form_content_type).body(batch);
+        testkit::http::client().post(cluster.url(1) + kv::KV).header(CONTENT_TYPE, form_content_type).body(batch);
     assert_eq!(request.send().await.unwrap().status().as_u16(), 200);
-    let request = reqwest::Client::new().post(cluster.url(1) + job::FAIL).header(CONTENT_TYPE, form_content_type);
+    let request = testkit::http::client().post(cluster.url(1) + job::FAIL).header(CONTENT_TYPE, form_content_type);
     let request = request.bearer_auth(cluster.admin_token().secret()).body(r#"{"duration_ms": 1}"#);
     assert_eq!(request.send().await.unwrap().status().as_u16(), 202);
 }
@@ -187,7 +187,7 @@ async fn cross_origin_form_post_is_rejected() {
     let cluster = TestCluster::single("").await;
     put(&cluster, "mine").await;
     let url = cluster.url(1) + kv::KV;
-    let http = reqwest::Client::new();
+    let http = testkit::http::client();
     let write = async |origin: &str| {
         let request = http.post(&url).header("origin", origin).header(CONTENT_TYPE, "text/plain");
         let response = request.body(r#"{"operations":[{"op":"delete","key":"mine"}]}"#).send().await.unwrap();
@@ -209,7 +209,7 @@ async fn cross_origin_form_post_is_rejected() {
 async fn write_honors_precondition_headers() {
     let cluster = TestCluster::single("").await;
     let url = format!("{}{}/color", cluster.url(1), kv::KV);
-    let http = reqwest::Client::new();
+    let http = testkit::http::client();
     let put = async |condition, etag: &str, value: &'static str| {
         http.put(&url).header(condition, etag).body(value).send().await.unwrap().status().as_u16()
     };

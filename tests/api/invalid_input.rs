@@ -146,7 +146,7 @@ async fn invalid_images_and_requests_return_problem_codes() {
         assert_eq!((problem.code, problem.status), (code, status), "{path}: {problem:?}");
         assert_eq!(problem.need.is_some(), matches!(code, ProblemCode::CarrierTooSmall | ProblemCode::TooLarge));
     }
-    let wrong_method = reqwest::get(cluster.url(1) + route::SEAL).await.unwrap();
+    let wrong_method = testkit::http::get(cluster.url(1) + route::SEAL).await.unwrap();
     assert_eq!(wrong_method.status().as_u16(), ProblemCode::MethodNotAllowed.status());
     cluster.wait_for_status(1).await;
 }
@@ -210,7 +210,7 @@ async fn rejecting_small_image_keeps_connection_alive() {
 async fn request_id_reuse_with_different_request_is_rejected() {
     let cluster = TestCluster::single("").await;
     let send = async |path: &str, image: Vec<u8>| {
-        let request = reqwest::Client::new().post(cluster.url(1) + path).header(route::REQUEST_ID, "ab".repeat(16));
+        let request = testkit::http::client().post(cluster.url(1) + path).header(route::REQUEST_ID, "ab".repeat(16));
         request.body(image).send().await.unwrap()
     };
     let first = send(route::SEAL, test_png(1)).await;
@@ -371,7 +371,7 @@ async fn idle_connections_do_not_starve_requests() {
     testkit::wait_for("a request succeeds", async || cluster.status(1).await).await;
     drop(idle);
     let url = format!("{}/api/v1/kv/after", cluster.url(1));
-    assert!(reqwest::Client::new().put(url).body("x").send().await.unwrap().status().is_success());
+    assert!(testkit::http::client().put(url).body("x").send().await.unwrap().status().is_success());
 }
 
 /// A cluster may have one node or an even number of nodes. At startup it logs how many node failures it tolerates.

@@ -9,7 +9,7 @@ use testkit::{SharingFixture, TestCluster, wait_for};
 
 /// Sends a GET request with the given bearer token and returns the HTTP status.
 async fn get_status(cluster: &TestCluster, path: &str, token: &str) -> u16 {
-    let request = reqwest::Client::new().get(cluster.url(1) + path).bearer_auth(token);
+    let request = testkit::http::client().get(cluster.url(1) + path).bearer_auth(token);
     request.send().await.unwrap().status().as_u16()
 }
 
@@ -19,7 +19,7 @@ async fn read_only_token_is_limited_to_monitoring() {
     let mut cluster = TestCluster::configure(1, "[http]\ntls = \"never\"\n");
     cluster.spawn(1);
     wait_for("the node is ready", async || {
-        let response = reqwest::get(cluster.url(1) + "/readyz?for=store").await.ok()?;
+        let response = testkit::http::get(cluster.url(1) + "/readyz?for=store").await.ok()?;
         response.status().is_success().then_some(())
     })
     .await;
@@ -80,7 +80,7 @@ async fn full_ledger_warns_and_still_allows_views() {
     let fixture = SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nledger_mib = 1\n").await;
     fixture.run_ok("encrypt @photo.png --owner alice --to bob=5 -o @locked.png").await;
     let value = "x".repeat(90_000);
-    let http = reqwest::Client::new();
+    let http = testkit::http::client();
     for number in 0..40 {
         let url = format!("{}/api/v1/kv/large/{number}", fixture.cluster.url(1));
         if !http.put(url).body(value.clone()).send().await.unwrap().status().is_success() {

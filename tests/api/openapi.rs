@@ -45,7 +45,7 @@ impl SchemaCheckedResponse {
 
 impl OpenApiContractChecker {
     async fn fetch(base_url: &str) -> OpenApiContractChecker {
-        let http = reqwest::Client::builder().redirect(Policy::none()).timeout(testkit::WAIT_TIMEOUT).build().unwrap();
+        let http = testkit::http::builder().redirect(Policy::none()).timeout(testkit::WAIT_TIMEOUT).build().unwrap();
         let response = http.get(format!("{base_url}{}", job::OPENAPI)).send().await.unwrap();
         let document = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
         OpenApiContractChecker { http, document, covered: BTreeSet::new() }
@@ -454,7 +454,7 @@ fn query_parameters_of_every_handler_are_documented() {
 #[tokio::test(flavor = "multi_thread")]
 async fn openapi_command_prints_served_document() {
     let cluster = TestCluster::single("").await;
-    let served_document = reqwest::get(cluster.url(1) + job::OPENAPI).await.unwrap().text().await.unwrap();
+    let served_document = testkit::http::get(cluster.url(1) + job::OPENAPI).await.unwrap().text().await.unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_cloud-node")).arg("openapi").output().unwrap();
     assert!(output.status.success());
     assert_eq!(String::from_utf8(output.stdout).unwrap(), served_document + "\n");

@@ -87,9 +87,9 @@ async fn link_expires_and_link_port_does_not_expose_api() {
     let stderr = fixture.run_expecting(1, "share @photo.png --link Grandma --expires 400d --user alice").await;
     assert!(stderr.contains("cannot be valid for more than a year"), "{stderr}");
     let url = fixture.run_client("share @photo.png --link Grandma --expires 3s --user alice").await.1;
-    let status = reqwest::get(format!("{}api/v1/status", url.split_once('#').unwrap().0)).await.unwrap();
+    let status = testkit::http::get(format!("{}api/v1/status", url.split_once('#').unwrap().0)).await.unwrap();
     assert!(status.text().await.unwrap().starts_with("<!doctype html>"));
-    let script = reqwest::get(format!("{}script.js", url.split_once('#').unwrap().0)).await;
+    let script = testkit::http::get(format!("{}script.js", url.split_once('#').unwrap().0)).await;
     assert!(script.unwrap_err().is_redirect(), "an older page's request must return to the proxy");
     let link = ShareLinkClient::new(&fixture, &url);
     testkit::wait_for("the link has expired", async || {

@@ -102,7 +102,7 @@ async fn impersonation_is_rejected() {
         "client register",
     );
 
-    let unsigned = reqwest::Client::new().post(format!("{}{}", fixture.url(), route::RIGHTS));
+    let unsigned = testkit::http::client().post(format!("{}{}", fixture.url(), route::RIGHTS));
     let unsigned = unsigned.body(serde_json::to_vec(&body).unwrap()).send().await.unwrap();
     assert_eq!(unsigned.status(), 401);
 
@@ -251,7 +251,7 @@ async fn forged_header_does_not_reach_ledger() {
 async fn foreign_and_ownerless_images_cannot_be_viewed() {
     let (fixture, other) = (AuthorizationFixture::new().await, AuthorizationFixture::new().await);
     assert_rejected(fixture.view(&fixture.bob, &other.header).await, ProblemCode::WrongCluster, "belongs to cluster");
-    let unowned = reqwest::Client::new().post(format!("{}/api/v1/images/seal", fixture.url())).body(test_png(1));
+    let unowned = testkit::http::client().post(format!("{}/api/v1/images/seal", fixture.url())).body(test_png(1));
     let unowned = unowned.send().await.unwrap().bytes().await.unwrap();
     assert_rejected(fixture.view(&fixture.bob, &read_header(&unowned)).await, ProblemCode::Denied, "no owner");
 }

@@ -137,7 +137,8 @@ async fn node_replicates_missing_blobs() {
 async fn wait_for_blob_status(fixture: &SharingFixture, condition: impl Fn(&BlobStatus) -> bool) -> BlobStatus {
     let url = format!("{}{}", fixture.cluster.url(1), route::STATUS);
     wait_for("the blob status", async || {
-        let status: BlobStatus = serde_json::from_slice(&reqwest::get(&url).await.ok()?.bytes().await.ok()?).ok()?;
+        let status: BlobStatus =
+            serde_json::from_slice(&testkit::http::get(&url).await.ok()?.bytes().await.ok()?).ok()?;
         (status.is_current && condition(&status)).then_some(status)
     })
     .await
@@ -155,7 +156,8 @@ async fn lost_blob_is_reported_to_its_owner_until_it_reappears() {
     assert!(wait_for_blob_status(&fixture, |status| status.lost == 1).await.is_complete());
     let warnings = fixture.cluster.wait_for_status(1).await.warnings;
     assert!(warnings.iter().any(|warning| warning.text.contains("lost 1 stored image")), "{warnings:?}");
-    let metrics = reqwest::get(format!("{}/metrics", fixture.cluster.url(1))).await.unwrap().text().await.unwrap();
+    let metrics =
+        testkit::http::get(format!("{}/metrics", fixture.cluster.url(1))).await.unwrap().text().await.unwrap();
     assert!(metrics.contains("image_cloud_blobs{state=\"lost\"} 1"), "{metrics}");
     for (user, is_warned) in [("alice", true), ("bob", false)] {
         let (_, _, stderr) = fixture.run_client(&format!("inbox --user {user}")).await;

@@ -102,7 +102,7 @@ async fn any_node_serves_requests_and_invalid_keys_are_rejected() {
     let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let leader = cluster.wait_until_stable().await.node.0;
     let follower = (1..=3).find(|node| *node != leader).unwrap();
-    let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    let http = testkit::http::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
     let url = |node: u16, key: &str| format!("{}{}/{key}", cluster.url(node), route::KV);
     for round in 1..=10u8 {
         let value = vec![0xff, 0, round];
@@ -183,7 +183,7 @@ async fn requests_fail_promptly_while_leader_is_paused() {
     let leader = cluster.wait_until_stable().await.node.0;
     let mut others = (1..=3).filter(|node| *node != leader);
     let (target, paused_follower) = (others.next().unwrap(), others.next().unwrap());
-    let http = reqwest::Client::new();
+    let http = testkit::http::client();
     let url = format!("{}{}/color", cluster.url(target), route::KV);
     assert!(http.put(&url).body("blue").send().await.unwrap().status().is_success());
     cluster.signal(leader, Signal::STOP);
@@ -216,7 +216,7 @@ async fn partitioned_follower_reports_no_quorum() {
     let isolated = (1..=3).find(|node| *node != leader).unwrap();
     let others: Vec<String> = (1..=3).filter(|node| *node != isolated).map(|node| node.to_string()).collect();
     cluster.run_client_ok(&format!("partition {}/{isolated}", others.join(","))).await;
-    let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    let http = testkit::http::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
     let url = format!("{}{}/color", cluster.url(isolated), route::KV);
     testkit::wait_for("the follower reports no quorum", async || {
         let write_result = parse_problem(http.put(&url).body("lost").send().await.unwrap()).await;
@@ -253,7 +253,7 @@ async fn key_expires_on_idle_cluster() {
 async fn excess_writes_are_shed_without_data_loss() {
     let cluster = TestCluster::start(3, &format!("{RELAXED_TIMINGS}[limits]\nwaiting_writes = 8\n")).await;
     let leader = cluster.wait_until_stable().await.node.0;
-    let http = reqwest::Client::new();
+    let http = testkit::http::client();
     let (mut acknowledged, mut shed) = (BTreeSet::new(), 0);
     for round in 0..100 {
         let writes = (0..80).map(async |index| {
@@ -297,7 +297,7 @@ async fn key_and_value_limits_are_configurable() {
     let cluster = TestCluster::start(3, &format!("{RELAXED_TIMINGS}[limits]\nkey_bytes = 8\nvalue_kib = 1536\n")).await;
     let leader = cluster.wait_until_stable().await.node.0;
     let url = |key: &str| format!("{}{}/{key}", cluster.url(leader), route::KV);
-    let http = reqwest::Client::new();
+    let http = testkit::http::client();
     let value = vec![7; 1536 << 10];
     assert!(http.put(url("12345678")).body(value.clone()).send().await.unwrap().status().is_success());
     let kv_client = connect(&cluster, &[1, 2, 3]);

@@ -53,7 +53,7 @@ async fn pending_node_receives_no_data_or_jobs() {
     .await;
     let seal_response = cluster.post(4, job_route::SEAL, test_png(1)).await.unwrap();
     assert_eq!(seal_response.status().as_u16(), 503);
-    let read_response = reqwest::get(cluster.url(4) + "/api/v1/kv/secret?stale=true").await.unwrap();
+    let read_response = testkit::http::get(cluster.url(4) + "/api/v1/kv/secret?stale=true").await.unwrap();
     assert_eq!(read_response.status().as_u16(), 404);
     assert!(!cluster.log(1).contains("node 4"), "node 4 should not have contacted a peer: {}", cluster.log(1));
     assert_eq!(cluster.wait_for_status(1).await.peers.len(), 2);
@@ -95,7 +95,7 @@ async fn invalid_membership_changes_are_rejected() {
     let missing_token_args =
         format!("members add 4 {node_4_address} --admin-token-file {}/none", cluster.directory().display());
     assert_rejected(&cluster, &missing_token_args, 3, "none").await;
-    let post = reqwest::Client::new().post(cluster.url(1) + route::MEMBERS).header("content-type", "application/json");
+    let post = testkit::http::client().post(cluster.url(1) + route::MEMBERS).header("content-type", "application/json");
     let unauthenticated = post.body("{\"change\":\"remove\",\"node\":2}").send().await.unwrap();
     assert_eq!(unauthenticated.status().as_u16(), 401);
 

@@ -64,7 +64,7 @@ async fn paused_coordinator_is_replaced_and_resumes_as_follower() {
     // The follower forwards the write to the paused coordinator, then retries with the new one, which commits it. It
     // holds the write for only 200 ms, so on a busy machine the caller has to retry with the same ID.
     let response = wait_for("the write has a definite outcome", async || {
-        let request = reqwest::Client::new().post(cluster.url(followers[0]) + kv::KV);
+        let request = testkit::http::client().post(cluster.url(followers[0]) + kv::KV);
         let request = request.bearer_auth(cluster.admin_token().secret()).header(route::REQUEST_ID, "07".repeat(16));
         let response = request.body(r#"{"operations":[{"op":"add","key":"visits","by":1}]}"#).send().await.unwrap();
         (![503, 504].contains(&response.status().as_u16())).then_some(response)
@@ -79,7 +79,7 @@ async fn paused_coordinator_is_replaced_and_resumes_as_follower() {
     .await;
     cluster.signal(first.node.0, Signal::CONT);
     assert_eq!(cluster.wait_until_stable_after(first.term.0).await, second);
-    let visits = reqwest::get(format!("{}{}/visits", cluster.url(first.node.0), kv::KV)).await.unwrap();
+    let visits = testkit::http::get(format!("{}{}/visits", cluster.url(first.node.0), kv::KV)).await.unwrap();
     assert_eq!(visits.text().await.unwrap(), "1", "the write should be applied once");
     cluster.winners_by_term(&[1, 2, 3]).await;
     cluster.stop(first.node.0).await;
@@ -98,7 +98,7 @@ async fn least_loaded_node_wins_and_result_is_logged() {
     let jobs: Vec<_> = (0..4)
         .map(|seed| {
             let (url, image) = (cluster.url(busy) + route::SEAL, test_png(seed));
-            tokio::spawn(async move { reqwest::Client::new().post(url).body(image).send().await })
+            tokio::spawn(async move { testkit::http::client().post(url).body(image).send().await })
         })
         .collect();
     wait_for("the busy node's jobs cause a load above 3", async || {

@@ -72,7 +72,7 @@ async fn minority_coordinator_is_replaced_and_rejoins_as_follower() {
     let response = cluster.post(old_coordinator, route::SEAL, test_png(1)).await.unwrap();
     assert!(response.status().is_success(), "sealing should not need a quorum: {}", response.status());
     let probe_status =
-        async |route| reqwest::get(cluster.url(old_coordinator) + route).await.unwrap().status().as_u16();
+        async |route| testkit::http::get(cluster.url(old_coordinator) + route).await.unwrap().status().as_u16();
     wait_for("the isolated node is not ready for writes", async || {
         (probe_status(route::READYZ_FOR_STORE).await == 503).then_some(())
     })

@@ -10,6 +10,7 @@ mod fuzz_corpus;
 mod imports;
 mod leader_stability;
 mod linearizability_checkers;
+mod openraft_conformance;
 mod raft_simulation;
 mod raft_storage;
 mod released_formats;

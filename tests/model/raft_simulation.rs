@@ -225,15 +225,10 @@ fn raft_is_safe_and_live_under_chaos_odd_seeds() {
 
 #[test]
 fn simulation_is_deterministic() {
-    for seed in 1_000..1_001 {
-        println!("seed {seed}");
-        let first_run = simulate(seed, FsyncMode::Durable, InjectedClientBug::None).unwrap();
-        assert_eq!(simulate(seed, FsyncMode::Durable, InjectedClientBug::None).unwrap(), first_run);
-        assert_ne!(
-            simulate(seed + 100, FsyncMode::Durable, InjectedClientBug::None).unwrap().trace_hash,
-            first_run.trace_hash
-        );
-    }
+    let run = |seed| simulate(seed, FsyncMode::Durable, InjectedClientBug::None).unwrap();
+    let first_run = run(1_000);
+    assert_eq!(run(1_000), first_run);
+    assert_ne!(run(1_100).trace_hash, first_run.trace_hash);
 }
 
 /// Self-test: the invariant checks detect a disk that loses data after reporting it as synced.

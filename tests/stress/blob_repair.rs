@@ -14,7 +14,8 @@ fn list_blobs(directory: &Path) -> Vec<PathBuf> {
 async fn wait_for_counts(fixture: &SharingFixture, node: u16, stored_missing_lost: [u64; 3]) {
     let url = format!("{}{}", fixture.cluster.url(node), route::STATUS);
     wait_for(&format!("node {node} has {stored_missing_lost:?} stored, missing and lost blobs"), async || {
-        let status: BlobStatus = serde_json::from_slice(&reqwest::get(&url).await.ok()?.bytes().await.ok()?).ok()?;
+        let status: BlobStatus =
+            serde_json::from_slice(&testkit::http::get(&url).await.ok()?.bytes().await.ok()?).ok()?;
         (status.is_current && [status.stored, status.missing, status.lost] == stored_missing_lost).then_some(())
     })
     .await;

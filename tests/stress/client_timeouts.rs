@@ -76,7 +76,7 @@ async fn back_to_back_signals_count_as_one() {
     for (interval, should_finish) in [(Duration::from_millis(5), true), (Duration::from_millis(700), false)] {
         let mut cluster = TestCluster::start(1, SLOW_JOBS_CONFIG).await;
         let url = format!("{}/api/v1/images/seal", cluster.url(1));
-        let job = tokio::spawn(reqwest::Client::new().post(url).body(testkit::test_png(1)).send());
+        let job = tokio::spawn(testkit::http::client().post(url).body(testkit::test_png(1)).send());
         wait_for("the job is running", async || (cluster.status(1).await?.running > 0).then_some(())).await;
         cluster.signal(1, Signal::TERM);
         tokio::time::sleep(interval).await;

@@ -98,7 +98,7 @@ async fn idle_cluster_expires_offers_and_recovers_from_a_clock_jump() {
     fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
     // The commit index in a node's status lags, so take it from a linearizable read.
     let read_commit = async || {
-        let response = reqwest::get(cluster.url(1) + route::USERS).await.unwrap();
+        let response = testkit::http::get(cluster.url(1) + route::USERS).await.unwrap();
         serde_json::from_slice::<UserList>(&response.bytes().await.unwrap()).unwrap().commit
     };
     let commit = read_commit().await;

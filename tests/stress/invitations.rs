@@ -10,7 +10,7 @@ use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 /// Requests an invitation, always with the same request ID.
 async fn invite(cluster: &TestCluster, node: u16, for_ms: u64) -> Value {
     wait_for("the node gives a final response", async || {
-        let request = reqwest::Client::new().post(cluster.url(node) + INVITATIONS).header(REQUEST_ID, "07".repeat(16));
+        let request = testkit::http::client().post(cluster.url(node) + INVITATIONS).header(REQUEST_ID, "07".repeat(16));
         let request = request.bearer_auth(cluster.admin_token().secret()).json(&json!({ "for_ms": for_ms }));
         let response = request.send().await.ok().filter(|response| !response.status().is_server_error())?;
         response.json::<Value>().await.ok()

@@ -101,7 +101,7 @@ type KvWriteOutcome = (String, Option<Result<(), ProblemCode>>);
 /// Writes unique keys to one node in a tight loop until it stops responding, counting acknowledgments. Follows up to
 /// two redirects, like `curl -L`, and never retries.
 async fn write_until_disconnected(url: String, writer: u64, acknowledged: Arc<AtomicU64>) -> Vec<KvWriteOutcome> {
-    let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::limited(2)).build().unwrap();
+    let http = testkit::http::builder().redirect(reqwest::redirect::Policy::limited(2)).build().unwrap();
     let mut outcomes = Vec::new();
     for sequence in 0_u64.. {
         let key = format!("{writer}-{sequence}");
@@ -155,7 +155,7 @@ async fn stopping_coordinator_drains_accepted_writes() {
         let new_log = &cluster.log(leader)[log_offset..];
         let has_unfinished_writes =
             new_log.contains("writes still pending after") || new_log.contains(TRANSFER_TIMEOUT_LOG);
-        let (http, mut counts) = (reqwest::Client::new(), BTreeMap::<String, usize>::new());
+        let (http, mut counts) = (testkit::http::client(), BTreeMap::<String, usize>::new());
         for writer in writers {
             for (key, outcome) in writer.await.unwrap() {
                 *counts.entry(format!("{outcome:?}")).or_default() += 1;
@@ -200,7 +200,7 @@ async fn stopping_node_rejects_new_jobs_and_drains_running_jobs() {
         TestCluster::start(3, &format!("{LONG_TIMEOUTS}[jobs]\nworkers = 1\nsimulated_delay_ms = 4000\n")).await;
     let id = cluster.wait_until_stable().await.node.0;
     let (url, image) = (cluster.url(id) + route::SEAL, test_png(1));
-    let job = tokio::spawn(async move { reqwest::Client::new().post(url).body(image).send().await });
+    let job = tokio::spawn(async move { testkit::http::client().post(url).body(image).send().await });
     wait_for("the job is running", async || (cluster.status(id).await?.running == 1).then_some(())).await;
     cluster.signal(id, Signal::TERM);
     let status = wait_for("the node is stopping", async || {
@@ -208,7 +208,7 @@ async fn stopping_node_rejects_new_jobs_and_drains_running_jobs() {
     })
     .await;
     assert_eq!(status.running, 1);
-    let ready = reqwest::get(cluster.url(id) + route::READYZ).await.unwrap();
+    let ready = testkit::http::get(cluster.url(id) + route::READYZ).await.unwrap();
     assert_eq!((ready.status().as_u16(), ready.headers().contains_key("retry-after")), (503, true));
     let rejected = cluster.post(id, route::SEAL, test_png(2)).await.unwrap();
     let problem: ProblemDetails = serde_json::from_slice(&rejected.bytes().await.unwrap()).unwrap();
@@ -315,7 +315,7 @@ async fn overloaded_coordinator_transfers_leadership() {
     let followers: Vec<u16> = cluster.running().into_iter().filter(|id| *id != first.node.0).collect();
     let submit_job = |id: u16, seed: u8| {
         let (url, image) = (cluster.url(id) + route::SEAL, test_png(seed));
-        tokio::spawn(async move { reqwest::Client::new().post(url).body(image).send().await })
+        tokio::spawn(async move { testkit::http::client().post(url).body(image).send().await })
     };
     // Also load the follower with the lower ID, so that an ID tie-break cannot be mistaken for a load-based decision.
     let tasks: Vec<_> = [followers[0], first.node.0, first.node.0, first.node.0, first.node.0]

@@ -29,7 +29,7 @@ async fn successive_leaders_shut_down_and_rejoin_with_all_data() {
     }
     // The process keeps running and reports its state, but its peer port is closed.
     let first = standby_nodes[0];
-    let get = async |path: &str| reqwest::get(cluster.url(first) + path).await.unwrap().status().as_u16();
+    let get = async |path: &str| testkit::http::get(cluster.url(first) + path).await.unwrap().status().as_u16();
     assert_eq!((get("/livez").await, get("/readyz").await, get("/api/v1/kv/color0").await), (200, 503, 503));
     let status = cluster.wait_for_status(first).await;
     assert!(status.stands_by && status.node == NodeId(first), "{status:?}");

@@ -11,7 +11,7 @@ async fn watch_leaves_a_partitioned_node() {
     cluster.wait_until_stable().await;
     let mut watch = connect(&cluster, &[1, 2, 3]).watch("", Some(0));
     let mut next_key = async || timeout(WAIT_TIMEOUT, watch.next()).await.expect("a change should arrive").unwrap().key;
-    let plain = reqwest::get(format!("{}{}?after=0", cluster.url(1), route::WATCH)).await.unwrap();
+    let plain = testkit::http::get(format!("{}{}?after=0", cluster.url(1), route::WATCH)).await.unwrap();
     cluster.run_client_ok("set before 1").await;
     assert_eq!(next_key().await, "before");
 
@@ -21,6 +21,6 @@ async fn watch_leaves_a_partitioned_node() {
     let text = timeout(WAIT_TIMEOUT, plain.text()).await.expect("the stream should end").unwrap();
     assert!(text.ends_with(&format!("id: 1\n: {}\n\n", route::WATCH_WITHOUT_QUORUM)), "{text}");
 
-    let new_watch = reqwest::get(format!("{}{}", cluster.url(1), route::WATCH)).await.unwrap();
+    let new_watch = testkit::http::get(format!("{}{}", cluster.url(1), route::WATCH)).await.unwrap();
     assert!(new_watch.status().is_success(), "starting a watch must not require a quorum: {new_watch:?}");
 }

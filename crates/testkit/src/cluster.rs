@@ -66,10 +66,7 @@ impl TestCluster {
 
     /// Writes a configuration for `nodes` nodes with `extra_config` appended. Does not start them.
     pub fn configure(nodes: u16, extra_config: &str) -> TestCluster {
-        if cfg!(target_os = "macos") {
-            // The default limit of 256 is too low for the sockets of concurrent tests.
-            image_cloud_base::platform::process::raise_open_file_limit();
-        }
+        crate::allow_many_sockets();
         let directory = tempfile::tempdir().unwrap();
         let mut text = format!("data = {:?}\n", directory.path().join("data"));
         let mut ports = BTreeMap::new();
@@ -79,11 +76,8 @@ impl TestCluster {
             text += &format!("[[nodes]]\nid = {id}\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n");
         }
         fs::write(directory.path().join("cluster.toml"), text + extra_config).unwrap();
-        let http = reqwest::Client::builder()
-            .user_agent("image-cloud-tests")
-            .timeout(Duration::from_secs(10))
-            .build()
-            .unwrap();
+        let http =
+            crate::http::builder().user_agent("image-cloud-tests").timeout(Duration::from_secs(10)).build().unwrap();
         let binary = crate::binary_paths::binary("cloud-node");
         let (node_ids, processes) = (BTreeMap::new(), NodeProcesses::default());
         TestCluster { directory, ports, node_ids, processes, http, binary }

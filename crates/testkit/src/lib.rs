@@ -11,6 +11,7 @@ mod cluster;
 pub mod demo;
 pub mod empty_home;
 pub mod files;
+pub mod http;
 pub mod json_schema;
 pub mod kv;
 pub mod ld_preload;
@@ -38,6 +39,13 @@ pub use wait::{WAIT_TIMEOUT, wait_for};
 pub fn env_or(name: &str, default: u64) -> u64 {
     let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number"));
     std::env::var(name).map_or(default, parse)
+}
+
+/// Raises the open file limit on macOS, where the default of 256 is too low for concurrent tests.
+pub fn allow_many_sockets() {
+    if cfg!(target_os = "macos") {
+        image_cloud_base::platform::process::raise_open_file_limit();
+    }
 }
 
 /// Returns a small PNG whose pixels depend on `seed`.

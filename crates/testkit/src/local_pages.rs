@@ -25,7 +25,7 @@ impl PageServerProcess {
     /// Sends a POST request as the page's script would, and asserts that it succeeds.
     pub async fn post(&self, path: &str, body: Vec<u8>) -> reqwest::Response {
         let (address, code) = self.address.split_once('#').unwrap();
-        let request = reqwest::Client::new().post(format!("{address}api/{path}")).header("x-code", code);
+        let request = crate::http::client().post(format!("{address}api/{path}")).header("x-code", code);
         let response = request.header("content-type", "application/json").body(body).send().await.unwrap();
         assert!(response.status().is_success(), "{path}: {}", response.text().await.unwrap());
         response

@@ -27,7 +27,7 @@ impl ShareLinkClient {
         let port = |node| fixture.cluster.http_address(node).port() + 2000;
         let node_urls =
             fixture.cluster.running().into_iter().map(|node| format!("http://127.0.0.1:{}", port(node))).collect();
-        ShareLinkClient { http: reqwest::Client::builder().timeout(WAIT_TIMEOUT).build().unwrap(), secret, node_urls }
+        ShareLinkClient { http: crate::http::builder().timeout(WAIT_TIMEOUT).build().unwrap(), secret, node_urls }
     }
 
     /// Opens `url` at its own address, such as that of a proxy.

@@ -60,7 +60,7 @@ impl TestUser {
         let user = secret.public().user();
         // Disable redirects, because the HTTP client would follow them without the signature.
         let no_redirects = reqwest::redirect::Policy::none();
-        let http = reqwest::Client::builder().timeout(Duration::from_secs(5)).redirect(no_redirects).build().unwrap();
+        let http = crate::http::builder().timeout(Duration::from_secs(5)).redirect(no_redirects).build().unwrap();
         let test_user = TestUser { name: name.to_owned(), secret, user, cluster: identity.cluster_id, http };
         let keys = test_user.secret.public();
         let body = RegisterUserRequest { name: name.to_owned(), keys, invitation: None };
@@ -232,7 +232,7 @@ pub fn rights_request(header: &[u8], action: ImageRightsAction) -> ImageRightsAc
 pub async fn cluster_identity(cluster: &TestCluster) -> ClusterIdentityResponse {
     wait_for("the cluster has an ID", async || {
         let url = format!("{}{}", cluster.url(cluster.running()[0]), route::IDENTITY);
-        let response = reqwest::get(url).await.ok()?;
+        let response = crate::http::get(url).await.ok()?;
         serde_json::from_slice(&response.bytes().await.ok()?).ok()
     })
     .await

@@ -97,6 +97,7 @@ impl FakeNode {
     }
 
     pub fn start_on(id: u16, listener: TcpListener) -> FakeNode {
+        testkit::allow_many_sockets();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let script = Arc::new(Mutex::new(FakeNodeScript {
             state: NodeState::Active,

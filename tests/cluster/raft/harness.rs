@@ -249,6 +249,7 @@ pub struct RaftTestCluster {
 
 impl RaftTestCluster {
     pub fn new(count: u16) -> RaftTestCluster {
+        testkit::allow_many_sockets();
         let mut cluster = RaftTestCluster {
             root: tempfile::tempdir().unwrap(),
             addresses: BTreeMap::new(),

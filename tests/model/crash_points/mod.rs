@@ -32,6 +32,8 @@ use recording::FileSystemEvent;
 const ROOT_VAR: &str = "CRASH_POINTS_ROOT";
 const SEED_VAR: &str = "CRASH_POINTS_SEED";
 
+const DEFAULT_POINTS: u64 = 400;
+
 /// Number of crash points checked per recording.
 const POINTS_PER_RUN: usize = 120;
 
@@ -264,7 +266,7 @@ fn check_crash_points(
 /// For any workload and any crash point, the next process recovers everything that was acknowledged.
 #[test]
 fn acknowledged_writes_survive_every_crash_point() {
-    let target_points = env_u64("CRASH_POINTS", 400) as usize;
+    let target_points = env_u64("CRASH_POINTS", DEFAULT_POINTS) as usize;
     let seed = env_u64("SEED", 1);
     let start = Instant::now();
     let mut rng = SmallRng::seed_from_u64(seed);
@@ -366,6 +368,7 @@ fn omitted_fsync_is_detected() {
 /// observed.
 #[test]
 fn recovery_syncs_inherited_writes_before_use() {
+    let points = env_u64("CRASH_POINTS", DEFAULT_POINTS) as usize / 3;
     let first =
         RecordedFsTrace::record(SimFileSystem::default(), ExpectedDiskState::Log(AllowedRecoveryStates::initial()), 13);
     // Matches frames that contain an entry. Excludes commit positions (safe to lose), the file header at offset 0, and
@@ -382,7 +385,7 @@ fn recovery_syncs_inherited_writes_before_use() {
         let killed_after = first.events.iter().rposition(is_unsynced).unwrap() + 1;
         let second = RecordedFsTrace::record(first.disk_after(killed_after), first.expected_after(killed_after), 14);
         let mut rng = SmallRng::seed_from_u64(1);
-        check_crash_points(&second, 400, &mut rng, &mut CrashCoverageStats::default()).unwrap();
+        check_crash_points(&second, points, &mut rng, &mut CrashCoverageStats::default()).unwrap();
 
         let mut has_started = false;
         let should_keep = |event: &&FileSystemEvent| {

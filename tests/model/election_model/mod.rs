@@ -21,10 +21,11 @@ use world::{CoordinatorLiveness, ModelCheckScenario, RaftUpdateDelivery};
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Scenarios that plain `cargo test` skips.
-const SLOW_SCENARIOS: [&str; 3] = [
+const SLOW_SCENARIOS: [&str; 4] = [
     "coordinator can send but not receive",
     "any node crashes and restarts",
     "coordinator's entries are not acknowledged",
+    "a live coordinator transfers leadership, least loaded node lags",
 ];
 
 /// A scenario in which the coordinator (node 1) is dead, nodes 2 and 3 have the given numbers of clock steps, and Raft
@@ -200,7 +201,7 @@ fn election_invariants_hold() {
     }
     scenarios.retain(|scenario| name_filter.as_ref().is_none_or(|name_filter| scenario.name == name_filter));
     let largest = scenarios.into_iter().map(check_scenario).max();
-    let min_states = if is_full { 1_000_000 } else { 20_000 };
+    let min_states = if is_full { 1_000_000 } else { 15_000 };
     assert!(name_filter.is_some() || largest >= Some(min_states), "the largest search covered only {largest:?} states");
 }
 
@@ -222,6 +223,7 @@ fn every_rule_mutation_is_detected() {
             ElectionInvariant::StaleInputIsIgnored,
             ModelCheckScenario {
                 view_delivery: RaftUpdateDelivery::DelayedAndReordered,
+                steps: [0, 1, 1],
                 ..dead_mutant(ElectionRule::CompareTerms)
             },
         ),

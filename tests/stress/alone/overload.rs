@@ -13,7 +13,7 @@ async fn excess_writes_are_rejected_immediately() {
     let _exclusive = testkit::HOST_LOCK.write().await;
     let cluster = TestCluster::single("").await;
     let url = format!("{}{}/load", cluster.url(1), route::KV);
-    let http = reqwest::Client::builder().timeout(Duration::from_secs(20)).build().unwrap();
+    let http = testkit::http::builder().timeout(Duration::from_secs(20)).build().unwrap();
     // Read each error body immediately, because the node closes the connection soon after.
     let writes = (0..400).map(async |_| {
         let response = http.put(&url).body(vec![7; 1 << 19]).send().await.unwrap();

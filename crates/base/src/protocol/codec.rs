@@ -164,8 +164,7 @@ mod tests {
     /// bincode counts a small integer at its full in-memory width, although it encodes as one byte.
     #[test]
     fn max_size_message_of_small_integers_decodes() {
-        let numbers = vec![1u64; MAX_MESSAGE_BYTES - 8];
-        assert_eq!(decode::<Vec<u64>>(&encode(&numbers).unwrap()).unwrap(), numbers);
+        // The widest integer has the largest ratio of decoded to encoded size.
         let wide = vec![1u128; MAX_MESSAGE_BYTES - 8];
         assert_eq!(decode::<Vec<u128>>(&encode(&wide).unwrap()).unwrap(), wide);
     }

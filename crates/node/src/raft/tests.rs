@@ -1,7 +1,5 @@
-//! Runs openraft's storage conformance suite, plus tests for behavior it does not cover.
+//! Tests of a single Raft node. `tests/model/openraft_conformance.rs` runs openraft's own suite against the stores.
 
-use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,40 +13,13 @@ use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::time;
 use image_cloud_core::membership::Membership;
-use openraft::StorageError;
-use openraft::testing::log::{StoreBuilder, Suite};
 
-use crate::raft::log_store::{LogStore, SEGMENT_BYTES};
 use crate::raft::messages::{AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse};
 use crate::raft::replicated_state::ReplicatedState;
-use crate::raft::snapshot::FileSnapshotStore;
-use crate::raft::state_machine::StateMachine;
-use crate::raft::types::{RaftCommand, Tokio, TypeConfig, Vote};
+use crate::raft::types::{RaftCommand, Vote};
 use crate::raft::{
     ElectionCampaignError, ProposeError, RaftConfig, RaftNode, RaftTransport, StateHashError, TransportError,
 };
-
-fn open_log(directory: &Path) -> io::Result<LogStore> {
-    LogStore::open(directory, &directory.join("begun"), SEGMENT_BYTES)
-}
-
-struct TestStoreBuilder;
-
-impl StoreBuilder<TypeConfig<Tokio>, LogStore, StateMachine, tempfile::TempDir> for TestStoreBuilder {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig<Tokio>>> {
-        let directory = tempfile::tempdir().unwrap();
-        let log = open_log(directory.path()).unwrap();
-        let snapshots = directory.path().join("snapshots");
-        std::fs::create_dir(&snapshots).unwrap();
-        let machine = StateMachine::load(Arc::new(FileSnapshotStore::open(&snapshots).unwrap())).unwrap();
-        Ok((directory, log, machine))
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn stores_pass_openraft_conformance_suite() {
-    Suite::test_all(TestStoreBuilder).await.unwrap();
-}
 
 /// A transport on which every peer is unreachable.
 struct NoPeers;

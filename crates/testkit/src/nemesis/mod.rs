@@ -130,7 +130,7 @@ impl Nemesis {
         cluster.wait_until_stable().await;
         let token = format!("Bearer {}", cluster.admin_token().secret());
         let headers = [(reqwest::header::AUTHORIZATION, token.parse().unwrap())].into_iter().collect();
-        let http = reqwest::Client::builder().timeout(Duration::from_secs(1)).default_headers(headers).build().unwrap();
+        let http = crate::http::builder().timeout(Duration::from_secs(1)).default_headers(headers).build().unwrap();
         let (rng, clocks) = (SmallRng::seed_from_u64(seed), ClockSkewInjector::new(cluster));
         Nemesis {
             rng,
