@@ -89,6 +89,14 @@ impl RepairQueue {
         self.repairs.entry(blob).and_modify(|repair| repair.is_damaged = true);
     }
 
+    /// Records a new file in place of a corrupt one. A lost blob counts as missing again until a repair has verified it.
+    pub fn record_replaced(&mut self, blob: BlobRef) {
+        if self.lost.contains(&blob) {
+            self.insert(blob, NEW_REPAIR);
+        }
+        self.record_damaged(blob);
+    }
+
     pub fn record_found(&mut self, blob: BlobRef) {
         if self.repairs.get(&blob).is_some_and(|repair| !repair.is_damaged) {
             self.remove(blob);

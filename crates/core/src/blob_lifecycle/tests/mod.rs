@@ -71,6 +71,23 @@ fn repairs_run_concurrently_and_small_blobs_are_batched() {
     }
 }
 
+/// Otherwise `cloud-node ready` would pass right after a restore, before the other nodes have copied the blob.
+#[test]
+fn restored_copy_of_a_corrupt_lost_blob_is_verified_immediately() {
+    let lost = blob(1, 10);
+    let copy = |location| BlobCopy { blob: lost, modified: UnixMillis(DAY_MS), location };
+    let mut core = node_with(&[lost]);
+    core.step(seconds(0), BlobInput::Damaged(lost));
+    run_repairs(&mut core, 0, absent_on(&[1, 2, 3]));
+    core.step(seconds(0), BlobInput::Scanned(vec![copy(CopyLocation::SetAside)]));
+    assert_eq!(missing_and_lost(&core), (0, 1));
+
+    core.step(seconds(0), BlobInput::Scanned(vec![copy(CopyLocation::SetAside), copy(CopyLocation::Live)]));
+    assert_eq!(missing_and_lost(&core), (1, 0));
+    assert_eq!(run_repairs(&mut core, 0, |_| RepairOutcome::Stored), 1);
+    assert!(core.is_stored(lost));
+}
+
 #[test]
 fn retries_are_slow_during_an_outage_and_a_bad_blob_delays_no_other() {
     let blobs: Vec<BlobRef> = (0..100).map(|number| blob(number, CHUNK_BYTES)).collect();

@@ -2,7 +2,7 @@
 //! request, so it normally costs a ledger diff and two `stat` calls.
 //!
 //! The directory is listed only after it has changed, and for at most 1% of the time. Until a listing is affordable, a
-//! sample of the blobs is checked, which detects an emptied disk immediately.
+//! sample of the blobs is checked, which detects an emptied disk or a restored backup immediately.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -101,8 +101,10 @@ impl BlobSurvey {
         self.monitor.step(BlobInput::Found(std::mem::take(new)));
         has_changed && {
             let start = FileHash(rand::random());
-            let sample: Vec<BlobRef> = self.monitor.core.lock().sample_stored(start, SAMPLE_BLOBS).collect();
-            !sample.into_iter().all(|blob| directory.store.has(blob))
+            let stored: Vec<BlobRef> = self.monitor.core.lock().sample_stored(start, SAMPLE_BLOBS).collect();
+            let lost: Vec<BlobRef> = self.monitor.core.lock().lost().iter().copied().take(SAMPLE_BLOBS).collect();
+            let is_on_disk = |blob| directory.store.has(blob);
+            !stored.into_iter().all(is_on_disk) || lost.into_iter().any(is_on_disk)
         }
     }
 
