@@ -70,7 +70,7 @@ pub struct ShareArguments {
     /// Show recipients a small preview of unopened images: blurred, or unblurred with =sharp
     #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", conflicts_with = "no_keep")]
     pub preview: Option<PreviewSharpnessArgument>,
-    /// Time until the permissions expire, e.g. 7d
+    /// Time until the permissions and any share link expire, e.g. 7d; cannot be extended once it has passed
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub expires: Option<Duration>,
     /// Has no effect: shared images are always encrypted on this machine
