@@ -223,11 +223,13 @@ impl BlobLifecycle {
         live.sort_unstable();
         self.unreferenced = unreferenced;
         for &blob in self.referenced.keys() {
-            match (live.binary_search(&blob).is_ok(), set_aside.contains(&blob.hash)) {
-                (true, true) => self.repairs.record_replaced(blob),
-                (true, false) => self.repairs.record_found(blob),
-                (false, true) => self.repairs.record_damaged(blob),
-                (false, false) => self.repairs.record_absent(blob),
+            if set_aside.contains(&blob.hash) {
+                self.repairs.record_damaged(blob);
+            }
+            if live.binary_search(&blob).is_ok() {
+                self.repairs.record_found(blob);
+            } else {
+                self.repairs.record_absent(blob);
             }
         }
     }

@@ -46,9 +46,11 @@ struct Repair {
     due: MonotonicTime,
     /// The presence of a file proves nothing: only a repair, which verifies it, ends this state.
     is_damaged: bool,
+    /// Whether a file was present when last checked.
+    has_file: bool,
 }
 
-const NEW_REPAIR: Repair = Repair { stage: Stage::New, due: MonotonicTime(0), is_damaged: false };
+const NEW_REPAIR: Repair = Repair { stage: Stage::New, due: MonotonicTime(0), is_damaged: false, has_file: false };
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct RepairQueue {
@@ -79,28 +81,32 @@ impl RepairQueue {
     }
 
     pub fn record_absent(&mut self, blob: BlobRef) {
-        if !self.contains(blob) {
-            self.insert(blob, NEW_REPAIR);
-        }
+        self.update(blob, |repair| repair.has_file = false);
     }
 
     pub fn record_damaged(&mut self, blob: BlobRef) {
-        self.record_absent(blob);
-        self.repairs.entry(blob).and_modify(|repair| repair.is_damaged = true);
-    }
-
-    /// Records a new file in place of a corrupt one. A lost blob counts as missing again until a repair has verified it.
-    pub fn record_replaced(&mut self, blob: BlobRef) {
-        if self.lost.contains(&blob) {
-            self.insert(blob, NEW_REPAIR);
-        }
-        self.record_damaged(blob);
+        let was_stored = !self.contains(blob);
+        self.update(blob, |repair| (repair.is_damaged, repair.has_file) = (true, repair.has_file || was_stored));
     }
 
     pub fn record_found(&mut self, blob: BlobRef) {
-        if self.repairs.get(&blob).is_some_and(|repair| !repair.is_damaged) {
+        let Some(repair) = self.repairs.get(&blob).copied() else { return };
+        if !repair.is_damaged {
             self.remove(blob);
+        } else if repair.stage == Stage::Lost && !repair.has_file {
+            // The file is new, e.g. from a backup, so the blob counts as missing until a repair has verified it.
+            self.insert(blob, Repair { is_damaged: true, has_file: true, ..NEW_REPAIR });
+        } else {
+            self.update(blob, |repair| repair.has_file = true);
         }
+    }
+
+    /// Queues the blob if necessary. `change` must not modify the stage or the due time.
+    fn update(&mut self, blob: BlobRef, change: impl FnOnce(&mut Repair)) {
+        if !self.contains(blob) {
+            self.insert(blob, NEW_REPAIR);
+        }
+        self.repairs.entry(blob).and_modify(change);
     }
 
     pub fn remove(&mut self, blob: BlobRef) {

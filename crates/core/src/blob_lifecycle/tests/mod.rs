@@ -76,16 +76,34 @@ fn repairs_run_concurrently_and_small_blobs_are_batched() {
 fn restored_copy_of_a_corrupt_lost_blob_is_verified_immediately() {
     let lost = blob(1, 10);
     let copy = |location| BlobCopy { blob: lost, modified: UnixMillis(DAY_MS), location };
-    let mut core = node_with(&[lost]);
-    core.step(seconds(0), BlobInput::Damaged(lost));
-    run_repairs(&mut core, 0, absent_on(&[1, 2, 3]));
-    core.step(seconds(0), BlobInput::Scanned(vec![copy(CopyLocation::SetAside)]));
-    assert_eq!(missing_and_lost(&core), (0, 1));
+    let (live, set_aside) = (copy(CopyLocation::Live), copy(CopyLocation::SetAside));
+    // A node that shares the directory may already have deleted the corrupt copy.
+    for input in
+        [BlobInput::Scanned(vec![set_aside, live]), BlobInput::Scanned(vec![live]), BlobInput::Found(vec![lost])]
+    {
+        let mut core = node_with(&[lost]);
+        core.step(seconds(0), BlobInput::Damaged(lost));
+        run_repairs(&mut core, 0, absent_on(&[1, 2, 3]));
+        core.step(seconds(0), BlobInput::Scanned(vec![set_aside]));
+        assert_eq!(missing_and_lost(&core), (0, 1));
 
-    core.step(seconds(0), BlobInput::Scanned(vec![copy(CopyLocation::SetAside), copy(CopyLocation::Live)]));
-    assert_eq!(missing_and_lost(&core), (1, 0));
-    assert_eq!(run_repairs(&mut core, 0, |_| RepairOutcome::Stored), 1);
-    assert!(core.is_stored(lost));
+        core.step(seconds(0), input);
+        assert_eq!(missing_and_lost(&core), (1, 0));
+        assert_eq!(run_repairs(&mut core, 0, |_| RepairOutcome::Stored), 1);
+        assert!(core.is_stored(lost));
+    }
+}
+
+#[test]
+fn corrupt_file_that_stays_in_place_remains_lost() {
+    let lost = blob(1, 10);
+    let mut core = node_with(&[lost]);
+    for second in [0, 10, 20] {
+        core.step(seconds(second), BlobInput::Damaged(lost));
+        run_repairs(&mut core, second, absent_on(&[1, 2, 3]));
+        core.step(seconds(second), BlobInput::Found(vec![lost]));
+        assert_eq!(missing_and_lost(&core), (0, 1));
+    }
 }
 
 #[test]

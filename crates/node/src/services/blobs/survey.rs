@@ -2,7 +2,7 @@
 //! request, so it normally costs a ledger diff and two `stat` calls.
 //!
 //! The directory is listed only after it has changed, and for at most 1% of the time. Until a listing is affordable, a
-//! sample of the blobs is checked, which detects an emptied disk or a restored backup immediately.
+//! sample of the blobs is checked, which detects an emptied disk immediately.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -90,21 +90,23 @@ impl BlobSurvey {
         }
     }
 
-    /// Whether to list the directory. Otherwise, looks up the files of the new references.
+    /// Whether to list the directory. Otherwise, looks up the files of the new references, and of some lost blobs, which
+    /// may have been restored.
     fn needs_scan(&self, directory: &BlobDirectory, stamp: Option<DirectoryStamp>, new: &mut Vec<BlobRef>) -> bool {
         let Some(scan) = &self.last_scan else { return true };
         let (age, has_changed) = (now().since(scan.finished), stamp.is_none() || stamp != scan.stamp);
         if age >= MAX_SCAN_INTERVAL || (has_changed && age >= scan.duration.saturating_mul(SCAN_PAUSE_FACTOR)) {
             return true;
         }
+        if has_changed {
+            new.extend(self.monitor.core.lock().lost().iter().take(SAMPLE_BLOBS));
+        }
         new.retain(|blob| directory.store.has(*blob));
         self.monitor.step(BlobInput::Found(std::mem::take(new)));
         has_changed && {
             let start = FileHash(rand::random());
-            let stored: Vec<BlobRef> = self.monitor.core.lock().sample_stored(start, SAMPLE_BLOBS).collect();
-            let lost: Vec<BlobRef> = self.monitor.core.lock().lost().iter().copied().take(SAMPLE_BLOBS).collect();
-            let is_on_disk = |blob| directory.store.has(blob);
-            !stored.into_iter().all(is_on_disk) || lost.into_iter().any(is_on_disk)
+            let sample: Vec<BlobRef> = self.monitor.core.lock().sample_stored(start, SAMPLE_BLOBS).collect();
+            !sample.into_iter().all(|blob| directory.store.has(blob))
         }
     }
 
