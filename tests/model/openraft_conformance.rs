@@ -1,4 +1,4 @@
-//! Runs openraft's storage conformance suite. It sleeps for eight seconds, which the other model tests put to use.
+//! Runs openraft's storage conformance suite. It sleeps for eight seconds, so it runs in parallel with the model tests.
 
 use std::sync::Arc;
 

@@ -122,7 +122,7 @@ pub struct RotatingLogFile {
 }
 
 impl RotatingLogFile {
-    /// The rotation threshold. The two files together use about twice this size.
+    /// The rotation threshold. The two files together use at most twice this size, unless rotation fails.
     const MAX_BYTES: u64 = 32 << 20;
 
     /// Opens the file for appending, creating it if necessary.

@@ -20,6 +20,7 @@ const CONVERSION_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const DIRECTORY_PREFIX: &str = "image-cloud-heif-";
+const DIRECTORY_ID_BYTES: usize = 12;
 const INPUT_FILE: &str = "input.heic";
 const LOCK_FILE: &str = "lock";
 
@@ -127,13 +128,14 @@ impl TemporaryDirectory {
     fn create() -> io::Result<TemporaryDirectory> {
         static CLEANUP: Once = Once::new();
         CLEANUP.call_once(|| remove_abandoned_directories(&env::temp_dir()));
-        let suffix = HEXLOWER.encode(&random_bytes::<12>().map_err(io::Error::other)?);
+        let suffix = HEXLOWER.encode(&random_bytes::<DIRECTORY_ID_BYTES>().map_err(io::Error::other)?);
         let path = env::temp_dir().join(format!("{DIRECTORY_PREFIX}{suffix}"));
         let describe = |error: io::Error| io::Error::other(format!("cannot create {}: {error}", path.display()));
         create_new_private_directory(&path).map_err(describe)?;
+        let lock =
+            File::create_new(path.join(LOCK_FILE)).inspect_err(|_| _ = fs::remove_dir(&path)).map_err(describe)?;
         // Where locks are unsupported, no other process can lock and delete the directory either.
-        let lock = File::create_new(path.join(LOCK_FILE)).ok().filter(|file| file.lock().is_ok());
-        Ok(TemporaryDirectory { path, lock })
+        Ok(TemporaryDirectory { path, lock: lock.lock().is_ok().then_some(lock) })
     }
 }
 
@@ -147,7 +149,9 @@ impl Drop for TemporaryDirectory {
 /// Deletes the photos that killed processes left in `parent`.
 fn remove_abandoned_directories(parent: &Path) {
     for entry in parent.read_dir().into_iter().flatten().flatten() {
-        if entry.file_name().to_string_lossy().starts_with(DIRECTORY_PREFIX)
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let id = name.strip_prefix(DIRECTORY_PREFIX).and_then(|id| HEXLOWER.decode(id.as_bytes()).ok());
+        if id.is_some_and(|id| id.len() == DIRECTORY_ID_BYTES)
             && entry.file_type().is_ok_and(|kind| kind.is_dir())
             && is_abandoned(&entry.path())
         {
@@ -185,30 +189,20 @@ mod tests {
     #[test]
     fn only_abandoned_directories_are_removed() {
         let parent = tempfile::tempdir().unwrap();
-        let directories = ["image-cloud-heif-a", "image-cloud-heif-b", "photos"].map(|name| parent.path().join(name));
-        for directory in &directories {
-            fs::create_dir(directory).unwrap();
-            fs::write(directory.join(INPUT_FILE), b"photo").unwrap();
-            fs::write(directory.join(LOCK_FILE), b"").unwrap();
-        }
-        let in_use = File::open(directories[1].join(LOCK_FILE)).unwrap();
-        in_use.lock().unwrap();
+        let create = |id: &str, files: &[&str]| {
+            let directory = parent.path().join(format!("{DIRECTORY_PREFIX}{id:0>24}"));
+            fs::create_dir(&directory).unwrap();
+            files.iter().for_each(|file| fs::write(directory.join(file), "").unwrap());
+            directory
+        };
+        let (abandoned, partly_deleted) = (create("a", &[INPUT_FILE, LOCK_FILE]), create("b", &["output.jpg"]));
+        let (in_use, not_yet_locked) = (create("c", &[INPUT_FILE, LOCK_FILE]), create("d", &[LOCK_FILE]));
+        let (new, foreign) = (create("e", &[]), create("samples", &[INPUT_FILE]));
+        let lock = File::open(in_use.join(LOCK_FILE)).unwrap();
+        lock.lock().unwrap();
         remove_abandoned_directories(parent.path());
-        assert_eq!(directories.map(|directory| directory.exists()), [false, true, true]);
-    }
-
-    #[test]
-    fn partly_deleted_directory_is_removed_but_a_new_one_is_not() {
-        let parent = tempfile::tempdir().unwrap();
-        let directories = ["partly-deleted", "new", "not-yet-locked"]
-            .map(|name| parent.path().join(format!("{DIRECTORY_PREFIX}{name}")));
-        for directory in &directories {
-            fs::create_dir(directory).unwrap();
-        }
-        fs::write(directories[0].join("output.jpg"), b"photo").unwrap();
-        fs::write(directories[2].join(LOCK_FILE), b"").unwrap();
-        remove_abandoned_directories(parent.path());
-        assert_eq!(directories.map(|directory| directory.exists()), [false, true, true]);
+        assert_eq!([abandoned, partly_deleted].map(|directory| directory.exists()), [false; 2]);
+        assert_eq!([in_use, not_yet_locked, new, foreign].map(|directory| directory.exists()), [true; 4]);
     }
 
     #[test]
