@@ -80,6 +80,8 @@ fn world_readable_secrets_are_rejected() {
     let cluster = TestCluster::configure(1, "");
     let secrets = cluster.directory().join("data/cluster");
     fs::create_dir_all(&secrets).unwrap();
+    // On Windows, a node restricts an empty directory itself.
+    fs::write(secrets.join("notes.txt"), "").unwrap();
     make_world_readable(&secrets);
     let config = cluster.directory().join("cluster.toml");
     assert_exit(

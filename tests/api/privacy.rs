@@ -150,7 +150,7 @@ async fn sharing_sends_no_plaintext_to_the_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sender_file_names_are_sanitized() {
     let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    let names = [".bash_aliases", "-rf", "photo\u{202e}gnp.exe", "a:b.png"];
+    let names = [".bash_aliases", "-rf", "photo\u{202e}gnp.exe", if cfg!(windows) { "a_b.png" } else { "a:b.png" }];
     for name in names {
         fs::write(fixture.path(name), format!("GIF89a {name}")).unwrap();
     }

@@ -156,6 +156,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(windows, ignore = "needs control characters in file names")]
     fn control_characters_in_file_names_are_replaced() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("two\nlines.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();

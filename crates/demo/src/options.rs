@@ -56,7 +56,7 @@ Exit codes:
 
 /// Start a cluster, send it images while injecting failures, verify every response and print a report
 #[derive(Clone, Debug, Parser)]
-#[command(name = "demo", version, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
+#[command(name = "demo", bin_name = "demo", version, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct DemoArguments {
     /// Subcommand to run instead of a load test.

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{MAIN_SEPARATOR, Path};
 
-use image_cloud_base::platform::fs::create_private_file;
+use image_cloud_base::platform::fs::{create_private_file, set_mode};
 
 /// How the commands start that errors suggest for making a file or a directory private.
 pub const RESTRICT_FILE_COMMAND: &str = if cfg!(windows) { "icacls" } else { "chmod 600" };
@@ -17,19 +17,8 @@ pub fn write_private(path: &Path, contents: impl AsRef<[u8]>) {
 }
 
 /// Lets every user read a file or directory.
-#[cfg(unix)]
 pub fn make_world_readable(path: &Path) {
-    use std::os::unix::fs::PermissionsExt;
-
-    fs::set_permissions(path, fs::Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 })).unwrap();
-}
-
-/// Lets every user read a file or directory.
-#[cfg(windows)]
-pub fn make_world_readable(path: &Path) {
-    // S-1-1-0 is the group Everyone, whose name depends on the system's language.
-    let output = std::process::Command::new("icacls").arg(path).args(["/grant", "*S-1-1-0:R"]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    set_mode(path, if path.is_dir() { 0o755 } else { 0o644 }).unwrap();
 }
 
 /// Copies a directory tree, including its permissions.

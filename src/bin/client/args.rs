@@ -88,7 +88,7 @@ const COMMAND_GROUPS: [(&str, &str); 7] = [
 
 /// Send images to an Image Cloud cluster for encryption, and manage the cluster
 #[derive(Debug, Parser)]
-#[command(name = "client", version, max_term_width = 100, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
+#[command(name = "client", bin_name = "client", version, max_term_width = 100, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 pub struct ClientCli {
     #[command(subcommand)]
     pub command: ClientSubcommand,

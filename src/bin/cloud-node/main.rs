@@ -63,6 +63,7 @@ Exit codes: 0 stopped by Ctrl-C or SIGTERM, 1 failure, 2 usage or configuration 
 #[derive(Parser)]
 #[command(
     name = "cloud-node",
+    bin_name = "cloud-node",
     version,
     subcommand_negates_reqs = true,
     args_conflicts_with_subcommands = true,

@@ -262,6 +262,7 @@ fn foreign_or_tampered_lease_is_unreadable() {
     let lease_path = |name: &str| directory.path().join(format!("keys/abababababababab/{name}/leases/{IMAGE}"));
     ViewLeaseStore::open(&mallory).unwrap();
     fs::copy(lease_path("bob"), lease_path("mallory")).unwrap();
+    set_mode(&lease_path("mallory"), 0o600).unwrap();
     let stolen = ViewLeaseStore::open(&mallory).unwrap().get(IMAGE);
     assert!(matches!(stolen, Err(ViewLeaseError::Unreadable { .. })));
     let mut text = fs::read_to_string(lease_path("bob")).unwrap().into_bytes();

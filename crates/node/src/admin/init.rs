@@ -112,7 +112,7 @@ mod tests {
         let new_node =
             ConfiguredNode { id: image_cloud_base::id::NodeId(4), http: "10.0.0.4:8001".parse().unwrap(), peer: None };
         let original_cert = std::fs::read(out.join("node-1/node-1.pem")).unwrap();
-        let text = add(&new_node, &out).unwrap();
+        let text = add(&new_node, &out).unwrap().replace(std::path::MAIN_SEPARATOR, "/");
         for expected in
             ["secrets/node-4", "--listen 10.0.0.4:8001 --secrets node-4 --join", "members add 4 10.0.0.4:8001"]
         {

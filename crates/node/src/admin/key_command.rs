@@ -154,7 +154,7 @@ mod tests {
         bundles::generate(&out, &nodes, BundleAction::Create).unwrap();
         let original_key = load_bundle(&out.join("node-2"), image_cloud_base::id::NodeId(2)).unwrap().cluster_key;
         let location = ClusterKeyLocation::Bundles(out.clone());
-        let text = rotate(&location).unwrap();
+        let text = rotate(&location).unwrap().replace(std::path::MAIN_SEPARATOR, "/");
         assert!(
             text.contains("Existing images can still be opened")
                 && text.contains("secrets/node-3  to the directory node-3"),
@@ -165,7 +165,7 @@ mod tests {
             let keys = read_cluster_keys(&out.join(node).join("cluster.key")).unwrap();
             assert_eq!(keys.old, std::slice::from_ref(&original_key), "{node}");
         }
-        let text = retire(&location, original_key.id()).unwrap();
+        let text = retire(&location, original_key.id()).unwrap().replace(std::path::MAIN_SEPARATOR, "/");
         assert!(text.contains("operator/retired-") && text.contains("delete it"), "{text}");
         assert!(!text.contains("fetches"), "nodes do not fetch a retirement: {text}");
         let keys = read_cluster_keys(&out.join("node-3/cluster.key")).unwrap();

@@ -35,6 +35,11 @@ pub fn is_pipe(path: &Path) -> bool {
 
 /// Opens an image file and returns it with its length.
 fn open(path: &Path) -> Result<(File, u64), CommandError> {
+    // Checked first, because Windows reports opening a directory as denied access.
+    if path.is_dir() {
+        let message = format!("{} is a directory; hint: specify an image file", path.display());
+        return Err(CommandError::new(CliExitCode::Usage, message));
+    }
     let read_error = |error: io::Error| {
         CommandError::from_io(format!("cannot read {}", path.display()), &error, "specify an image file")
     };
@@ -45,12 +50,8 @@ fn open(path: &Path) -> Result<(File, u64), CommandError> {
         }
         _ => read_error(error),
     })?;
-    let metadata = file.metadata().map_err(read_error)?;
-    if metadata.is_dir() {
-        let message = format!("{} is a directory; hint: specify an image file", path.display());
-        return Err(CommandError::new(CliExitCode::Usage, message));
-    }
-    Ok((file, metadata.len()))
+    let bytes = file.metadata().map_err(read_error)?.len();
+    Ok((file, bytes))
 }
 
 fn read_up_to(path: &Path, limit: u64, setting: &str) -> Result<Bytes, CommandError> {

@@ -37,9 +37,10 @@ fn id_follows_the_file_and_version_follows_its_contents() {
     let file = create_private_file(&first).unwrap();
     fs::write(&second, "").unwrap();
     let replaced = file_version(&second).unwrap();
-    assert_ne!(open_file_id(&file).unwrap(), file_id(&second).unwrap());
+    let id = open_file_id(&file).unwrap();
+    assert_ne!(id, file_id(&second).unwrap());
     rename(&first, &second).unwrap();
-    assert_eq!(open_file_id(&file).unwrap(), file_id(&second).unwrap());
+    assert_eq!(id, file_id(&second).unwrap());
     assert_eq!(file_id(root.path()).unwrap().device, file_id(&second).unwrap().device);
 
     let empty = file_version(&second).unwrap();

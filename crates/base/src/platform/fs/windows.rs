@@ -90,10 +90,15 @@ pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 
 fn set_file_mode(file: &mut File, mode: u32) -> io::Result<()> {
     let list = sddl::access_list(&current_user()?, mode, file.metadata()?.is_dir());
-    set_access_list(file, SE_FILE_OBJECT, &list)?;
+    set_file_access_list(file, &list, mode)
+}
+
+/// Sets an access list that corresponds to `mode`.
+fn set_file_access_list(file: &mut File, list: &str, mode: u32) -> io::Result<()> {
+    set_access_list(file, SE_FILE_OBJECT, list)?;
     // Wine adds the parent's entries even to a protected list, unless the handle is treated as a kernel object.
     if mode & 0o077 == 0 && file_mode(file)? & 0o077 != 0 {
-        let _ = set_access_list(file, SE_KERNEL_OBJECT, &list);
+        let _ = set_access_list(file, SE_KERNEL_OBJECT, list);
     }
     Ok(())
 }
@@ -143,7 +148,7 @@ pub fn copy_permissions(source: &Path, _file: &File, path: &Path) -> io::Result<
     if !sddl::has_access_list(&old) || access_list(path)? == old {
         return Ok(());
     }
-    set_access_list(&mut open_with_access(path, READ_CONTROL | WRITE_DAC)?, SE_FILE_OBJECT, &old)
+    set_file_access_list(&mut open_with_access(path, READ_CONTROL | WRITE_DAC)?, &old, path_mode(source)?)
 }
 
 /// Returns this process's user as SDDL writes it, which is an alias for some built-in accounts.

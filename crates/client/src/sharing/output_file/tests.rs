@@ -147,8 +147,11 @@ fn only_abandoned_temp_files_are_removed() {
     let [abandoned, in_use, unrelated] =
         [".image-cloud-00000000000000aa.part", ".image-cloud-00000000000000bb.part", ".image-cloud-notes.part"]
             .map(|name| directory.path().join(name));
-    let files = [&abandoned, &in_use, &unrelated].map(|path| File::create(path).unwrap());
-    files[1].lock().unwrap();
+    for path in [&abandoned, &unrelated] {
+        fs::write(path, "").unwrap();
+    }
+    let open_file = File::create(&in_use).unwrap();
+    open_file.lock().unwrap();
     overwriting_sink(&directory.path().join("a.png")).write(b"one").unwrap();
     assert_eq!([abandoned, in_use, unrelated].map(|path| path.exists()), [false, true, true]);
 }

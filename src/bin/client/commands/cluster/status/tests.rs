@@ -1,5 +1,6 @@
 //! Tests for the status table: rows for reachable, unreachable and unqueried nodes, plus the heading and footer.
 
+use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::id::{Incarnation, LogPosition, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::ElectionCause;
@@ -254,7 +255,8 @@ fn footer_reports_removed_node_still_in_config() {
     let output = table(&[1, 2]);
     assert!(output.contains("\nnode 3 is configured but is not a member"), "{output}");
     assert!(!output.contains("unreachable") && !output.contains("no response"), "{output}");
-    assert!(output.contains("`export CLOUD_NODES=http://127.0.0.1:8001,http://127.0.0.1:8002`"), "{output}");
+    let command = ShellSyntax::NATIVE.set_variable("CLOUD_NODES", "http://127.0.0.1:8001,http://127.0.0.1:8002");
+    assert!(output.contains(&format!("`{command}`")), "{output}");
     assert!(!table(&[1, 2, 3]).contains("not a member"), "{}", table(&[1, 2, 3]));
 }
 
