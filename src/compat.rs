@@ -1,4 +1,4 @@
-//! The module paths of earlier releases, as re-exports. `examples/paths.rs` imports every one of them.
+//! The module paths of earlier releases, as re-exports. `tests/model/released_paths.rs` imports all of them.
 //!
 //! Add to this file only to preserve a released path. Items are listed by name, so that nothing becomes public by
 //! accident.

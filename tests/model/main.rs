@@ -14,4 +14,7 @@ mod openraft_conformance;
 mod raft_simulation;
 mod raft_storage;
 mod released_formats;
+#[rustfmt::skip]
+mod released_paths;
+mod released_traits;
 mod slow_disks;

@@ -1,8 +1,8 @@
 //! Compatibility tests: the wire, log and snapshot formats of a released cluster version never change.
 //!
-//! `levels/7` and `levels/8` hold fixtures written by releases 0.1.0 and 0.2.0: a node's log containing every ledger
-//! command, a backup taken at the end of that log, and the serde formats of all types. Never edit or regenerate these
-//! files. Each release with a new cluster version adds a directory.
+//! `levels/7` to `levels/9` hold fixtures written by releases 0.1.0 to 0.3.0: a node's log containing every ledger
+//! command that the release writes, a backup taken at the end of that log, and the serde formats of all types. Never
+//! edit or regenerate these files. Each release with a new cluster version adds a directory.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -29,7 +29,10 @@ use image_cloud_base::protocol::share_links::ShareLinkAction;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::protocol::user::{RegistrationAuthorization, UserAccountCommand};
 use image_cloud_base::protocol::{backup, codec};
-use image_cloud_core::ledger::{InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UserKeyResetTable};
+use image_cloud_core::ledger::{
+    ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UploadTable, UserKeyResetTable,
+    WithdrawnBlobTable,
+};
 use image_cloud_node::raft::ExportedState;
 use image_cloud_node::raft::messages::{
     AppendRequest, AppendResponse, LeaderTransferRejection, LeaderTransferRequest, RaftRpcResponse, RequestVoteRequest,
@@ -43,9 +46,10 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 
 /// Each released cluster version, the length of its fixture log, and the output of `client hash` at the end of that
 /// log.
-const RELEASED_VERSIONS: [(u16, u64, &str); 2] = [
+const RELEASED_VERSIONS: [(u16, u64, &str); 3] = [
     (7, 50, "1616a1060fb5048d01656ce7d98f6ca75da84ec42e7ad54cc8bd30ce0c5ebe2e"),
     (8, 45, "262aeab0f8b86883ddda37a17eb162e9864ab6c8dfcd39d145c50b06cb2f6548"),
+    (9, 57, "2f8259b411b828d35359d3b324c974be3bf2cb1d0b7d4980a3868914d3153901"),
 ];
 
 fn fixture(version: u16, name: &str) -> PathBuf {
@@ -229,7 +233,10 @@ fn released_serde_formats_are_unchanged() {
         InboxTable,
         OfferBlobTable,
         ShareLinkTable,
-        UserKeyResetTable
+        UserKeyResetTable,
+        WithdrawnBlobTable,
+        UploadTable,
+        ImageTombstoneTable,
     );
     let mut mismatches = Vec::new();
     for (group, formats) in [("messages", messages), ("raft", raft), ("log", log), ("snapshot", snapshot)] {
@@ -247,16 +254,20 @@ fn released_serde_formats_are_unchanged() {
             }
         }
     }
-    let hint = "do not change released types; append a new enum variant instead (see `protocol::level`)";
+    let hint = "do not change released types; append a new enum variant instead (see `protocol::cluster_version`)";
     assert!(mismatches.is_empty(), "{hint}:\n{}", mismatches.join("\n"));
 }
 
 /// Returns whether a format is unchanged, allowing enums to gain variants with new indexes.
 fn is_compatible(old_format: &Value, new_format: &Value) -> bool {
     match (old_format.get("ENUM").and_then(Value::as_object), new_format.get("ENUM")) {
-        (Some(variants), Some(new_variants)) => {
-            variants.iter().all(|(index, variant)| new_variants.get(index) == Some(variant))
-        }
+        (Some(variants), Some(Value::Object(new_variants))) => variants.iter().all(|(index, variant)| {
+            // Of a private enum, the tracer sees one variant, and records a placeholder that changes with their number.
+            match index.parse::<u16>() {
+                Ok(_) => new_variants.get(index) == Some(variant),
+                Err(_) => new_variants.values().any(|new_variant| new_variant == variant),
+            }
+        }),
         _ => old_format == new_format,
     }
 }

@@ -20,35 +20,45 @@ use testkit::{RELAXED_TIMINGS, TestCluster, env_or, wait_for};
 /// A log short enough that a restarted node needs a snapshot, possibly from a node of another release.
 const SHORT_LOG: &str = "[log]\nsnapshot_entries = 50\nkeep_entries = 5\n";
 
-/// The cluster version of the previous release.
-const PREVIOUS_VERSION: ClusterVersion = ClusterVersion(8);
-
-/// Starts a node running the previous release.
-fn spawn_old(cluster: &mut TestCluster, id: u16) {
-    let old_path = old_binary();
-    let new_binary = std::mem::replace(&mut cluster.binary, old_path);
-    cluster.spawn_with_env(id, &[("CLOUD_NEWEST", PREVIOUS_VERSION.0.to_string().into())]);
-    cluster.binary = new_binary;
+/// An earlier release.
+struct OldRelease {
+    version: ClusterVersion,
+    binary: PathBuf,
 }
 
-fn old_binary() -> PathBuf {
-    let released_binary = std::env::var_os("OLD_PROGRAMS").map(|directory| PathBuf::from(directory).join("cloud-node"));
-    assert!(
-        released_binary.is_some() || cfg!(debug_assertions),
-        "a release build cannot emulate an older release; hint: set OLD_PROGRAMS"
-    );
-    released_binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_cloud-node").into())
-}
+impl OldRelease {
+    fn previous() -> OldRelease {
+        let version = ClusterVersion(9);
+        match std::env::var_os("OLD_PROGRAMS") {
+            Some(directory) => OldRelease { version, binary: PathBuf::from(directory).join("cloud-node") },
+            None => OldRelease::emulated(version),
+        }
+    }
 
-async fn start_old_cluster() -> TestCluster {
-    let mut cluster = TestCluster::configure(3, &[RELAXED_TIMINGS, SHORT_LOG].concat());
-    (1..=3).for_each(|id| spawn_old(&mut cluster, id));
-    cluster.wait_until_stable().await;
-    cluster
+    fn emulated(version: ClusterVersion) -> OldRelease {
+        if !cfg!(debug_assertions) {
+            panic!("a release build cannot emulate an older release; hint: use a debug build");
+        }
+        OldRelease { version, binary: env!("CARGO_BIN_EXE_cloud-node").into() }
+    }
+
+    /// Starts a node running this release.
+    fn spawn(&self, cluster: &mut TestCluster, id: u16) {
+        let new_binary = std::mem::replace(&mut cluster.binary, self.binary.clone());
+        cluster.spawn_with_env(id, &[("CLOUD_NEWEST", self.version.0.to_string().into())]);
+        cluster.binary = new_binary;
+    }
+
+    async fn start_cluster(&self) -> TestCluster {
+        let mut cluster = TestCluster::configure(3, &[RELAXED_TIMINGS, SHORT_LOG].concat());
+        (1..=3).for_each(|id| self.spawn(&mut cluster, id));
+        cluster.wait_until_stable().await;
+        cluster
+    }
 }
 
 /// Restarts a node using `spawn` and waits until it has rejoined.
-async fn restart_with(cluster: &mut TestCluster, id: u16, spawn: fn(&mut TestCluster, u16)) {
+async fn restart_with(cluster: &mut TestCluster, id: u16, spawn: impl FnOnce(&mut TestCluster, u16)) {
     cluster.stop(id).await;
     spawn(cluster, id);
     cluster.wait_until_stable().await;
@@ -97,8 +107,17 @@ impl BackgroundCounterWriters {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_supports_rollback_until_finalized() {
+    check_rolling_upgrade(&OldRelease::previous()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rolling_upgrade_can_skip_a_release() {
+    check_rolling_upgrade(&OldRelease::emulated(ClusterVersion(8))).await;
+}
+
+async fn check_rolling_upgrade(old: &OldRelease) {
     let _shared = testkit::HOST_LOCK.read().await;
-    let mut cluster = start_old_cluster().await;
+    let mut cluster = old.start_cluster().await;
     let writers = BackgroundCounterWriters::start(&cluster, env_or("WRITERS", 4));
     let first = cluster.wait_until_stable().await.node.0;
     let [second, third] = *(1..=3).filter(|id| *id != first).collect::<Vec<u16>>() else {
@@ -109,12 +128,12 @@ async fn rolling_upgrade_supports_rollback_until_finalized() {
     let (code, _, stderr) = cluster.run_client("upgrade finish --yes").await;
     assert!(code == 1 && stderr.contains("cannot finish the upgrade: node"), "{code}: {stderr}");
     restart_with(&mut cluster, second, TestCluster::spawn).await;
-    restart_with(&mut cluster, second, spawn_old).await;
+    restart_with(&mut cluster, second, |cluster, id| old.spawn(cluster, id)).await;
     restart_with(&mut cluster, second, TestCluster::spawn).await;
     restart_with(&mut cluster, third, TestCluster::spawn).await;
     assert_eq!(
         cluster.wait_for_status(first).await.level,
-        PREVIOUS_VERSION,
+        old.version,
         "the upgrade must not be finalized automatically"
     );
     let (_, stdout, _) = cluster.run_client("status").await;
@@ -135,7 +154,7 @@ async fn rolling_upgrade_supports_rollback_until_finalized() {
     // The old binary exits with a version error instead of reporting the data as corrupt. These checks
     // must hold for the wording of both releases.
     cluster.stop(third).await;
-    spawn_old(&mut cluster, third);
+    old.spawn(&mut cluster, third);
     assert_eq!(cluster.wait_for_exit(third).await.code(), Some(1));
     let log = cluster.log(third);
     assert!(log.contains("the release that wrote it"), "{log}");
@@ -147,12 +166,12 @@ async fn rolling_upgrade_supports_rollback_until_finalized() {
     // After finalization, the only way to roll back is to restore the backup.
     (1..=3).for_each(|id| cluster.kill(id));
     std::fs::rename(cluster.directory().join("data"), cluster.directory().join("new")).unwrap();
-    let mut restore = Command::new(old_binary());
+    let mut restore = Command::new(&old.binary);
     restore.args(["restore", "before.icb", "1", "--secrets", "new/cluster", "--config", "cluster.toml"]);
     let output =
-        restore.current_dir(cluster.directory()).env("CLOUD_NEWEST", PREVIOUS_VERSION.0.to_string()).output().unwrap();
+        restore.current_dir(cluster.directory()).env("CLOUD_NEWEST", old.version.0.to_string()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    spawn_old(&mut cluster, 1);
+    old.spawn(&mut cluster, 1);
     cluster.wait_until_stable().await;
     cluster.run_client_ok("get sum").await;
 }
@@ -171,7 +190,7 @@ async fn new_cluster_starts_at_highest_common_version() {
     assert!(stdout.contains("no upgrade is in progress"), "{stdout}");
 
     let mut cluster = TestCluster::configure(3, &[RELAXED_TIMINGS, SHORT_LOG].concat());
-    spawn_old(&mut cluster, 1);
+    OldRelease::previous().spawn(&mut cluster, 1);
     (2..=3).for_each(|id| cluster.spawn(id));
     cluster.wait_until_stable().await;
     cluster.kill(1);

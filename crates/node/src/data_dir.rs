@@ -14,6 +14,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
@@ -25,7 +26,6 @@ use image_cloud_base::platform::fs::{
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::log_tail::LogTail;
 use image_cloud_base::protocol::status::StaleData;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -50,6 +50,7 @@ pub struct DataDir {
     path: PathBuf,
     member: MemberId,
     version: AtomicU16,
+    /// Not `parking_lot`'s mutex, which would remove `RefUnwindSafe` from this public type.
     lock: Mutex<Option<File>>,
 }
 
@@ -249,7 +250,7 @@ impl DataDir {
     /// Closes the lock file where it would prevent renaming. If a node then starts, its own lock file prevents it.
     fn prepare_rename(&self) {
         if OPEN_FILES_PREVENT_DIRECTORY_RENAME {
-            *self.lock.lock() = None;
+            *self.lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
     }
 

@@ -10,8 +10,8 @@
 //! 2. An addition is not sent, logged or stored until the cluster version enables it. This also applies to rules that
 //!    all nodes must agree on, such as the effect of a ledger command or a ledger limit.
 //!
-//! A release without such additions needs no new version. Versions 7 and 8 are frozen (`tests/levels/`). Version 9 may
-//! change until 0.3.0 is released.
+//! A release without such additions needs no new version. Versions 7 to 9 are frozen (`tests/levels/`). Version 10 may
+//! change until 0.4.0 is released. Gate each addition on a constant of its own below, never on `NEWEST`, which moves.
 
 use std::fmt;
 
@@ -25,8 +25,12 @@ use utoipa::ToSchema;
 pub struct ClusterVersion(pub u16);
 
 /// The first release of each cluster version, oldest first.
-const RELEASES: [(ClusterVersion, &str); 3] =
-    [(ClusterVersion(7), "0.1.0"), (ClusterVersion(8), "0.2.0"), (ClusterVersion(9), "0.3.0")];
+const RELEASES: [(ClusterVersion, &str); 4] = [
+    (ClusterVersion(7), "0.1.0"),
+    (ClusterVersion(8), "0.2.0"),
+    (ClusterVersion(9), "0.3.0"),
+    (ClusterVersion(10), "0.4.0"),
+];
 
 impl ClusterVersion {
     /// The version assumed for data and responses without one, as written by release 0.1.0.
@@ -38,7 +42,7 @@ impl ClusterVersion {
     /// The first version with blob storage.
     pub const BLOB_STORAGE: ClusterVersion = ClusterVersion(8);
     /// The newest version that this binary supports.
-    pub const NEWEST: ClusterVersion = ClusterVersion(9);
+    pub const NEWEST: ClusterVersion = ClusterVersion(10);
     /// The first version in which all nodes accept invitations bound to a user name.
     pub const NAMED_INVITATIONS: ClusterVersion = ClusterVersion(8);
     /// The first version that stores an invitation and its receipt atomically.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::protocol::backup::{self, BackupError, BackupMetadata, MAX_BACKUP_BYTES};
@@ -32,7 +33,10 @@ pub(super) struct BackupBlobReader {
     blobs_read: u64,
 }
 
-type Input = BufReader<Box<dyn Read + Send + Sync>>;
+type Input = BufReader<Source>;
+
+/// A file or stdin. The bounds preserve the auto traits of the public types that contain it.
+type Source = Box<dyn Read + Send + Sync + UnwindSafe + RefUnwindSafe>;
 
 /// Why a blob could not be copied.
 pub(super) enum BlobCopyError {
@@ -68,8 +72,7 @@ pub(super) fn is_damage(error: &io::Error) -> bool {
 }
 
 fn open_input(path: &Path) -> io::Result<Input> {
-    let input: Box<dyn Read + Send + Sync> =
-        if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+    let input: Source = if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
     Ok(BufReader::with_capacity(BUFFER_BYTES, input))
 }
 
