@@ -1,9 +1,14 @@
 # shellcheck shell=bash
 # Functions shared by the scripts in this directory.
 
-# Prints the duration of the previous step and starts the next one. Usage: step TITLE
-step() {
+# Prints the duration of the current step, if there is one.
+end_step() {
     [ -z "${step_title:-}" ] || printf -- '-- %d s: %s\n' $((SECONDS - step_start)) "$step_title"
+}
+
+# Ends the current step and starts the next one. Usage: step TITLE
+step() {
+    end_step
     step_title=$1 step_start=$SECONDS
     printf '\n== %s\n' "$1"
 }
@@ -15,6 +20,13 @@ finish() { step "Passed in $((SECONDS / 60)) min $((SECONDS % 60)) s"; }
 fail() {
     printf 'error: %s\nhint: %s\n' "$1" "$2" >&2
     exit 1
+}
+
+# Reports a check that cannot run on this machine. Hosted runners have every tool, so there it is an error.
+# Usage: skip "CHECK, because REASON"
+skip() {
+    [ -z "${GITHUB_ACTIONS:-}" ] || fail "cannot run $1" "install the missing tool in .github/workflows/ci.yml"
+    echo "skipped: $1" | tee -a "${SKIP_LOG:-/dev/null}"
 }
 
 as_root() {
@@ -30,6 +42,31 @@ install_packages() {
     [ "${#missing[@]}" -gt 0 ] || return 0
     as_root apt-get update -qq
     as_root apt-get install -y -qq --no-install-recommends "${missing[@]}"
+}
+
+# Installs the Debian packages of each command that is not on PATH. Usage: install_missing COMMAND="PACKAGE..."...
+install_missing() {
+    local entry packages=()
+    for entry; do
+        command -v "${entry%%=*}" >/dev/null || read -ra packages <<<"${packages[*]} ${entry#*=}"
+    done
+    install_packages "${packages[@]}"
+}
+
+# Unless COMMAND is on PATH, installs a conda-forge package under the target directory and adds it to PATH.
+# Usage: install_from_conda COMMAND PACKAGE[=VERSION]
+install_from_conda() {
+    ! command -v "$1" >/dev/null || return 0
+    local directory
+    directory=$(realpath -m "${CARGO_TARGET_DIR:-target}/tools/${2/=/-}")
+    if [ ! -x "$directory/bin/$1" ]; then
+        command -v micromamba >/dev/null ||
+            fail "neither $1 nor micromamba is on PATH" "install ${2/=/ }, or micromamba, which installs it from conda-forge"
+        # An interrupted installation would block the next one.
+        rm -rf "$directory"
+        micromamba create -qy -p "$directory" -c conda-forge "$2"
+    fi
+    PATH=$directory/bin:$PATH
 }
 
 # Runs a command until it succeeds, for up to two minutes.

@@ -5,7 +5,7 @@
 set -euo pipefail
 repository=$(cd "$(dirname "$0")/.." && pwd)
 target=$(realpath -m "${CARGO_TARGET_DIR:-$repository/target}")
-profile=${PROFILE:-release}
+profile=${PROFILE:-optimized}
 
 triple=$(uname -m)-unknown-linux-gnu
 out=$target/portable
@@ -30,7 +30,7 @@ cd "$repository"
 # Zig can link against any glibc release, for any architecture.
 deploy/install-zig.sh "$target/zig"
 PATH=$target/zig/bin:$PATH cargo zigbuild --locked --package image-cloud --bins --features s3 --target "$triple.2.28" \
-    --target-dir "$target" --profile "$profile" --config "profile.$profile.debug=false" --config "profile.$profile.strip=true"
+    --target-dir "$target" --profile "$profile" --config "profile.$profile.strip=true"
 [ "$profile" != dev ] || profile=debug
 install -D -m 755 -t "$out" "$target/$triple/$profile"/{client,cloud-node,demo}
 echo "Built client, cloud-node and demo in $out"

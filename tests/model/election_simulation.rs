@@ -1,8 +1,8 @@
 //! End-to-end elections in virtual time, using the production cores and Raft. Leaders are killed, partitioned or paused
 //! while votes are dropped and loads fluctuate. See `sim::stage` for which parts are simulated.
 //!
-//! `ELECTIONS=10000 cargo test --release --test model election_simulation` runs more elections, and `ELECTION_SEED=17`
-//! replays one.
+//! `ELECTIONS=10000 cargo test --profile optimized --test model election_simulation` runs more elections, and
+//! `ELECTION_SEED=17` replays one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -29,7 +29,12 @@ const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
 const LAYERS: &[(&str, &[&str])] = &[
     (
         "base",
-        &["platform", "cli id time fs logging thread_scheduling terminal units", "signals protocol", "identity config"],
+        &[
+            "platform",
+            "cli id time fs logging task thread_scheduling terminal units",
+            "signals protocol",
+            "identity config",
+        ],
     ),
     (
         "node",

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
+mod build_profiles;
 #[cfg(target_os = "linux")] // Records system calls with LD_PRELOAD.
 mod crash_points;
 mod election_model;

@@ -30,8 +30,6 @@ mod namespaces;
 mod node_runner;
 mod p2p;
 mod random_kills;
-#[cfg(all(feature = "s3", target_os = "linux"))]
-mod s3;
 mod shell;
 mod standby;
 mod upgrades;

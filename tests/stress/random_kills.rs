@@ -1,7 +1,7 @@
 //! Durability under random crashes. While clients write to clusters of three and five nodes, one, two or all nodes are
 //! killed with `kill -9` at random times. Every acknowledged write must be present and applied exactly once.
 //!
-//! For a full run, use `KILLS=300 cargo test --release --test stress kills -- --nocapture`.
+//! For a full run, use `KILLS=300 cargo test --profile optimized --test stress kills -- --nocapture`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -27,6 +27,7 @@ pub mod logging;
 pub mod platform;
 pub mod protocol;
 pub mod signals;
+pub mod task;
 pub mod terminal;
 pub mod thread_scheduling;
 pub mod time;

@@ -5,6 +5,7 @@ use std::io::{self, PipeReader, PipeWriter};
 use std::time::Duration;
 
 use image_cloud_base::platform::process::{OPEN_FILE_LIMIT_SETTING, is_out_of_files, open_file_limit};
+use image_cloud_base::task::spawn;
 use serde::Serialize;
 use tokio::task::JoinHandle;
 
@@ -78,7 +79,7 @@ pub(crate) struct OpenFileGuard {
 impl OpenFileGuard {
     pub fn start() -> OpenFileGuard {
         let reserve = (0..REPORT_RESERVE_FILES / 2).filter_map(|_| io::pipe().ok()).collect();
-        let probe = tokio::spawn(async {
+        let probe = spawn(async {
             while !io::pipe().is_err_and(|error| is_out_of_files(&error)) {
                 tokio::time::sleep(PROBE_INTERVAL).await;
             }

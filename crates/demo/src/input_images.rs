@@ -122,6 +122,10 @@ fn build_input_image(name: String, format: ImageFileFormat, bytes: Vec<u8>, chec
 mod tests {
     use super::*;
 
+    fn small_jpeg() -> Vec<u8> {
+        image_cloud_image::test_images::generate(1, 2).unwrap().file
+    }
+
     #[test]
     fn generated_images_are_deterministic_with_realistic_sizes() {
         let images = generate(42).unwrap();
@@ -140,8 +144,7 @@ mod tests {
     #[test]
     fn images_are_detected_by_content_and_other_files_skipped() {
         let directory = tempfile::tempdir().unwrap();
-        let input = &generate(1).unwrap()[0];
-        fs::write(directory.path().join("holiday.dat"), &input.bytes).unwrap();
+        fs::write(directory.path().join("holiday.dat"), small_jpeg()).unwrap();
         fs::write(directory.path().join("iphone.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();
         fs::write(directory.path().join("notes.png"), "not an image").unwrap();
         fs::create_dir(directory.path().join("more")).unwrap();

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 
 pub use image_cloud_base::signals::ShutdownSignal;
 use image_cloud_base::signals::ShutdownSignalListener;
+use image_cloud_base::task::spawn;
 
 /// Broadcasts the first signal received.
 pub struct ShutdownSignalWatcher(watch::Receiver<Option<ShutdownSignal>>);
@@ -35,7 +36,7 @@ fn listen_with(
     let mut signals = ShutdownSignalListener::listen()?;
     let (sender, receiver) = watch::channel(None);
     add_source(sender.clone());
-    tokio::spawn(async move {
+    spawn(async move {
         // If all receivers are gone, the run is already over.
         let _ = sender.send(Some(signals.next().await));
         std::process::exit(i32::from(signals.next().await.exit_code()));

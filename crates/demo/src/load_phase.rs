@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use actix::Actor;
 use anyhow::{Context, Result};
+use image_cloud_base::task::{spawn, spawn_blocking};
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
 use tokio::sync::watch;
@@ -148,7 +149,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
         troubles: Vec::new(),
         commanded: 0,
     };
-    let watcher = tokio::spawn(watch_nodes(observer.clone(), progress.clone(), start_unix_ms));
+    let watcher = spawn(watch_nodes(observer.clone(), progress.clone(), start_unix_ms));
     let mut clients_done =
         Box::pin(futures::future::join_all(clients.iter().map(|client| client.send(SendAllRequests))));
     let load_phase = signals.run_until_interrupted(async {
@@ -183,7 +184,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     let recovery_phase = recovery_phase.await;
     watcher.abort();
     observer.flush_lines(start_unix_ms).iter().for_each(|line| progress.println(line));
-    let finish = tokio::task::spawn_blocking(|| (workers.finish(), recorder.finish()));
+    let finish = spawn_blocking(|| (workers.finish(), recorder.finish()));
     let (findings, sink) = finish.await.context("the verification workers failed")?;
     let sink = sink.context("the request recorder failed")?;
 

@@ -16,6 +16,7 @@ use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsErr
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, JobsConfig};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::{create_new_private_directory, remove_dir_all};
+use image_cloud_base::task::spawn;
 use image_cloud_client::ClientSettings;
 use image_cloud_client::node_runner::{CombinedNodeLog, NodeProcesses, StdinHandles, find_free_addresses};
 use image_cloud_core::election::BootstrapMode;
@@ -101,7 +102,7 @@ impl SharedLocalCluster {
             let Some(shared) = cluster.upgrade().map(SharedLocalCluster) else { return Ok(()) };
             shared.lock().kill(node)?;
             let cluster = cluster.clone();
-            tokio::spawn(async move {
+            spawn(async move {
                 tokio::time::sleep(restart_delay).await;
                 let result = cluster.upgrade().map(|shared| SharedLocalCluster(shared).lock().restart(node));
                 if let Some(Err(error)) = result {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use image_cloud_base::config::FailureConfig;
 use image_cloud_base::platform::process::raise_open_file_limit;
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::web::dashboard::DashboardServer;
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
@@ -187,7 +188,7 @@ async fn load_or_generate_images(options: &DemoRunOptions) -> Result<(Vec<InputI
     let (image_dir, seed) = (options.arguments.images.clone(), options.seed);
     let mix = options.arguments.op;
     // Generating the eight images takes about a second of CPU time, so use a blocking thread.
-    let task = tokio::task::spawn_blocking(move || match image_dir {
+    let task = spawn_blocking(move || match image_dir {
         Some(path) => {
             let loaded = input_images::load(&path, matches!(mix, OperationMix::Label | OperationMix::Mix))?;
             let is_usable = mix != OperationMix::Label || loaded.pictures.iter().any(|image| image.takes_label);

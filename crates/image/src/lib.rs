@@ -82,6 +82,7 @@ pub mod resize;
 pub mod seal;
 pub mod seal_header;
 pub mod synthetic_photo;
+pub mod test_images;
 pub mod unseal;
 
 pub use buffer_pool::BufferPool;

@@ -5,8 +5,9 @@
 
 use std::io::Cursor;
 
+use image::RgbImage;
 use image::codecs::jpeg::JpegEncoder;
-use image::{ImageFormat, RgbImage};
+use image::codecs::png::PngEncoder;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, RngExt, SeedableRng};
 
@@ -46,7 +47,7 @@ pub fn generate_photos(seed: u64) -> Result<Vec<SyntheticPhoto>, EncodingError> 
         let mut file = Cursor::new(Vec::new());
         match format {
             ImageFileFormat::Jpeg => canvas.write_with_encoder(JpegEncoder::new_with_quality(&mut file, 94))?,
-            _ => canvas.write_to(&mut file, ImageFormat::Png)?,
+            _ => canvas.write_with_encoder(PngEncoder::new(&mut file))?,
         }
         Ok(SyntheticPhoto { format, size: (width, height), bytes: file.into_inner() })
     };

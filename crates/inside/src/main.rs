@@ -13,6 +13,7 @@ mod simulation_script;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use actix_web::rt::System;
 use clap::Parser;
 use image_cloud_base::cli::format_error;
 
@@ -36,15 +37,14 @@ fn main() -> ExitCode {
     image_cloud_base::platform::console::run_main(run)
 }
 
-#[actix_web::main]
-async fn run() -> ExitCode {
+fn run() -> ExitCode {
     let ElectionViewerArguments { port, write } = ElectionViewerArguments::parse();
     let result = match write {
         Some(path) => page::render_standalone()
             .map_err(std::io::Error::from)
             .and_then(|html| std::fs::write(&path, html))
             .map_err(|error| format!("cannot write {}: {error}", path.display())),
-        None => serve(port).await.map_err(|error| format!("cannot serve the page: {error}")),
+        None => System::new().block_on(serve(port)).map_err(|error| format!("cannot serve the page: {error}")),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -2,7 +2,7 @@
 //! pauses, fails and partitions nodes, delays messages, drops large packets, skews clocks and restores stale data. The
 //! history is then checked by commit index.
 //!
-//! For a full run, use `HISTORIES=200 OPERATIONS=10000 cargo test --release --test stress linearizability --
+//! For a full run, use `HISTORIES=200 OPERATIONS=10000 cargo test --profile optimized --test stress linearizability --
 //! --nocapture`. `SEED=7` reproduces the nemesis's fault sequence, but not its exact timing.
 
 use std::time::Duration;

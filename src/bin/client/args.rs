@@ -7,6 +7,7 @@ use std::path::Path;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use futures::FutureExt;
 use image_cloud_base::cli::{split_hints, with_generators};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 
@@ -215,52 +216,55 @@ impl ClientSubcommand {
         self.dispatch(target, reporter).await.map_err(|error| error.with_user_flag(target.user.as_deref()))
     }
 
+    /// Each command is boxed, because optimized builds would otherwise merge all of them into one huge function.
     async fn dispatch(self, target: &ClusterConnectionArguments, reporter: Reporter) -> Result<(), CommandError> {
         match self {
-            ClientSubcommand::Send(arguments) => send::run(arguments, target, reporter).await,
-            ClientSubcommand::Encrypt(arguments) => encrypt::run(arguments, target, reporter).await,
-            ClientSubcommand::Label(arguments) => label::run(arguments, target, reporter).await,
-            ClientSubcommand::Decrypt(arguments) => decrypt::run(&arguments, target, reporter).await,
-            ClientSubcommand::Inspect(arguments) => inspect::run(&arguments, target).await,
-            ClientSubcommand::ReadLabel(arguments) => read_label::run(&arguments, target).await,
-            ClientSubcommand::Capacity(arguments) => label_capacity::run(&arguments, target).await,
-            ClientSubcommand::Status(arguments) => status::run(&arguments, target).await,
-            ClientSubcommand::Dashboard(arguments) => dashboard::run(&arguments, target, reporter).await,
-            ClientSubcommand::Fail(arguments) => fail::run(&arguments, target).await,
-            ClientSubcommand::Shutdown(arguments) => standby::shutdown(&arguments, target).await,
-            ClientSubcommand::Restart(arguments) => standby::restart(&arguments, target).await,
-            ClientSubcommand::Set(arguments) => kv::set(arguments, target).await,
-            ClientSubcommand::Get(arguments) => kv::get(arguments, target).await,
-            ClientSubcommand::Delete(arguments) => kv::delete(arguments, target).await,
-            ClientSubcommand::List(arguments) => kv::list(arguments, target).await,
-            ClientSubcommand::Cas(arguments) => kv::cas(arguments, target).await,
-            ClientSubcommand::Incr(arguments) => kv::incr(arguments, target).await,
-            ClientSubcommand::Leader(arguments) => state_hash::leader(&arguments, target).await,
-            ClientSubcommand::Watch(arguments) => kv::watch(&arguments, target).await,
-            ClientSubcommand::Log(arguments) => raft_log::run(&arguments, target).await,
-            ClientSubcommand::Events(arguments) => events::show_events(&arguments, target).await,
-            ClientSubcommand::ExplainElection(arguments) => events::explain_election(&arguments, target).await,
-            ClientSubcommand::Hash(arguments) => state_hash::hash(&arguments, target).await,
-            ClientSubcommand::Backup(arguments) => backup::run(&arguments, target).await,
-            ClientSubcommand::Upgrade(arguments) => upgrade::run(&arguments, target).await,
+            ClientSubcommand::Send(arguments) => send::run(arguments, target, reporter).boxed_local().await,
+            ClientSubcommand::Encrypt(arguments) => encrypt::run(arguments, target, reporter).boxed_local().await,
+            ClientSubcommand::Label(arguments) => label::run(arguments, target, reporter).boxed_local().await,
+            ClientSubcommand::Decrypt(arguments) => decrypt::run(&arguments, target, reporter).boxed_local().await,
+            ClientSubcommand::Inspect(arguments) => inspect::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::ReadLabel(arguments) => read_label::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Capacity(arguments) => label_capacity::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Status(arguments) => status::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Dashboard(arguments) => dashboard::run(&arguments, target, reporter).boxed_local().await,
+            ClientSubcommand::Fail(arguments) => fail::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Shutdown(arguments) => standby::shutdown(&arguments, target).boxed_local().await,
+            ClientSubcommand::Restart(arguments) => standby::restart(&arguments, target).boxed_local().await,
+            ClientSubcommand::Set(arguments) => kv::set(arguments, target).boxed_local().await,
+            ClientSubcommand::Get(arguments) => kv::get(arguments, target).boxed_local().await,
+            ClientSubcommand::Delete(arguments) => kv::delete(arguments, target).boxed_local().await,
+            ClientSubcommand::List(arguments) => kv::list(arguments, target).boxed_local().await,
+            ClientSubcommand::Cas(arguments) => kv::cas(arguments, target).boxed_local().await,
+            ClientSubcommand::Incr(arguments) => kv::incr(arguments, target).boxed_local().await,
+            ClientSubcommand::Leader(arguments) => state_hash::leader(&arguments, target).boxed_local().await,
+            ClientSubcommand::Watch(arguments) => kv::watch(&arguments, target).boxed_local().await,
+            ClientSubcommand::Log(arguments) => raft_log::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Events(arguments) => events::show_events(&arguments, target).boxed_local().await,
+            ClientSubcommand::ExplainElection(arguments) => {
+                events::explain_election(&arguments, target).boxed_local().await
+            }
+            ClientSubcommand::Hash(arguments) => state_hash::hash(&arguments, target).boxed_local().await,
+            ClientSubcommand::Backup(arguments) => backup::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Upgrade(arguments) => upgrade::run(&arguments, target).boxed_local().await,
             // `main` starts the shell itself, so this is a nested one.
             ClientSubcommand::Shell(_) => Err(CommandError::new(
                 CliExitCode::Usage,
                 "already in a shell; hint: enter a command, such as `status`",
             )),
-            ClientSubcommand::Members(arguments) => members::run(&arguments, target).await,
-            ClientSubcommand::Load(arguments) => load::run(&arguments, target).await,
-            ClientSubcommand::Partition(arguments) => partition::run(&arguments, target).await,
-            ClientSubcommand::Slow(arguments) => slow::run(&arguments, target).await,
-            ClientSubcommand::Join(arguments) => join::run(&arguments, target, reporter).await,
-            ClientSubcommand::Register(arguments) => register::run(&arguments, target).await,
-            ClientSubcommand::Whoami(arguments) => whoami::run(&arguments, target).await,
-            ClientSubcommand::Users(arguments) => manage::users(&arguments, target).await,
-            ClientSubcommand::Invite(arguments) => manage::invite(&arguments, target).await,
-            ClientSubcommand::Expel(arguments) => manage::expel(&arguments, target).await,
-            ClientSubcommand::Keys(arguments) => keys::run(&arguments, target, reporter).await,
-            ClientSubcommand::Sharing(command) => command.run(target, reporter).await,
-            ClientSubcommand::Heal(arguments) => heal::run(&arguments, target).await,
+            ClientSubcommand::Members(arguments) => members::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Load(arguments) => load::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Partition(arguments) => partition::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Slow(arguments) => slow::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Join(arguments) => join::run(&arguments, target, reporter).boxed_local().await,
+            ClientSubcommand::Register(arguments) => register::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Whoami(arguments) => whoami::run(&arguments, target).boxed_local().await,
+            ClientSubcommand::Users(arguments) => manage::users(&arguments, target).boxed_local().await,
+            ClientSubcommand::Invite(arguments) => manage::invite(&arguments, target).boxed_local().await,
+            ClientSubcommand::Expel(arguments) => manage::expel(&arguments, target).boxed_local().await,
+            ClientSubcommand::Keys(arguments) => keys::run(&arguments, target, reporter).boxed_local().await,
+            ClientSubcommand::Sharing(command) => command.run(target, reporter).boxed_local().await,
+            ClientSubcommand::Heal(arguments) => heal::run(&arguments, target).boxed_local().await,
         }
     }
 }
@@ -294,10 +298,10 @@ pub fn parse_with(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Result<ClientCli, clap::Error> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
-    if let Some(position) = find_implicit_send(&arguments) {
+    if let Some(position) = find_implicit_send(&root, &arguments) {
         arguments.insert(position, "send".into());
     }
-    move_lease_return_forward(&mut arguments);
+    move_lease_return_forward(&root, &mut arguments);
     // Clap cannot list fewer subcommands for `-h` than for `--help`. This override does not affect subcommands.
     if !arguments.iter().any(|argument| argument == "--help" || argument == "help") {
         let about = root.get_about().map(ToString::to_string).unwrap_or_default();
@@ -307,7 +311,12 @@ pub fn parse_with(
         // Clap shows help only if there are no arguments, and counts environment variables as arguments.
         root = root.mut_args(|flag| flag.env(None));
     }
-    let mut matches = root.clone().try_get_matches_from(&arguments)?;
+    // With JSON output, the arguments are parsed again with other defaults. Otherwise the costly copy is avoided.
+    let has_json_default = |flag: &clap::Arg| flag.get_id() == "json" && !flag.get_default_values().is_empty();
+    let may_be_json =
+        arguments.iter().any(|argument| argument == "--json") || root.get_arguments().any(has_json_default);
+    let json_root = may_be_json.then(|| root.clone());
+    let mut matches = root.try_get_matches_from_mut(&arguments)?;
     if let Some(name) = matches.subcommand_name().filter(|name| !ClientSubcommand::has_subcommand(name)) {
         let message = format!(
             "`{name}` takes no options and is not available in `client shell`; hint: run `client {name} --help` for \
@@ -315,8 +324,8 @@ pub fn parse_with(
         );
         return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, message));
     }
-    if matches.get_flag("json") {
-        matches = with_json_default(root.clone()).try_get_matches_from(&arguments)?;
+    if let Some(json_root) = json_root.filter(|_| matches.get_flag("json")) {
+        matches = with_json_default(json_root).try_get_matches_from(&arguments)?;
     }
     let cli = ClientCli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
     let format =
@@ -360,27 +369,30 @@ fn find_flag<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -
 }
 
 /// Returns the index of the first positional argument if it is a number, which implies the `send` subcommand.
-fn find_implicit_send(arguments: &[OsString]) -> Option<usize> {
-    let (position, argument) = find_positional(arguments, 1)?;
+fn find_implicit_send(root: &clap::Command, arguments: &[OsString]) -> Option<usize> {
+    let (position, argument) = find_positional(root, arguments, 1)?;
     (!argument.is_empty() && argument.bytes().all(|byte| byte.is_ascii_digit())).then_some(position)
 }
 
 /// Turns `lease --json return` into `lease return --json`. After any flag, clap would take `return` for a file name.
-fn move_lease_return_forward(arguments: &mut [OsString]) {
+fn move_lease_return_forward(root: &clap::Command, arguments: &mut [OsString]) {
     if arguments.iter().any(|argument| argument == "return")
-        && let Some((lease, "lease")) = find_positional(arguments, 1)
-        && let Some((position, "return")) = find_positional(arguments, lease + 1)
+        && let Some((lease, "lease")) = find_positional(root, arguments, 1)
+        && let Some((position, "return")) = find_positional(root, arguments, lease + 1)
     {
         arguments[lease + 1..=position].rotate_right(1);
     }
 }
 
 /// Returns the first argument from `position` on that is neither a flag nor the value of a global flag.
-fn find_positional(arguments: &[OsString], mut position: usize) -> Option<(usize, &str)> {
-    let command = ClientCli::command();
+fn find_positional<'a>(
+    root: &clap::Command,
+    arguments: &'a [OsString],
+    mut position: usize,
+) -> Option<(usize, &'a str)> {
     let takes_value = |argument: &str| {
         argument.strip_prefix("--").is_some_and(|name| {
-            let mut flags = command.get_arguments().filter(|flag| flag.get_action().takes_values());
+            let mut flags = root.get_arguments().filter(|flag| flag.get_action().takes_values());
             flags.any(|flag| flag.get_long() == Some(name))
         })
     };

@@ -13,6 +13,7 @@ use std::process::ExitCode;
 use image_cloud_base::logging::filters_from_env;
 use image_cloud_base::platform::console::run_main;
 use image_cloud_base::platform::process::SignalKind;
+use image_cloud_base::task::spawn;
 
 use args::{ClientCli, ClientSubcommand};
 use commands::sharing::subcommand::SharingSubcommand;
@@ -69,7 +70,7 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
         (listen_for_signal(SignalKind::Interrupt)?, listen_for_signal(SignalKind::Terminate)?);
     // `client serve` handles signals itself so that it can deregister from the cluster.
     let handles_signals = matches!(cli.command, ClientSubcommand::Sharing(SharingSubcommand::Serve(_)));
-    tokio::spawn(force_exit_after_signal(
+    spawn(force_exit_after_signal(
         listen_for_signal(SignalKind::Interrupt)?,
         listen_for_signal(SignalKind::Terminate)?,
     ));

@@ -7,7 +7,7 @@
 //! was never written. The next process then continues from such a directory, or from that of a killed process, whose
 //! unsynced writes are visible but not durable.
 //!
-//! For a full run, use `CRASH_POINTS=5000 cargo test --release --test model crash_points -- --nocapture`.
+//! For a full run, use `CRASH_POINTS=5000 cargo test --profile optimized --test model crash_points -- --nocapture`.
 #![expect(clippy::disallowed_methods, reason = "test deadlines use real time")]
 
 mod disk;

@@ -2,7 +2,7 @@
 //! `core::election`, including leadership transfer (E4). A search passes only if it is exhaustive.
 //!
 //! `cargo test` runs reduced versions of the smaller scenarios, and `MODEL=medium` adds the slower ones. `MODEL=full
-//! cargo test --release --test model election_model` runs all of them at full size.
+//! cargo test --profile optimized --test model election_model` runs all of them at full size.
 
 mod abstract_raft;
 mod invariants;

@@ -116,10 +116,11 @@ impl Cluster {
     async fn call_blob_store<T, F>(
         &self,
         transfer_time: Duration,
-        send: impl Fn(NodeUrl) -> F,
+        send: impl Fn(NodeUrl) -> F + Sync,
     ) -> Result<T, ClientError>
     where
-        F: Future<Output = Result<T, NodeRequestError>>,
+        T: Send,
+        F: Future<Output = Result<T, NodeRequestError>> + Send,
     {
         let rules = RetryRules::new(&self.shared.settings, recovery);
         let rules = RetryRules { deadline: rules.deadline.saturating_add(transfer_time), ..rules };

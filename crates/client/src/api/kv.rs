@@ -94,7 +94,7 @@ impl Cluster {
     }
 
     /// Posts a JSON body to the leader and decodes the response.
-    async fn post_to_leader<T: DeserializeOwned>(
+    async fn post_to_leader<T: DeserializeOwned + Send>(
         &self,
         path: &str,
         id: Option<RequestId>,

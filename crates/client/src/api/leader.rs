@@ -19,10 +19,10 @@ impl Cluster {
     /// Sends an idempotent request to the leader or, if the leader is unknown, to any node, which forwards it. A node
     /// that reports no quorum may be in a minority partition, so the other nodes are tried before that error is
     /// returned.
-    pub(super) async fn call_leader<T>(
+    pub(super) async fn call_leader<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
         &self,
-        build: impl Fn(&str) -> RequestBuilder,
-        read: impl AsyncFn(Response) -> Result<T, NodeRequestError>,
+        build: impl Fn(&str) -> RequestBuilder + Sync,
+        read: impl Fn(Response) -> Read + Sync,
     ) -> Result<T, ClientError> {
         self.call_leader_with(Hedging::OnSilenceOrAfter(HEDGE_DELAY), build, read)
             .await
@@ -30,11 +30,11 @@ impl Cluster {
     }
 
     /// Like [`call_leader`](Self::call_leader), with another hedging rule.
-    pub(super) async fn call_leader_with<T>(
+    pub(super) async fn call_leader_with<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
         &self,
         hedging: Hedging,
-        build: impl Fn(&str) -> RequestBuilder,
-        read: impl AsyncFn(Response) -> Result<T, NodeRequestError>,
+        build: impl Fn(&str) -> RequestBuilder + Sync,
+        read: impl Fn(Response) -> Read + Sync,
     ) -> Result<T, RetriesExhausted> {
         let (shared, build, read) = (&*self.shared, &build, &read);
         let rules = RetryRules::new(&shared.settings, recovery);

@@ -228,7 +228,7 @@ impl Cluster {
         self.post_signed(signer, id, route::HEADER, request).await
     }
 
-    pub(super) async fn post_signed<T: DeserializeOwned>(
+    pub(super) async fn post_signed<T: DeserializeOwned + Send>(
         &self,
         signer: &UserRequestSigner,
         id: RequestId,
@@ -239,7 +239,7 @@ impl Cluster {
     }
 
     /// Sends a signed request. Retries reuse the request ID but get a fresh signature.
-    pub(super) async fn send_signed<T: DeserializeOwned>(
+    pub(super) async fn send_signed<T: DeserializeOwned + Send>(
         &self,
         signer: &UserRequestSigner,
         id: RequestId,
@@ -252,13 +252,13 @@ impl Cluster {
 
     /// Like [`send_signed`](Self::send_signed), but calls `trace` with the address of each node that is tried,
     /// and also returns the URL that responded.
-    async fn send_signed_traced<T: DeserializeOwned>(
+    async fn send_signed_traced<T: DeserializeOwned + Send>(
         &self,
         signer: &UserRequestSigner,
         id: RequestId,
         (method, path): (Method, &str),
         body: Vec<u8>,
-        trace: impl Fn(&str),
+        trace: impl Fn(&str) + Sync,
     ) -> Result<(String, T), ClientError> {
         let hash = BodyHash::from_body(&body);
         let build = |base: &str| -> RequestBuilder {

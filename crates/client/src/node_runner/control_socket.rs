@@ -7,10 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use image_cloud_base::cli::format_error;
 use image_cloud_base::fs::create_directory;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::process::{LocalListener, connect_local};
+use image_cloud_base::task::spawn;
 use image_cloud_base::time::now;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
@@ -72,7 +74,7 @@ impl ControlServer {
     pub async fn serve(&self, runner: Arc<NodeRunner>) {
         loop {
             match self.listener.accept().await {
-                Ok(stream) => drop(tokio::spawn(handle_connection(stream, runner.clone()))),
+                Ok(stream) => drop(spawn(handle_connection(stream, runner.clone()).map(drop))),
                 Err(error) => {
                     log::warn!("cannot accept a connection on the control socket: {error}");
                     tokio::time::sleep(Duration::from_millis(100)).await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::inbox::RELAY_WAIT_TIMEOUT_MS;
+use image_cloud_base::task::spawn;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
@@ -33,7 +34,7 @@ pub async fn accept_relayed(node: Option<NodeId>, session: &UserSession, server_
             Err(_) => {}
             Ok(Ok(len)) if len > 0 => {
                 initial_bytes.truncate(len);
-                tokio::spawn(async move { connect_to_server(&initial_bytes, relay, server_address).await });
+                spawn(async move { _ = connect_to_server(&initial_bytes, relay, server_address).await });
             }
             Ok(_) => sleep(RECONNECT_DELAY).await,
         }
@@ -63,12 +64,11 @@ pub async fn dial(session: &UserSession, node: NodeId, offer_number: u64) -> Res
         session.cluster.open_relay(session.signer(), node, Some(offer_number)).await.map_err(|error| error.reason())?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(|error| error.to_string())?;
     let address = listener.local_addr().map_err(|error| error.to_string())?;
-    tokio::spawn(async move {
+    spawn(async move {
         let accepted = timeout(ACCEPT_TIMEOUT, listener.accept()).await;
         drop(listener);
-        match accepted {
-            Ok(Ok((socket, _))) => forward(relay, socket).await,
-            _ => Ok(()),
+        if let Ok(Ok((socket, _))) = accepted {
+            _ = forward(relay, socket).await;
         }
     });
     Ok(address)

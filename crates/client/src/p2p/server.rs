@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use actix_tls::accept::rustls_0_23::TlsStream;
 use actix_web::body::SizedStream;
-use actix_web::dev::{Extensions, ServerHandle};
+use actix_web::dev::{Extensions, Server, ServerHandle};
 use actix_web::http::StatusCode;
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
 use bytes::Bytes;
@@ -22,7 +22,9 @@ use image_cloud_base::protocol::inbox::{
     InboxItem, InboxItemKind, InboxItemState, InboxRequest, MAX_PRESENCE_ADDRESSES, PRESENCE_TTL_MS, UserPresence,
 };
 use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::task::spawn;
 use image_cloud_base::time::unix_millis;
+use rustls::ServerConfig;
 use serde::Deserialize;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -65,21 +67,10 @@ impl P2pServer {
         let local_address = listener.local_addr().map_err(listen_error)?;
         let tls =
             tls::server_config(session.signer().secret()).map_err(|error| P2pTransferError::Tls(error.to_string()))?;
-        let owner = web::Data::from(session.clone());
-        let app = move || App::new().app_data(owner.clone()).route("/offers/{letter}", web::get().to(serve_offer));
-        let server = HttpServer::new(app)
-            .workers(1)
-            .max_connections(MAX_CONNECTIONS)
-            .disable_signals()
-            .shutdown_timeout(1)
-            .tcp_nodelay(true)
-            .on_connect(record_peer_key)
-            .listen_rustls_0_23(listener, tls)
-            .map_err(listen_error)?
-            .run();
+        let server = start_http_server(session.clone(), listener, tls).map_err(listen_error)?;
         let relay_node = session.cluster.pick_relay_node(session.signer()).await;
         let p2p_server = P2pServer { session, local_address, relay_node, server: server.handle() };
-        tokio::spawn(server);
+        spawn(async { _ = server.await });
         p2p_server.announce_presence(relay_node).await?;
         Ok(p2p_server)
     }
@@ -146,6 +137,21 @@ impl P2pServer {
         }
         self.server.stop(false).await;
     }
+}
+
+/// Not part of the async [`P2pServer::open`], which is compiled into each crate that calls it.
+fn start_http_server(owner: Arc<UserSession>, listener: TcpListener, tls: ServerConfig) -> io::Result<Server> {
+    let owner = web::Data::from(owner);
+    let app = move || App::new().app_data(owner.clone()).route("/offers/{letter}", web::get().to(serve_offer));
+    let server = HttpServer::new(app)
+        .workers(1)
+        .max_connections(MAX_CONNECTIONS)
+        .disable_signals()
+        .shutdown_timeout(1)
+        .tcp_nodelay(true)
+        .on_connect(record_peer_key)
+        .listen_rustls_0_23(listener, tls)?;
+    Ok(server.run())
 }
 
 impl Drop for P2pServer {

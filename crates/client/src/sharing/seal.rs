@@ -15,11 +15,11 @@ use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::sharing_api::SealedImageHeaderRequest;
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_image::{
     BufferPool, DataKey, ImageError, ImageFileFormat, ImageSizeLimits, SealOptions, SealedImageHeader,
 };
-use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;
 
 use super::{SharingError, UserSession};

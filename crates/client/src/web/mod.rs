@@ -10,6 +10,7 @@ pub mod gallery;
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
+use std::sync::Arc;
 
 use actix_web::body::MessageBody;
 use actix_web::dev::{ServerHandle, ServiceRequest, ServiceResponse};
@@ -17,6 +18,8 @@ use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use actix_web::middleware::{DefaultHeaders, Next, from_fn};
 use actix_web::{App, Error, HttpResponse, HttpServer, web};
 use image_cloud_base::config::secrets::{SecretsError, random_bytes};
+use image_cloud_base::task::spawn;
+use parking_lot::Mutex;
 
 const ACCESS_CODE_HEADER: &str = "x-code";
 
@@ -27,6 +30,9 @@ const MAX_PORT_FALLBACKS: u16 = 20;
 /// `data:` URLs.
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; connect-src 'self'; \
      form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
+
+/// Adds a page's routes. Boxed, so that the HTTP server is compiled once rather than for each page.
+type ApiRoutes = Box<dyn Fn(&mut web::ServiceConfig) + Send>;
 
 /// A page's static assets.
 #[derive(Clone, Copy, Debug)]
@@ -57,24 +63,22 @@ impl WebPageServer {
     where
         F: Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
     {
-        WebPageServer::open_with_modules(port, assets, &[], api)
+        WebPageServer::open_with_modules(port, assets, &[], Box::new(api))
     }
 
     /// Like [`open`](Self::open), and also serves the ES modules that the script imports, given as path and source.
-    fn open_with_modules<F>(
+    fn open_with_modules(
         port: u16,
         assets: PageAssets,
         modules: &'static [(&'static str, &'static str)],
-        api: F,
-    ) -> io::Result<WebPageServer>
-    where
-        F: Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
-    {
+        api: ApiRoutes,
+    ) -> io::Result<WebPageServer> {
         let listener = listen(port)?;
         let local_address = listener.local_addr()?;
         let bytes: [u8; 16] = random_bytes().map_err(|error: SecretsError| io::Error::other(error.to_string()))?;
         let code = data_encoding::HEXLOWER.encode(&bytes);
         let access = web::Data::new(PageAccessGuard { port: local_address.port(), code: code.clone() });
+        let api = Arc::new(Mutex::new(api));
         let app = move || {
             let asset_route = |body: &'static str, content_type: &'static str| {
                 web::get().to(move || async move { HttpResponse::Ok().content_type(content_type).body(body) })
@@ -96,11 +100,11 @@ impl WebPageServer {
                     }
                 })
                 // Deny by default: this scope matches every other request, however its path is spelled.
-                .service(web::scope("").wrap(from_fn(require_code)).service(web::scope("/api").configure(api.clone())))
+                .service(web::scope("").wrap(from_fn(require_code)).service(web::scope("/api").configure(&*api.lock())))
         };
         let server = HttpServer::new(app).workers(1).disable_signals().shutdown_timeout(1).listen(listener)?.run();
         let handle = server.handle();
-        tokio::spawn(server);
+        spawn(async { _ = server.await });
         Ok(WebPageServer { address: format!("http://{local_address}/#{code}"), handle })
     }
 }

@@ -19,6 +19,7 @@ use image_cloud_base::id::{NodeId, RequestId, UserId};
 use image_cloud_base::identity::ViewKey;
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::protocol::sharing_api::RegisterUserRequest;
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::{self, ImageViewOutcome, ShareOptions};
@@ -314,7 +315,7 @@ impl ShareWorkload {
                 match sharing::request_view(&self.cluster, recipient, secret, &image.file, id).await.1 {
                     Ok(ImageViewOutcome::Released(_, view_key)) => {
                         // Count the key as released only if it unseals the image.
-                        let verify_task = tokio::task::spawn_blocking(move || {
+                        let verify_task = spawn_blocking(move || {
                             let plaintext = image.file.open(&view_key).map_err(|error| error.to_string())?;
                             compare_bytes(&plaintext, &image.original.bytes)
                         });

@@ -12,6 +12,7 @@ use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
 use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{format_local, now, unix_millis};
 use image_cloud_base::units::format::{format_size, pluralize};
 use image_cloud_client::api::new_request_id;
@@ -176,9 +177,8 @@ impl<'a> DemoTourContext<'a> {
 
     async fn seal_photo(&mut self, users: &TourUsers, seed: u64) -> Result<TourPhoto> {
         self.narrator.start_step("Alice encrypts a photo: three views for Bob, one for Carol");
-        let generated = tokio::task::spawn_blocking(move || input_images::generate(seed))
-            .await
-            .context("cannot generate the photo")?;
+        let generated =
+            spawn_blocking(move || input_images::generate(seed)).await.context("cannot generate the photo")?;
         let mut original = generated?.swap_remove(0);
         "photo.jpg".clone_into(&mut original.name);
         let file_size = format_size(original.bytes.len() as u64);

@@ -10,6 +10,7 @@ use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::state_sync::StateSync;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_base::task::spawn;
 use image_cloud_core::{election, failure_detector, failure_injection, node_lifecycle};
 use log::Level;
 
@@ -53,7 +54,7 @@ impl NodeActor {
                     log::info!("node {}: requesting pre-votes for term {}", self.node_id(), term.0 + 1);
                 }
                 let addresses = self.member_addresses(members);
-                tokio::spawn(async move {
+                spawn(async move {
                     let result = match (campaign, addresses) {
                         (CampaignKind::Initialise, Ok(addresses)) => {
                             raft.group().initialize(addresses).await.map_err(|error| error.to_string())
@@ -70,7 +71,7 @@ impl NodeActor {
             ElectionEffect::HandOver { to, term, cause, with_entries } => {
                 log::info!("node {}: transferring leadership to node {}: {cause}", self.node_id(), to.node);
                 let (raft, actor) = (self.components.raft.clone(), context.address());
-                tokio::spawn(async move {
+                spawn(async move {
                     let result = match with_entries {
                         true => raft.group().transfer_leadership(to).await,
                         false => raft.group().force_transfer_leadership(to).await,
@@ -169,7 +170,7 @@ impl NodeActor {
         match effect {
             FailureDetectorEffect::Probe { node, after, limit } => {
                 let (peers, actor) = (self.components.links.clone(), context.address());
-                tokio::spawn(async move {
+                spawn(async move {
                     tokio::time::sleep(after).await;
                     let outcome = peers.probe(node, limit).await;
                     let input = failure_detector::FailureDetectorInput::Probed { node, outcome };
@@ -201,7 +202,7 @@ impl NodeActor {
             NodeRecoveryEffect::AskStateSync { peer, applied, limit } => {
                 let (peers, actor) = (self.components.links.clone(), context.address());
                 let request = StateSync { node: self.node_id(), applied };
-                tokio::spawn(async move {
+                spawn(async move {
                     match peers.state_sync(peer, request, limit).await {
                         Ok(response) => {
                             let _ = actor

@@ -13,6 +13,7 @@ use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::cluster_size_warning;
 use image_cloud_base::protocol::status::{ClockSkew, RaftRole};
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::task::spawn;
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::election::{self, RaftView};
 use image_cloud_core::membership::Membership;
@@ -124,7 +125,7 @@ impl NodeActor {
 
     fn propose(&self, command: RaftCommand) {
         let (raft, node_id) = (self.components.raft.clone(), self.node_id());
-        tokio::spawn(async move {
+        spawn(async move {
             let description = command.to_string();
             if let Err(error) = raft.group().propose(command).await {
                 log::warn!("node {node_id}: failed to commit {description}: {error}");
@@ -160,7 +161,7 @@ impl Actor for NodeActor {
         context.run_interval(self.components.tick, Self::tick);
         let mut views = self.components.raft.views();
         let actor = context.address();
-        tokio::spawn(async move {
+        spawn(async move {
             loop {
                 let view = views.borrow_and_update().clone();
                 if actor.send(RaftChanged(view)).await.is_err() || views.changed().await.is_err() {
@@ -170,7 +171,7 @@ impl Actor for NodeActor {
         });
         let mut local_status = self.components.links.membership_status();
         let actor = context.address();
-        tokio::spawn(async move {
+        spawn(async move {
             if local_status.wait_for(|status| *status == OwnMembershipStatus::Unknown).await.is_ok() {
                 // A closed mailbox means that the node is already stopping.
                 let _ = actor.send(NodeCoreInput::Election(election::ElectionInput::NotAMember)).await;
@@ -239,7 +240,7 @@ impl Handler<RaftChanged> for NodeActor {
         {
             if self.components.raft.elections().is_empty() {
                 let (raft, links) = (self.components.raft.clone(), self.components.links.clone());
-                tokio::spawn(initialize_cluster_version(raft, links));
+                spawn(initialize_cluster_version(raft, links));
             }
             self.propose(RaftCommand::RecordElection(result));
         }

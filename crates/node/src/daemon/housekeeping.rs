@@ -17,9 +17,9 @@ use image_cloud_base::platform::process::{Signal, SignalKind};
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::{NodeHealthWarning, NodeResources, ResourceWarningKind};
 use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{format_utc, now, unix_millis};
 use log::LevelFilter;
-use tokio::task::spawn_blocking;
 
 use super::options::NodeOptions;
 use super::set_log_level;

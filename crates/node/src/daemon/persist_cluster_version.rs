@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_base::task::spawn_blocking;
+
 use crate::data_dir::DataDir;
 use crate::raft::RaftNode;
 
@@ -17,7 +19,7 @@ pub async fn persist_cluster_version(directory: Arc<DataDir>, raft: RaftNode) {
         if version > directory.cluster_version() {
             log::info!("node {}: cluster version set to {version}", directory.member().node);
             let directory = directory.clone();
-            let result = tokio::task::spawn_blocking(move || directory.set_cluster_version(version)).await;
+            let result = spawn_blocking(move || directory.set_cluster_version(version)).await;
             if let Ok(Err(error)) = result {
                 log::error!("{error}");
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -10,6 +10,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::signals::ShutdownSignalListener;
+use image_cloud_base::task::spawn;
 use image_cloud_base::time;
 use image_cloud_core::{failure_injection, job_admission};
 use parking_lot::Mutex;
@@ -108,7 +109,7 @@ pub async fn run_member(
     let network = NodeNetworkStack::open(&process.options, &process.directory, &tls).await?;
     let node = Arc::new(start_node(&process, &network, worker_context, &http_socket)?);
     let mut tasks = start_tasks(&process, &network, &node, peer_socket, tls)?;
-    tasks.push(tokio::spawn(housekeeping::run_housekeeping(
+    tasks.push(spawn(housekeeping::run_housekeeping(
         process.options.clone(),
         process.directory.clone(),
         node.clone(),
@@ -258,20 +259,17 @@ fn start_tasks(
     let handler = Arc::new(InboundPeerHandler(node.clone()));
     let heartbeat_interval = Duration::from_millis(config.election.heartbeat_ms);
     Ok(vec![
-        tokio::spawn(listener::serve(peer_socket, listener_settings, gate.clone(), faults.clone(), handler)),
-        tokio::spawn(heartbeats::send_heartbeats(node.clone(), heartbeat_interval, worker_count(config))),
-        tokio::spawn(raft_status_log::log_progress(local_member, raft.as_ref().clone())),
-        tokio::spawn(member_events::report_presence(node.clone())),
-        tokio::spawn(persist_cluster_version::persist_cluster_version(
-            process.directory.clone(),
-            raft.as_ref().clone(),
-        )),
-        tokio::spawn(address_changes::track_address_changes(node.membership.clone())),
-        tokio::spawn({
+        spawn(listener::serve(peer_socket, listener_settings, gate.clone(), faults.clone(), handler)),
+        spawn(heartbeats::send_heartbeats(node.clone(), heartbeat_interval, worker_count(config))),
+        spawn(raft_status_log::log_progress(local_member, raft.as_ref().clone())),
+        spawn(member_events::report_presence(node.clone())),
+        spawn(persist_cluster_version::persist_cluster_version(process.directory.clone(), raft.as_ref().clone())),
+        spawn(address_changes::track_address_changes(node.membership.clone())),
+        spawn({
             let node = node.clone();
             async move { node.kept.run_resync_loop().await }
         }),
-        tokio::spawn({
+        spawn({
             let node = node.clone();
             async move { node.kept.run_key_sync_loop().await }
         }),

@@ -10,9 +10,11 @@ use std::net::{Shutdown, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_http::Request;
+use actix_service::{IntoServiceFactory, ServiceFactoryExt, boxed};
 use actix_tls::accept::rustls_0_23::TlsStream;
 use actix_web::body::MessageBody;
-use actix_web::dev::{ServerHandle, ServiceFactory, ServiceRequest, ServiceResponse};
+use actix_web::dev::{AppConfig, ServerHandle, ServiceFactory, ServiceRequest, ServiceResponse};
 use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::{App, Error, HttpRequest, HttpServer, rt};
 use image_cloud_base::platform::net;
@@ -39,6 +41,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which [`peer_closed`] checks the connection.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// An app without its type, so that actix-web's HTTP and TLS code is compiled once for all of a node's servers.
+type BoxedApp = boxed::BoxServiceFactory<AppConfig, Request, ServiceResponse, Error, ()>;
+
 /// A running server. Shut it down with [`stop`](Self::stop).
 pub struct RunningHttpServer {
     handle: ServerHandle,
@@ -62,14 +67,24 @@ impl RunningHttpServer {
         app: F,
     ) -> io::Result<RunningHttpServer>
     where
-        F: Fn() -> App<T> + Clone + Send + 'static,
+        F: Fn() -> App<T> + Send + Sync + 'static,
         T: ServiceFactory<ServiceRequest, Config = (), Response = ServiceResponse<B>, Error = Error, InitError = ()>
             + 'static,
         B: MessageBody + 'static,
     {
+        let boxed_app = move || boxed::factory(app().into_factory().map(ServiceResponse::map_into_boxed_body));
+        RunningHttpServer::start_boxed(listener, tls, limits, Arc::new(boxed_app))
+    }
+
+    fn start_boxed(
+        listener: TcpListener,
+        tls: Option<ServerConfig>,
+        limits: &HttpServerLimits,
+        app: Arc<dyn Fn() -> BoxedApp + Send + Sync>,
+    ) -> io::Result<RunningHttpServer> {
         let tracker = Arc::new(());
         let (connection_tracker, ttl) = (tracker.clone(), limits.connection_time);
-        let server = HttpServer::new(app)
+        let server = HttpServer::new(move || app())
             .workers(limits.threads)
             .max_connections((limits.connections as usize).div_ceil(limits.threads))
             .keep_alive(IDLE_TIMEOUT)

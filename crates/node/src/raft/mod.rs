@@ -116,6 +116,7 @@ use image_cloud_base::protocol::ledger::{KvChange, LedgerCommandResult, LedgerRe
 use image_cloud_base::protocol::log_tail::LogTail;
 use image_cloud_base::protocol::status::{ClockSkew, ElectedCoordinator};
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::task::spawn;
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::election::RaftView;
 use image_cloud_core::ledger::Ledger;
@@ -252,10 +253,10 @@ impl RaftNode {
         let (view_sender, views) = watch::channel(group.view());
         let (membership_sender, memberships) = watch::channel(group.membership());
         let (fault_sender, fault) = watch::channel(None);
-        tokio::spawn(watch_metrics(group.clone(), view_sender, membership_sender, fault_sender));
-        tokio::spawn(role_log::log_role_changes(group.clone()));
-        tokio::spawn(finish_stalled_membership_changes(group.clone(), memberships.clone()));
-        tokio::spawn(compaction::run_compaction(
+        spawn(watch_metrics(group.clone(), view_sender, membership_sender, fault_sender));
+        spawn(role_log::log_role_changes(group.clone()));
+        spawn(finish_stalled_membership_changes(group.clone(), memberships.clone()));
+        spawn(compaction::run_compaction(
             group.clone(),
             compaction_log,
             compaction::SnapshotThresholds::from(&config),

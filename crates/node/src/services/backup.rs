@@ -9,6 +9,7 @@ use futures::stream::{self, BoxStream};
 use image_cloud_base::protocol::backup::{self, BackupMember, BackupMetadata};
 use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::ClusterKey;
 use tokio::sync::mpsc::{Sender, channel};
@@ -49,10 +50,10 @@ pub(crate) async fn start_backup_with_references(
         amount: replica.ledger().record_counts(),
     };
     let snapshot = replica.ledger().clone();
-    let blobs = tokio::task::spawn_blocking(move || snapshot.referenced_blobs()).await;
+    let blobs = spawn_blocking(move || snapshot.referenced_blobs()).await;
     let blobs = blobs.map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
     let (sender, receiver) = channel(MAX_QUEUED_CHUNKS);
-    tokio::task::spawn_blocking(move || {
+    let _detached = spawn_blocking(move || {
         if let Err(error) = backup::write(&description, replica.state(), ChannelWriter(&sender)) {
             // Report the error, or the client would mistake a truncated backup for a complete one. Sending fails only
             // if the client has disconnected.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::NodeEventKind;
-use tokio::task::spawn_blocking;
+use image_cloud_base::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::blobs::BlobService;

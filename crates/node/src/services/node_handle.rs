@@ -14,6 +14,7 @@ use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::share_links::CreateShareLinkResponse;
 use image_cloud_base::protocol::status::{NodeState, NodeStatus};
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_core::failure_injection;
 use image_cloud_image::ImageTask;
@@ -218,7 +219,7 @@ impl Node {
     pub async fn state_hash(&self) -> Result<(u64, [u8; 32]), ProblemDetails> {
         let raft = self.ledger.raft.clone();
         let internal = |error: String| ProblemDetails::new(ProblemCode::Internal, error);
-        let result = tokio::task::spawn_blocking(move || raft.state_hash()).await;
+        let result = spawn_blocking(move || raft.state_hash()).await;
         result.map_err(|error| internal(error.to_string()))?.map_err(|error| match error {
             StateHashError::Busy => {
                 ProblemDetails::new(ProblemCode::Overloaded, error.to_string()).retry_after(HASH_RETRY_AFTER_MS)

@@ -48,6 +48,7 @@ use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresse
 use image_cloud_base::protocol::peer_frame::{OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::StaleData;
+use image_cloud_base::task::spawn;
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_core::membership::Membership;
@@ -151,7 +152,7 @@ impl PeerPoolState {
             PeerTrafficClass::Pieces,
         ]) {
             let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
-            tokio::spawn(rpc::run(connector(purpose), self.gate.clone(), receiver));
+            spawn(rpc::run(connector(purpose), self.gate.clone(), receiver));
             queues.insert(purpose, sender);
         }
         PeerConnections { peer, queues, _tasks: tasks }

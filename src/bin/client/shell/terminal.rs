@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::platform::process::{Signal, SignalKind};
+use image_cloud_base::task::spawn;
 use image_cloud_base::time::now;
 use image_cloud_client::{ClientError, Cluster};
 use rustyline::error::ReadlineError;
@@ -39,10 +40,10 @@ pub async fn run_interactive(
     let shell = InteractiveShell::new(arguments, target, reporter);
     // Once a command installs a SIGTERM handler, the default action is gone, so the shell must handle the signal
     // itself.
-    tokio::spawn(exit_on_sigterm(crate::support::signals::listen_for_signal(SignalKind::Terminate)?));
+    spawn(exit_on_sigterm(crate::support::signals::listen_for_signal(SignalKind::Terminate)?));
     let (sender, mut prompt) = watch::channel("client> ".to_owned());
     let poll_now = Arc::new(Notify::new());
-    tokio::spawn(watch_leader(target.clone(), sender, poll_now.clone()));
+    spawn(watch_leader(target.clone(), sender, poll_now.clone()));
     let mut editor = new_editor().map_err(terminal_error)?;
     let history = load_history(&mut editor, &arguments.user.keys.store);
     eprintln!("Type `help` to list commands, Tab to complete, Ctrl-D to exit.");
@@ -109,8 +110,7 @@ async fn watch_leader(target: ClusterConnectionArguments, prompt: watch::Sender<
 /// Runs a line until it completes or the user presses Ctrl-C.
 async fn run_until_interrupted(shell: &InteractiveShell, line: &str) -> Result<ShellLineOutcome, CommandError> {
     let mut interrupt = crate::support::signals::listen_for_signal(SignalKind::Interrupt)?;
-    let watchdog =
-        tokio::spawn(exit_on_second_interrupt(crate::support::signals::listen_for_signal(SignalKind::Interrupt)?));
+    let watchdog = spawn(exit_on_second_interrupt(crate::support::signals::listen_for_signal(SignalKind::Interrupt)?));
     let running = shell.run(line.as_bytes(), "");
     tokio::pin!(running);
     let outcome = tokio::select! {

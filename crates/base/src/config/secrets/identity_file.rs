@@ -9,9 +9,9 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use icu_normalizer::ComposingNormalizerBorrowed;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
+use unicode_normalization::UnicodeNormalization;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::{SecretsError, random_bytes};
@@ -23,8 +23,9 @@ pub const SECRET_BYTES: usize = 64;
 const FORMAT_VERSION: u32 = 1;
 const SALT_BYTES: usize = 16;
 
-/// Argon2id cost: 64 MiB and three passes, the second recommended option in RFC 9106.
-const MEMORY_KIB: u32 = 64 << 10;
+/// Argon2id cost: 64 MiB and three passes, the second recommended option in RFC 9106. This crate's tests derive
+/// dozens of keys and use less memory; those of the key store use the real cost.
+const MEMORY_KIB: u32 = if cfg!(test) { 64 } else { 64 << 10 };
 const PASSES: u32 = 3;
 const LANES: u32 = 1;
 
@@ -42,8 +43,10 @@ impl Passphrase {
     /// Keyboards and editors differ in how they encode both.
     fn normalized(&self) -> Zeroizing<String> {
         let normalize_space = |ch: char| if ch.is_whitespace() && !ch.is_ascii() { ' ' } else { ch };
-        let text = Zeroizing::new(self.0.chars().map(normalize_space).collect::<String>());
-        Zeroizing::new(ComposingNormalizerBorrowed::new_nfc().normalize(&text).into_owned())
+        // NFC at most triples the length. Growing the buffer would leave copies that are not wiped.
+        let mut text = Zeroizing::new(String::with_capacity(3 * self.0.len()));
+        text.extend(self.0.chars().map(normalize_space).nfc());
+        text
     }
 
     /// Returns the passphrase encodings to try, most likely first. Earlier releases did not normalize the passphrase or

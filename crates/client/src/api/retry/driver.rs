@@ -3,12 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::future::{Ready, ready};
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures::future::Fuse;
+use futures::future::{BoxFuture, Fuse};
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -22,6 +21,8 @@ use super::silence_detector::{Liveness, NodeUrl};
 use super::upload_body::UploadProgress;
 use crate::api::error::NodeRequestError;
 use crate::api::settings::ClientSettings;
+
+type NodeRequest<'a, T> = BoxFuture<'a, Result<T, NodeRequestError>>;
 
 /// Runs a client's calls, and holds the state that they share.
 pub(crate) struct RetryDriver {
@@ -53,37 +54,55 @@ impl RetryDriver {
 
     /// Runs a call, and returns its first successful response and the node that sent it. For each attempt, `select`
     /// chooses one of the candidates, and `send` performs the request.
-    pub async fn run<T, Selection, Attempt>(
+    pub async fn run<T: Send, Selection, Attempt>(
         &self,
         rules: RetryRules,
         nodes: &[NodeUrl],
         preferred: Option<NodeUrl>,
-        select: impl Fn(Vec<NodeUrl>) -> Selection,
-        send: impl Fn(NodeUrl) -> Attempt,
+        select: impl Fn(Vec<NodeUrl>) -> Selection + Sync,
+        send: impl Fn(NodeUrl) -> Attempt + Sync,
     ) -> Result<(NodeUrl, T), CallFailure>
     where
-        Selection: Future<Output = Result<NodeUrl, NodeRequestError>>,
-        Attempt: Future<Output = Result<T, NodeRequestError>>,
+        Selection: Future<Output = Result<NodeUrl, NodeRequestError>> + Send,
+        Attempt: Future<Output = Result<T, NodeRequestError>> + Send,
     {
         self.run_with_progress(rules, nodes, preferred, None, select, send).await
     }
 
     /// Like [`run`](Self::run), but does not hedge against a live node while `progress` advances.
-    pub async fn run_with_progress<T, Selection, Attempt>(
+    pub async fn run_with_progress<T: Send, Selection, Attempt>(
         &self,
         rules: RetryRules,
         nodes: &[NodeUrl],
         preferred: Option<NodeUrl>,
         progress: Option<&UploadProgress>,
-        select: impl Fn(Vec<NodeUrl>) -> Selection,
-        send: impl Fn(NodeUrl) -> Attempt,
+        select: impl Fn(Vec<NodeUrl>) -> Selection + Sync,
+        send: impl Fn(NodeUrl) -> Attempt + Sync,
     ) -> Result<(NodeUrl, T), CallFailure>
     where
-        Selection: Future<Output = Result<NodeUrl, NodeRequestError>>,
-        Attempt: Future<Output = Result<T, NodeRequestError>>,
+        Selection: Future<Output = Result<NodeUrl, NodeRequestError>> + Send,
+        Attempt: Future<Output = Result<T, NodeRequestError>> + Send,
     {
+        // The response bypasses `drive`, so that one compiled copy of it serves all types of calls.
+        let response = Mutex::new(None);
+        let select = |candidates| select(candidates).boxed();
+        let send = |url| send(url).map_ok(|value| *response.lock() = Some(value)).boxed();
+        let url = self.drive(rules, nodes, preferred, progress, &select, &send).await?;
+        Ok((url, response.lock().take().expect("the successful attempt stored its response")))
+    }
+
+    /// Executes a call until an attempt succeeds, and returns that attempt's node. No other attempt is polled after it.
+    async fn drive<'a>(
+        &self,
+        rules: RetryRules,
+        nodes: &[NodeUrl],
+        preferred: Option<NodeUrl>,
+        progress: Option<&UploadProgress>,
+        select: &(dyn Fn(Vec<NodeUrl>) -> NodeRequest<'a, NodeUrl> + Sync),
+        send: &(dyn Fn(NodeUrl) -> NodeRequest<'a, ()> + Sync),
+    ) -> Result<NodeUrl, CallFailure> {
         let mut call = CallState::new(now(), rules, nodes, preferred);
-        let mut selection = pin!(Fuse::terminated());
+        let mut selection = Fuse::terminated();
         let mut attempts = FuturesUnordered::new();
         let mut watches: Vec<NodeWatch> = Vec::new();
         let mut changes = self.monitor.subscribe();
@@ -95,7 +114,7 @@ impl RetryDriver {
             }
             for effect in call.step(stepped_at, input, self) {
                 match effect {
-                    CallEffect::Select(candidates) => selection.set(select(candidates).fuse()),
+                    CallEffect::Select(candidates) => selection = select(candidates).fuse(),
                     CallEffect::Send(url) => attempts.push(send(url.clone()).map(move |result| (url, result))),
                     CallEffect::Watch(url) => watches.push(self.monitor.watch(url)),
                     CallEffect::ReportWait(reason) => self.report_wait_once(&reason),
@@ -108,12 +127,12 @@ impl RetryDriver {
                 Some((url, result)) = attempts.next() => {
                     self.monitor.record_result(&url, &result);
                     match result {
-                        Ok(response) => {
+                        Ok(()) => {
                             self.budget.lock().record_success();
                             for overtaken in call.overtaken_by(&url) {
                                 self.overtaken_at.lock().insert(overtaken, now());
                             }
-                            return Ok((url, response));
+                            return Ok(url);
                         }
                         Err(error) => {
                             verbose!("{url}: {error}");

@@ -11,8 +11,8 @@ use std::panic::resume_unwind;
 
 use futures::{StreamExt, stream};
 use image_cloud_base::protocol::user::User;
+use image_cloud_base::task::spawn_blocking;
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
 pub use error::ShareError;
 pub(super) use link::LinkDraft;

@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::{HttpResponse, web};
+use image_cloud_base::task::spawn;
 use image_cloud_base::time::unix_millis;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
@@ -99,7 +100,7 @@ impl DashboardServer {
     pub fn switch_cluster(&mut self, settings: ClientSettings) -> Result<(), DashboardError> {
         let live = LiveClusterSource::new(settings, None, DashboardButtonSet::None)?;
         let poll_loop = live.watch.clone().run(live.cluster.clone(), None);
-        if let Some(previous) = self.poll_task.replace(tokio::spawn(poll_loop)) {
+        if let Some(previous) = self.poll_task.replace(spawn(poll_loop)) {
             previous.abort();
         }
         *self.shared.source.write() = Arc::new(DashboardSource::Running(live));
@@ -191,7 +192,7 @@ pub fn open(
     let live = LiveClusterSource::new(settings, stats.clone(), buttons)?;
     let poll_loop = live.watch.clone().run(live.cluster.clone(), stats);
     let mut page = serve(port, DashboardSource::Running(live))?;
-    page.poll_task = Some(tokio::spawn(poll_loop));
+    page.poll_task = Some(spawn(poll_loop));
     Ok(page)
 }
 

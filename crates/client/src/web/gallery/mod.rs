@@ -92,7 +92,7 @@ impl GalleryAppState {
     pub fn open(self, port: u16) -> io::Result<WebPageServer> {
         let max_payload = usize::try_from(self.limits.original_bytes).unwrap_or(usize::MAX);
         let gallery = Data::new(self);
-        WebPageServer::open_with_modules(port, assets::PAGE, assets::MODULES, move |api: &mut ServiceConfig| {
+        let routes = move |api: &mut ServiceConfig| {
             api.app_data(gallery.clone())
                 .app_data(PayloadConfig::new(max_payload))
                 .route("/letters", get().to(list_inbox))
@@ -113,7 +113,8 @@ impl GalleryAppState {
                 .route("/copy", post().to(share_links::stage_rendition))
                 .route("/link", post().to(share_links::create_link))
                 .route("/lock", post().to(seal::seal_and_offer));
-        })
+        };
+        WebPageServer::open_with_modules(port, assets::PAGE, assets::MODULES, Box::new(routes))
     }
 
     /// Returns the sealed images in the gallery directory.

@@ -8,6 +8,8 @@ use crate::external_load::ExternalLoad;
 
 const STEP_MS: u64 = 250;
 const HOUR_MS: u64 = 3_600_000;
+/// How long constant and quickly repeating patterns run: ten cooldowns, and at least three full periods.
+const PERIODIC_MS: u64 = 600_000;
 
 /// A leadership transfer: time in milliseconds and target node.
 type LeaderTransferRecord = (u64, NodeId);
@@ -72,14 +74,14 @@ impl Cluster {
     }
 }
 
-/// Simulates `hours` of the load pattern `loads_at` and returns all leadership transfers.
+/// Simulates `duration_ms` of the load pattern `loads_at` and returns all leadership transfers.
 fn simulate(
     disabled_rule: Option<ElectionRule>,
-    hours: u64,
+    duration_ms: u64,
     mut loads_at: impl FnMut(u64) -> [u32; 3],
 ) -> Vec<LeaderTransferRecord> {
     let mut cluster = Cluster::new(disabled_rule);
-    for now in (0..hours * HOUR_MS).step_by(STEP_MS as usize) {
+    for now in (0..duration_ms).step_by(STEP_MS as usize) {
         cluster.step(now, loads_at(now));
     }
     cluster.transfers
@@ -154,13 +156,13 @@ fn shortest_interval(transfers: &[LeaderTransferRecord]) -> Option<u64> {
 /// E4: leadership does not move if loads are even or oscillate faster than the hold time.
 #[test]
 fn e4_even_or_oscillating_loads_cause_no_transfer() {
-    assert_eq!(simulate(None, 1, even_loads(1)), []);
-    assert_eq!(simulate(None, 1, slightly_uneven_loads), []);
+    assert_eq!(simulate(None, HOUR_MS, even_loads(1)), []);
+    assert_eq!(simulate(None, PERIODIC_MS, slightly_uneven_loads), []);
     for busy_s in [1, 5, 20, 29] {
-        assert_eq!(simulate(None, 1, rotating_spikes(busy_s * 1000)), [], "{busy_s} s each");
+        assert_eq!(simulate(None, PERIODIC_MS, rotating_spikes(busy_s * 1000)), [], "{busy_s} s each");
     }
     for seed in 0..4 {
-        assert_eq!(simulate(None, 1, random_bursts(seed)), [], "seed {seed}");
+        assert_eq!(simulate(None, HOUR_MS, random_bursts(seed)), [], "seed {seed}");
     }
 }
 
@@ -168,14 +170,14 @@ fn e4_even_or_oscillating_loads_cause_no_transfer() {
 #[test]
 fn e4_equal_cpu_starvation_causes_no_transfer() {
     for (seed, max_delay_ms) in (0..).zip([[40; 3], [1500; 3], [240, 120, 120]]) {
-        assert_eq!(simulate(None, 1, starvation(seed, max_delay_ms)), [], "{max_delay_ms:?}");
+        assert_eq!(simulate(None, HOUR_MS, starvation(seed, max_delay_ms)), [], "{max_delay_ms:?}");
     }
 }
 
 /// E4: a coordinator that runs for a fifth of the time is replaced as soon as the cooldown ends.
 #[test]
 fn e4_starved_coordinator_transfers_leadership_once() {
-    assert_eq!(simulate(None, 1, starvation(0, [160, 5, 5])), [(60_000, node(2))]);
+    assert_eq!(simulate(None, HOUR_MS, starvation(0, [160, 5, 5])), [(60_000, node(2))]);
 }
 
 /// E4: the countdown covers both the cooldown and the hold time, and ends with the transfer.
@@ -195,8 +197,8 @@ fn e4_countdown_predicts_the_transfer() {
 /// E4: a permanent imbalance causes one transfer. Slowly oscillating loads cause at most one per cooldown.
 #[test]
 fn e4_sustained_imbalance_transfers_at_most_once_per_cooldown() {
-    assert_eq!(simulate(None, 1, |_| [500, 100, 50]), [(60_000, node(3))]);
-    for transfers in [simulate(None, 1, rotating_spikes(40_000)), simulate(None, 1, alternating_spikes)] {
+    assert_eq!(simulate(None, PERIODIC_MS, |_| [500, 100, 50]), [(60_000, node(3))]);
+    for transfers in [simulate(None, HOUR_MS, rotating_spikes(40_000)), simulate(None, HOUR_MS, alternating_spikes)] {
         assert!(transfers.len() > 5 && shortest_interval(&transfers) >= Some(60_000), "{transfers:?}");
     }
 }
@@ -216,11 +218,11 @@ fn e4_load_that_follows_the_coordinator_backs_off() {
 #[test]
 fn e4_leadership_flaps_without_margin_hold_or_cooldown() {
     assert!(
-        !simulate(Some(ElectionRule::Margin), 1, slightly_uneven_loads).is_empty(),
+        !simulate(Some(ElectionRule::Margin), PERIODIC_MS, slightly_uneven_loads).is_empty(),
         "disabling the margin went undetected"
     );
-    let transfers = simulate(Some(ElectionRule::Hold), 1, rotating_spikes(5000));
+    let transfers = simulate(Some(ElectionRule::Hold), PERIODIC_MS, rotating_spikes(5000));
     assert!(!transfers.is_empty(), "disabling the hold time went undetected");
-    let transfers = simulate(Some(ElectionRule::CoolDown), 1, alternating_spikes);
+    let transfers = simulate(Some(ElectionRule::CoolDown), HOUR_MS, alternating_spikes);
     assert!(shortest_interval(&transfers) < Some(60_000), "disabling the cooldown went undetected: {transfers:?}");
 }

@@ -46,6 +46,7 @@ use std::thread::JoinHandle;
 
 use image_cloud_base::platform::fs::{read_exact_at, sync_directory, sync_file};
 use image_cloud_base::protocol::codec;
+use image_cloud_base::task::spawn_blocking;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
@@ -265,7 +266,7 @@ impl LogStore {
             return load_all();
         }
         // A slow disk read on this thread could leave the node unresponsive for too long.
-        tokio::task::spawn_blocking(load_all).await.map_err(io::Error::other)?
+        spawn_blocking(load_all).await.map_err(io::Error::other)?
     }
 }
 
@@ -308,7 +309,7 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
         }
         // Two slow syncs on this thread would stop the node's heartbeats.
         let marker = self.0.vote_marker.clone();
-        tokio::task::spawn_blocking(move || marker.mark()).await.map_err(io::Error::other)?
+        spawn_blocking(move || marker.mark()).await.map_err(io::Error::other)?
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {

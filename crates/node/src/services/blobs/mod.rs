@@ -46,7 +46,6 @@ use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryFutureExt};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 pub use self::store::BlobStore;
@@ -59,6 +58,7 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::peer_frame::max_transfer_time;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::task::spawn_blocking;
 
 pub(crate) use self::backup::{BlobDirectoryContents, blob_search_path, claim_blob_directory};
 pub(crate) use self::bucket::Bucket;

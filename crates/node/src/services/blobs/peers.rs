@@ -10,8 +10,8 @@ use futures::{StreamExt, TryStreamExt};
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES, MAX_BATCH_BLOBS};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::task::spawn_blocking;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 
 use super::store::BlobStoreError;
 use super::{BlobBackend, BlobService};

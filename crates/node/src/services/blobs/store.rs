@@ -10,6 +10,7 @@ use image_cloud_base::platform::fs::{
     disk_space, evict_from_cache, preallocate, remove_file, rename, sync_file, touch,
 };
 use image_cloud_base::protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash};
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::units::format::format_size;
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
@@ -175,7 +176,7 @@ impl BlobStore {
 
     pub(super) async fn create_writer(&self, file: BlobRef) -> Result<FileWriter, BlobStoreError> {
         let store = self.clone();
-        let result = tokio::task::spawn_blocking(move || store.create_temp_file(file)).await;
+        let result = spawn_blocking(move || store.create_temp_file(file)).await;
         let (path, temp_file) = result.unwrap_or_else(|error| Err(self.disk_error(io::Error::other(error))))?;
         Ok(FileWriter {
             store: self.clone(),
@@ -257,7 +258,7 @@ impl FileWriter {
         let commit = async move {
             file.flush().await?;
             let file = file.into_std().await;
-            let result = tokio::task::spawn_blocking(move || sync_and_rename(file, temp_path, &target)).await;
+            let result = spawn_blocking(move || sync_and_rename(file, temp_path, &target)).await;
             result.map_err(io::Error::other)?
         };
         commit.await.map_err(|source| store.disk_error(source))

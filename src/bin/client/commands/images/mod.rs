@@ -7,4 +7,3 @@ pub mod label;
 pub mod label_capacity;
 pub mod read_label;
 pub mod send;
-pub mod test_images;

@@ -10,9 +10,9 @@ use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::{Cluster, Job, JobError, JobOutput, JobSpec};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_image::test_images;
 use serde_json::json;
 
-use crate::commands::images::test_images;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
 use crate::support::image_job::{ImageEncodingArgument, image_id};

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use futures::FutureExt;
+
 use super::{album, fetch, inbox, lease, rights, serve, share, share_links, view, view_history};
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
@@ -68,28 +70,28 @@ impl SharingSubcommand {
 
     pub async fn run(self, target: &ClusterConnectionArguments, reporter: Reporter) -> Result<(), CommandError> {
         match self {
-            SharingSubcommand::View(arguments) => view::run(&arguments, target, reporter).await,
-            SharingSubcommand::Rights(arguments) => rights::rights(&arguments, target).await,
-            SharingSubcommand::Grant(arguments) => rights::grant(&arguments, target).await,
-            SharingSubcommand::Quota(arguments) => rights::quota(&arguments, target).await,
-            SharingSubcommand::Revoke(arguments) => rights::revoke(&arguments, target).await,
-            SharingSubcommand::Expire(arguments) => rights::expire(&arguments, target).await,
-            SharingSubcommand::Returns(arguments) => rights::returns(&arguments, target).await,
-            SharingSubcommand::Burn(arguments) => rights::burn(&arguments, target).await,
-            SharingSubcommand::Views(arguments) => view_history::views(&arguments, target).await,
-            SharingSubcommand::Images(arguments) => view_history::images(&arguments, target).await,
-            SharingSubcommand::Audit(arguments) => view_history::audit(&arguments, target).await,
-            SharingSubcommand::Lease(arguments) => lease::run(&arguments, target).await,
-            SharingSubcommand::Share(arguments) => share::run(arguments, target, reporter).await,
-            SharingSubcommand::Album(arguments) => album::run(arguments, target, reporter).await,
-            SharingSubcommand::Links(arguments) => share_links::run(&arguments, target).await,
-            SharingSubcommand::Serve(arguments) => serve::run(&arguments, target, reporter).await,
-            SharingSubcommand::Fetch(arguments) => fetch::run(&arguments, target, reporter).await,
-            SharingSubcommand::Request(arguments) => inbox::request(&arguments, target).await,
-            SharingSubcommand::Inbox(arguments) => inbox::inbox(&arguments, target).await,
-            SharingSubcommand::Approve(arguments) => inbox::approve(&arguments, target).await,
-            SharingSubcommand::Refuse(arguments) => inbox::refuse(&arguments, target).await,
-            SharingSubcommand::Withdraw(arguments) => inbox::withdraw(&arguments, target).await,
+            SharingSubcommand::View(arguments) => view::run(&arguments, target, reporter).boxed_local().await,
+            SharingSubcommand::Rights(arguments) => rights::rights(&arguments, target).boxed_local().await,
+            SharingSubcommand::Grant(arguments) => rights::grant(&arguments, target).boxed_local().await,
+            SharingSubcommand::Quota(arguments) => rights::quota(&arguments, target).boxed_local().await,
+            SharingSubcommand::Revoke(arguments) => rights::revoke(&arguments, target).boxed_local().await,
+            SharingSubcommand::Expire(arguments) => rights::expire(&arguments, target).boxed_local().await,
+            SharingSubcommand::Returns(arguments) => rights::returns(&arguments, target).boxed_local().await,
+            SharingSubcommand::Burn(arguments) => rights::burn(&arguments, target).boxed_local().await,
+            SharingSubcommand::Views(arguments) => view_history::views(&arguments, target).boxed_local().await,
+            SharingSubcommand::Images(arguments) => view_history::images(&arguments, target).boxed_local().await,
+            SharingSubcommand::Audit(arguments) => view_history::audit(&arguments, target).boxed_local().await,
+            SharingSubcommand::Lease(arguments) => lease::run(&arguments, target).boxed_local().await,
+            SharingSubcommand::Share(arguments) => share::run(arguments, target, reporter).boxed_local().await,
+            SharingSubcommand::Album(arguments) => album::run(arguments, target, reporter).boxed_local().await,
+            SharingSubcommand::Links(arguments) => share_links::run(&arguments, target).boxed_local().await,
+            SharingSubcommand::Serve(arguments) => serve::run(&arguments, target, reporter).boxed_local().await,
+            SharingSubcommand::Fetch(arguments) => fetch::run(&arguments, target, reporter).boxed_local().await,
+            SharingSubcommand::Request(arguments) => inbox::request(&arguments, target).boxed_local().await,
+            SharingSubcommand::Inbox(arguments) => inbox::inbox(&arguments, target).boxed_local().await,
+            SharingSubcommand::Approve(arguments) => inbox::approve(&arguments, target).boxed_local().await,
+            SharingSubcommand::Refuse(arguments) => inbox::refuse(&arguments, target).boxed_local().await,
+            SharingSubcommand::Withdraw(arguments) => inbox::withdraw(&arguments, target).boxed_local().await,
         }
     }
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_core::blob_lifecycle::{
     BlobCopy, BlobGcAction, BlobInput, BlobQuarantineTracker, COLLECTION_INTERVAL, CopyLocation, UPLOAD_GRACE_PERIOD,
@@ -20,7 +21,6 @@ use image_cloud_core::blob_lifecycle::{
 };
 use image_cloud_core::ledger::Ledger;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::{Bucket, LISTING_INTERVAL, quarantine_key, scaled};

@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt, stream};
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_core::blob_lifecycle::{BlobEffect, BlobInput, RepairOutcome};
-use tokio::task::spawn_blocking;
 
 use super::{Bucket, scaled};
 use crate::services::blobs::BlobService;

@@ -3,13 +3,18 @@
 
 use std::io::Cursor;
 
-use image::{ImageError, ImageFormat, Rgb, RgbImage};
+use image::codecs::jpeg::JpegEncoder;
+use image::codecs::png::PngEncoder;
+use image::{ImageError, Rgb, RgbImage};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 const WIDTH: u32 = 640;
 const HEIGHT: u32 = 480;
 
+/// A generated file.
+#[derive(Debug)]
+#[non_exhaustive]
 pub struct TestImage {
     pub name: String,
     pub file: Vec<u8>,
@@ -29,10 +34,14 @@ pub fn generate(client: u32, request: u32) -> Result<TestImage, ImageError> {
         let grain: u8 = rng.random_range(0..12);
         Rgb(color.map(|channel| ((f32::from(channel) * shade) as u8).saturating_add(grain)))
     });
-    let (format, extension) =
-        if request.is_multiple_of(2) { (ImageFormat::Jpeg, "jpg") } else { (ImageFormat::Png, "png") };
     let mut file = Cursor::new(Vec::new());
-    pixels.write_to(&mut file, format)?;
+    let extension = if request.is_multiple_of(2) {
+        pixels.write_with_encoder(JpegEncoder::new(&mut file))?;
+        "jpg"
+    } else {
+        pixels.write_with_encoder(PngEncoder::new(&mut file))?;
+        "png"
+    };
     Ok(TestImage { name: format!("picture-{client}-{request}.{extension}"), file: file.into_inner() })
 }
 

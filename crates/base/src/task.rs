@@ -1,0 +1,53 @@
+//! Spawns tokio tasks without compiling a copy of tokio's task machinery for each call site.
+//!
+//! Each direct call of `tokio::spawn` instantiates about 200 functions. These wrappers erase the task's type first, at
+//! the cost of an allocation.
+
+use std::any::Any;
+use std::pin::Pin;
+
+use tokio::task::{JoinError, JoinHandle};
+
+type AnyValue = Box<dyn Any + Send>;
+
+/// Like [`tokio::spawn`], for a task without a result.
+pub fn spawn(future: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    spawn_boxed(Box::pin(future))
+}
+
+/// Like [`tokio::task::spawn_blocking`]: `work` starts immediately, and continues if the returned future is dropped.
+pub fn spawn_blocking<T, F>(work: F) -> impl Future<Output = Result<T, JoinError>> + use<T, F>
+where
+    T: Send + 'static,
+    F: FnOnce() -> T + Send + 'static,
+{
+    let task = spawn_blocking_boxed(Box::new(|| Box::new(work())));
+    async { Ok(*task.await?.downcast().expect("the task returns the result of `work`")) }
+}
+
+fn spawn_boxed(future: Pin<Box<dyn Future<Output = ()> + Send>>) -> JoinHandle<()> {
+    tokio::spawn(future)
+}
+
+fn spawn_blocking_boxed(work: Box<dyn FnOnce() -> AnyValue + Send>) -> JoinHandle<AnyValue> {
+    tokio::task::spawn_blocking(work)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn blocking_task_returns_its_result_or_panic() {
+        assert_eq!(spawn_blocking(|| vec![1, 2]).await.unwrap(), [1, 2]);
+        let error = spawn_blocking(|| -> u8 { std::panic::panic_any(7_i32) }).await.unwrap_err();
+        assert_eq!(error.into_panic().downcast_ref(), Some(&7_i32));
+    }
+
+    #[tokio::test]
+    async fn blocking_task_runs_without_being_awaited() {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        drop(spawn_blocking(|| sender.send(5)));
+        assert_eq!(receiver.await, Ok(5));
+    }
+}
