@@ -1,3 +1,4 @@
+# This workflow has never been run. `.ci/run lint` checks it with actionlint.
 name: CI
 
 on:
@@ -8,21 +9,39 @@ on:
 permissions:
   contents: read
 
+env:
+  # Pinned, so that new lints in a Rust release do not fail an unrelated change.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
   linux:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [lint, test, docs, msrv, smoke, containers, stress, s3, package]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
       - name: Install Rust
-        run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
-      # Installs SeaweedFS and the other Rust toolchains from conda-forge.
+        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.stage }}
+          cache-on-failure: true
+      # Installs actionlint, SeaweedFS and the oldest supported Rust from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
+        if: contains(fromJSON('["lint", "msrv", "s3"]'), matrix.stage)
         with:
           init-shell: none
-      # The stress suite creates network namespaces and the package test runs debootstrap, so both need root.
-      - name: Run all checks
-        run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "CARGO_HOME=$HOME/.cargo" CI=true .ci/run
+      # Network namespaces and debootstrap need root.
+      - name: Run the stage
+        run: |
+          sudo --preserve-env=CI,GITHUB_ACTIONS,RUSTUP_TOOLCHAIN \
+            env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "CARGO_HOME=$HOME/.cargo" .ci/run ${{ matrix.stage }}
+      - name: Let the cache action read the build
+        if: always()
+        run: sudo chown -R "$(id -u):$(id -g)" . "$HOME/.cargo"
 
   native:
     strategy:
@@ -34,7 +53,10 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - name: Install Rust
-        run: rustup toolchain install stable --profile minimal
+        run: rustup toolchain install ${{ env.RUSTUP_TOOLCHAIN }} --profile minimal
+      - uses: Swatinem/rust-cache@v2
+        with:
+          cache-on-failure: true
       - name: Build
         run: cargo build --locked
       - name: Run a short demo with failures
