@@ -67,12 +67,13 @@ impl RunningHttpServer {
         app: F,
     ) -> io::Result<RunningHttpServer>
     where
-        F: Fn() -> App<T> + Send + Sync + 'static,
+        F: Fn() -> App<T> + Clone + Send + 'static,
         T: ServiceFactory<ServiceRequest, Config = (), Response = ServiceResponse<B>, Error = Error, InitError = ()>
             + 'static,
         B: MessageBody + 'static,
     {
-        let boxed_app = move || boxed::factory(app().into_factory().map(ServiceResponse::map_into_boxed_body));
+        let app = Mutex::new(app);
+        let boxed_app = move || boxed::factory(app.lock()().into_factory().map(ServiceResponse::map_into_boxed_body));
         RunningHttpServer::start_boxed(listener, tls, limits, Arc::new(boxed_app))
     }
 
