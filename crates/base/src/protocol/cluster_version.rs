@@ -63,6 +63,10 @@ impl ClusterVersion {
     pub const BUCKETS: ClusterVersion = ClusterVersion(9);
     /// The first version whose heartbeats include a [`LoadReport`](super::load::LoadReport).
     pub const LOAD_REPORTS: ClusterVersion = ClusterVersion(9);
+    /// The first version in which a late duplicate of any command changes nothing.
+    pub const COMMAND_DEDUPLICATION: ClusterVersion = ClusterVersion(10);
+    /// The first version that limits a recipient's remaining views, rather than the total ever granted.
+    pub const REMAINING_VIEWS_LIMIT: ClusterVersion = ClusterVersion(10);
 }
 
 impl Default for ClusterVersion {

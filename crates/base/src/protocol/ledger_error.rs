@@ -13,7 +13,7 @@ use crate::units::format::{format_size, pluralize};
 /// Maximum number of users with rights to one image.
 pub const MAX_RIGHTS: usize = 64;
 
-/// Maximum total views of one image that a user can be granted.
+/// Maximum remaining views of one image per recipient. Before cluster version 10, it limits the total ever granted.
 pub const MAX_VIEWS: u64 = 1_000_000;
 
 /// The state of an inbox item.
@@ -106,7 +106,9 @@ pub enum LedgerError {
     NotTheOwner,
     #[error("an image can have at most {MAX_RIGHTS} recipients")]
     TooManyRights,
-    #[error("the total number of views granted to a user for an image must be between 1 and {MAX_VIEWS}")]
+    #[error(
+        "a recipient can have at most {MAX_VIEWS} views of an image; hint: grant at least 1 view, within that limit"
+    )]
     TooManyViews,
     #[error(
         "this owner's storage quota for permissions and audit entries is full; hint: let images expire to free up \

@@ -12,8 +12,7 @@
 //! so a command with an expired signature never gets a cached result.
 //!
 //! A rejected command creates no record; otherwise any user could fill the ledger. The rejection is cached separately
-//! for four minutes, so that a delayed duplicate is also rejected. Only a rejected *view* is reevaluated, because the
-//! recipient's client retries it with the same ID until it gets the image.
+//! (`apply.rs`), so that a delayed duplicate is also rejected.
 //!
 //! A node that has seen a record omits the wrap's terms from its commands. If the record has been removed when such a
 //! command is applied, the command is rejected. Not even the owner can recreate a record from an expired wrap.
@@ -24,6 +23,7 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::ledger::LedgerError;
 use image_cloud_base::protocol::rights::{
     ImageAuditEntry, ImageRightsAction, ImageRightsCommand, ImageRightsOutcome, ImageRightsRecord, Link, MAX_RIGHTS,
@@ -159,6 +159,7 @@ pub(super) struct ImageCommandContext<'a> {
     pub max_timestamp: UnixMillis,
     /// This entry's timestamp. Recorded in the audit chain and used to check lease expiry.
     pub entry_timestamp: UnixMillis,
+    pub version: ClusterVersion,
 }
 
 impl LedgerImageRecord {
@@ -302,9 +303,10 @@ impl ImageRightsState {
             }
             ImageRightsAction::Grant { user, views } => {
                 let left = self.rights.get(&user).map_or(0, |right| right.left);
-                self.set_left(user, left.checked_add(views).ok_or(LedgerError::TooManyViews)?).map(Some)
+                self.set_left(user, left.checked_add(views).ok_or(LedgerError::TooManyViews)?, context.version)
+                    .map(Some)
             }
-            ImageRightsAction::SetQuota { user, left } => self.set_left(user, left).map(Some),
+            ImageRightsAction::SetQuota { user, left } => self.set_left(user, left, context.version).map(Some),
             ImageRightsAction::Revoke { user } => {
                 let right = self.rights.get_mut(&user).ok_or(LedgerError::NotNamed)?;
                 right.revoked += std::mem::take(&mut right.left);
@@ -367,14 +369,19 @@ impl ImageRightsState {
     }
 
     /// Sets the number of remaining views. An increase counts as granted, a decrease as revoked.
-    fn set_left(&mut self, user: UserId, left: u64) -> Result<ViewBalance, LedgerError> {
+    fn set_left(&mut self, user: UserId, left: u64, version: ClusterVersion) -> Result<ViewBalance, LedgerError> {
         let existing = self.rights.get(&user).copied();
         if existing.is_none() && self.rights.len() >= MAX_RIGHTS {
             return Err(LedgerError::TooManyRights);
         }
         let previous = existing.unwrap_or_default();
         let right = with_views_left(previous, left);
-        if right.granted > previous.granted.max(MAX_VIEWS) {
+        let is_too_many = if version >= ClusterVersion::REMAINING_VIEWS_LIMIT {
+            left > MAX_VIEWS
+        } else {
+            right.granted > previous.granted.max(MAX_VIEWS)
+        };
+        if is_too_many {
             return Err(LedgerError::TooManyViews);
         }
         self.rights.insert(user, right);
@@ -467,8 +474,8 @@ impl ImageTable {
         Ok(AppliedCommandOutput { commit: context.commit, output, is_recorded: true })
     }
 
-    /// Applies the owner's [`ImageRightsAction::SetQuota`] to an existing right, without the limit on the total of granted
-    /// views. A share link with unlimited views has reached that limit, so its quota could otherwise never rise again.
+    /// Applies the owner's [`ImageRightsAction::SetQuota`] to an existing right, without version 9's limit on the total
+    /// of granted views. A share link with unlimited views has reached that limit, so its quota could otherwise never rise.
     pub fn reset_quota(&mut self, context: &ImageCommandContext<'_>) -> Result<(), LedgerError> {
         let ImageRightsCommand { image, action: ImageRightsAction::SetQuota { user, left }, .. } = *context.command
         else {

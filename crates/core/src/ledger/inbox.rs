@@ -8,6 +8,7 @@
 //! Items count toward their sender's ledger quota.
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::inbox::{
     INBOX_ITEM_TTL_MS, InboxAction, InboxItemKind, InboxItemState, InboxLedgerCommand, InboxOutcome, MAX_OPEN_OFFERS,
     MAX_OPEN_REQUESTS, NewInboxItem, PRESENCE_TTL_MS, UserPresence,
@@ -144,6 +145,7 @@ pub(super) struct InboxCommandContext<'a> {
     pub entry_timestamp: UnixMillis,
     /// Total size of the blobs referenced by the user's share links, in bytes.
     pub link_blob_bytes: u64,
+    pub version: ClusterVersion,
 }
 
 impl InboxTable {
@@ -184,7 +186,7 @@ impl InboxTable {
                     return Err(LedgerError::LetterAnswered { state: *state });
                 }
                 let views = views.unwrap_or(requested);
-                let InboxCommandContext { commit, id, command, max_timestamp, entry_timestamp, .. } = *context;
+                let InboxCommandContext { commit, id, command, max_timestamp, entry_timestamp, version, .. } = *context;
                 let command = ImageRightsCommand {
                     image: item.image,
                     terms: Some(item.terms.clone()),
@@ -193,7 +195,15 @@ impl InboxTable {
                     action: ImageRightsAction::Grant { user: *from, views },
                 };
                 images.apply(
-                    &ImageCommandContext { commit, caller, id, command: &command, max_timestamp, entry_timestamp },
+                    &ImageCommandContext {
+                        commit,
+                        caller,
+                        id,
+                        command: &command,
+                        max_timestamp,
+                        entry_timestamp,
+                        version,
+                    },
                     can_hold_rights,
                 )?;
                 self.set_state(*number, InboxItemState::Approved { views }, id);

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
 use image_cloud_base::protocol::inbox::{
-    FileHash, INBOX_ITEM_TTL_MS, InboxAction, InboxItemKind, InboxItemState, MAX_OPEN_REQUESTS, NewInboxItem,
-    PRESENCE_TTL_MS, UserPresence,
+    FileHash, INBOX_ITEM_TTL_MS, InboxAction, InboxItemKind, InboxItemState, InboxLedgerCommand, MAX_OPEN_REQUESTS,
+    NewInboxItem, PRESENCE_TTL_MS, UserPresence,
 };
-use image_cloud_base::protocol::share_links::NewShareLink;
+use image_cloud_base::protocol::ledger::{CommandCaller, LedgerCommandOutput};
+use image_cloud_base::protocol::share_links::{NewShareLink, ShareLinkAction, ShareLinkCommand, VIEW_TTL_MS};
 use image_cloud_base::protocol::user::{
     PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand, UserPublicKeys,
 };

@@ -7,9 +7,12 @@
 //! Users, images, inbox items and keys have separate tables and commands, so key-value commands cannot modify users or
 //! images.
 
+mod apply;
 mod blob_changes;
 mod blobs;
 mod dedup;
+#[cfg(test)]
+mod duplicate_tests;
 mod image_rights;
 mod inbox;
 #[cfg(test)]
@@ -44,29 +47,21 @@ pub use self::tombstones::ImageTombstoneTable;
 pub use self::uploads::UploadTable;
 pub use self::withdrawn_blobs::WithdrawnBlobTable;
 
-use self::dedup::{DedupLookup, DedupTable, UNRECORDED_DEDUP_TTL_MS};
-use self::image_rights::{AppliedCommandOutput, ImageCommandContext, ImageTable, MAX_BYTES_PER_OWNER};
-use self::inbox::InboxCommandContext;
+use self::dedup::DedupTable;
+use self::image_rights::ImageTable;
 use self::kv::KvTable;
 use self::majority_clock::is_far_behind;
 use self::uploads::UploadDecision;
 pub use self::users::UserKeyResetTable;
-use image_cloud_base::id::{ImageId, UserId, UserKeyId};
+use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::backup::RecordCounts;
 use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::inbox::{InboxAction, InboxItemState, InboxLedgerCommand, InboxOutcome};
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, KvChange, KvOperation, LedgerCommandOutput, LedgerCommandRejection, LedgerCommandResult,
-    LedgerError, LedgerRequest, LedgerTime, LedgerWriteCommand, VersionedKeyValue,
+    KvChange, LedgerCommandResult, LedgerError, LedgerRequest, LedgerTime, LedgerWriteCommand, VersionedKeyValue,
 };
-use image_cloud_base::protocol::rights::{
-    ImageAuditEntry, ImageRightsAction, ImageRightsCommand, ImageRightsRecord, UnwrappedAccessTerms,
-};
-use image_cloud_base::protocol::share_links::{
-    MAX_IMAGES_PER_LINK, MAX_LINK_TTL_MS, MAX_OPEN_LINKS, ShareLinkAction, ShareLinkCommand, VIEW_TTL_MS,
-};
-use image_cloud_base::protocol::user::{InvitationId, SignatureKeyAndTime, UnixMillis, User};
+use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsRecord, UnwrappedAccessTerms};
+use image_cloud_base::protocol::user::{InvitationId, UnixMillis, User};
 
 use self::users::UserTable;
 
@@ -103,10 +98,9 @@ pub struct Ledger {
     kv: KvTable,
     #[serde(rename = "answers")]
     dedup: DedupTable,
-    /// Cached results of image commands that were not added to the image's record, because they were rejected or were
-    /// no-ops. Views are excluded, because a rejected view is reevaluated on retry.
+    /// Cached results of the commands other than key-value writes. `apply.rs` says which.
     #[serde(rename = "without_trace")]
-    unrecorded_image_results: DedupTable,
+    command_results: DedupTable,
     users: UserTable,
     images: ImageTable,
     /// The inbox table. Serialized separately at the end of a snapshot; snapshots that predate the inbox omit it.
@@ -166,7 +160,7 @@ impl Ledger {
         let expired = self.kv.expire(self.time);
         self.revision += u64::from(!expired.is_empty());
         self.dedup.expire(self.time, DEDUP_TTL_MS);
-        self.unrecorded_image_results.expire(self.time, UNRECORDED_DEDUP_TTL_MS);
+        self.command_results.expire(self.time, dedup::command_ttl_ms(self.version));
         expired.into_iter().map(|key| KvChange::Gone { key, revision: self.revision }).collect()
     }
 
@@ -188,137 +182,6 @@ impl Ledger {
         let deleted = |key: &Bytes| KvChange::Gone { key: key.clone(), revision: self.revision };
         let change = |key: &Bytes| self.get(key).map_or_else(|| deleted(key), KvChange::Written);
         keys.into_iter().map(change).collect()
-    }
-
-    /// Applies a write atomically at log index `commit`. A duplicate request ID returns the original result and changes
-    /// nothing.
-    pub fn apply(&mut self, commit: u64, write: &LedgerWriteCommand) -> LedgerCommandResult {
-        let reject = |reason| Err(LedgerCommandRejection { operation: 0, why: reason });
-        let (commit, outcome) = match &write.request {
-            LedgerRequest::Kv(operations) => return self.apply_operations(commit, write, operations),
-            LedgerRequest::User { signed, command } => {
-                let output = self.users.apply(write.caller, *signed, command, self.entry_timestamp, self.version);
-                (commit, output.map_or_else(reject, |()| Ok(LedgerCommandOutput::User)))
-            }
-            LedgerRequest::Image(command) => return self.apply_image(commit, write, command),
-            LedgerRequest::Letter(command) => {
-                let output = self.apply_inbox(commit, write, command);
-                (commit, output.map_or_else(reject, |output| Ok(LedgerCommandOutput::Letter(output))))
-            }
-            LedgerRequest::Link(command) => match self.apply_link(commit, write, command) {
-                Ok((commit, output)) => (commit, Ok(output)),
-                Err(reason) => (commit, reject(reason)),
-            },
-            LedgerRequest::ReserveUpload { signed, blob, quota_bytes } => {
-                let owner = self.users.authenticate(write.caller, *signed, self.entry_timestamp);
-                let output = owner.and_then(|owner| self.reserve_upload(owner, *blob, *quota_bytes));
-                (commit, output.map_or_else(reject, |()| Ok(LedgerCommandOutput::User)))
-            }
-        };
-        LedgerCommandResult { commit, revision: self.revision, outcome }
-    }
-
-    fn apply_operations(
-        &mut self,
-        commit: u64,
-        write: &LedgerWriteCommand,
-        operations: &[KvOperation],
-    ) -> LedgerCommandResult {
-        let fingerprint = dedup::kv_fingerprint(operations);
-        match self.dedup.lookup(write.caller, write.id, fingerprint) {
-            DedupLookup::Hit(result) => return result,
-            DedupLookup::IdReused => {
-                let outcome = Err(LedgerCommandRejection { operation: 0, why: LedgerError::IdReused });
-                return LedgerCommandResult { commit, revision: self.revision, outcome };
-            }
-            DedupLookup::Miss => {}
-        }
-        let outcome = self.kv.apply(operations, self.time, self.revision + 1);
-        let (outcome, changed) = match outcome {
-            Ok((results, changed)) => (Ok(LedgerCommandOutput::Kv(results)), changed),
-            Err(error) => (Err(error), false),
-        };
-        self.revision += u64::from(changed);
-        let result = LedgerCommandResult { commit, revision: self.revision, outcome };
-        self.dedup.insert(self.time, write.caller, write.id, fingerprint, &result);
-        result
-    }
-
-    /// Applies an image command. A rejection for an expired signature or an unauthorized user is not cached, so the
-    /// caller can sign the request again. Every other command is evaluated once, and a delayed duplicate gets the
-    /// cached result, except that a rejected view is reevaluated.
-    fn apply_image(
-        &mut self,
-        commit: u64,
-        write: &LedgerWriteCommand,
-        command: &ImageRightsCommand,
-    ) -> LedgerCommandResult {
-        let revision = self.revision;
-        let reject = |reason| LedgerCommandResult {
-            commit,
-            revision,
-            outcome: Err(LedgerCommandRejection { operation: 0, why: reason }),
-        };
-        let caller = match self.users.authenticate(write.caller, command.signed, self.entry_timestamp) {
-            Ok(caller) => caller,
-            Err(reason) => return reject(reason),
-        };
-        let fingerprint = dedup::image_fingerprint(command);
-        match self.unrecorded_image_results.lookup(write.caller, write.id, fingerprint) {
-            DedupLookup::Hit(result) => return result,
-            DedupLookup::IdReused => return reject(LedgerError::IdReused),
-            DedupLookup::Miss => {}
-        }
-        let (max_timestamp, entry_timestamp) = (self.latest_timestamp, self.entry_timestamp);
-        let context = ImageCommandContext { commit, caller, id: write.id, command, max_timestamp, entry_timestamp };
-        let applied = self
-            .images
-            .apply(&context, |user| self.users.can_hold_rights(user) || self.share_links.get(user).is_some());
-        let is_recorded = match &applied {
-            Ok(applied) => applied.is_recorded,
-            // The record already holds this ID, with the command that first used it.
-            Err(reason) => *reason == LedgerError::IdReused,
-        };
-        let result = match applied {
-            Ok(AppliedCommandOutput { commit, output, .. }) => {
-                LedgerCommandResult { commit, revision, outcome: Ok(LedgerCommandOutput::Image(output)) }
-            }
-            Err(reason) => reject(reason),
-        };
-        if !is_recorded && !command.action.is_reevaluated_on_retry() {
-            self.unrecorded_image_results.insert(self.time, write.caller, write.id, fingerprint, &result);
-        }
-        result
-    }
-
-    fn apply_inbox(
-        &mut self,
-        commit: u64,
-        write: &LedgerWriteCommand,
-        command: &InboxLedgerCommand,
-    ) -> Result<InboxOutcome, LedgerError> {
-        let caller = self.users.authenticate(write.caller, command.signed, self.entry_timestamp)?;
-        let (id, max_timestamp, entry_timestamp) = (write.id, self.latest_timestamp, self.entry_timestamp);
-        let link_blob_bytes = self.share_links.blobs().owner_bytes(caller);
-        let context =
-            InboxCommandContext { commit, caller, id, command, max_timestamp, entry_timestamp, link_blob_bytes };
-        if let InboxAction::OfferKept { kept: blob, .. } = &command.action {
-            self.uploads.check_not_discarded(caller, [blob.file])?;
-        }
-        let closed_offer = match command.action {
-            InboxAction::Close { number } => self.inbox.offer_blobs().owner_and_blob(number),
-            _ => None,
-        };
-        let output = self.inbox.apply(&context, &mut self.images, |user| self.users.can_hold_rights(user))?;
-        if let Some((owner, blob)) = closed_offer {
-            self.record_withdrawal(owner, blob);
-        }
-        if let InboxAction::OfferKept { kept: blob, .. } = &command.action
-            && self.references(caller, blob.file)
-        {
-            self.withdrawals.remove(blob.file.hash);
-        }
-        Ok(output)
     }
 
     /// Whether an offer or a share link of `owner` references the blob.
@@ -361,123 +224,6 @@ impl Ledger {
     /// Whether the blob counts against the owner, as a reserved upload or a shared blob.
     pub fn is_upload_counted(&self, owner: UserId, blob: BlobRef) -> bool {
         self.uploads.is_reserved(owner, blob) || self.references(owner, blob)
-    }
-
-    /// Applies a share link command. Also returns the log index at which it took effect, which is an earlier one for a
-    /// retried view.
-    fn apply_link(
-        &mut self,
-        commit: u64,
-        write: &LedgerWriteCommand,
-        command: &ShareLinkCommand,
-    ) -> Result<(u64, LedgerCommandOutput), LedgerError> {
-        let (id, max_timestamp, entry_timestamp, node) =
-            (write.id, self.latest_timestamp, self.entry_timestamp, command.node);
-        let item_result =
-            |number, state| Ok((commit, LedgerCommandOutput::Letter(InboxOutcome { letter: Some((number, state)) })));
-        if let ShareLinkAction::View { image } = command.action {
-            let CommandCaller::User(caller) = write.caller else { return Err(LedgerError::NoSuchLink) };
-            let link = self.active_link(caller).filter(|link| link.pictures.contains_key(&image));
-            let owner = link.ok_or(LedgerError::NoSuchLink)?.owner;
-            // Link holders are untrusted and must not exhaust the owner's quota for all other recipients.
-            if self.images.owner_bytes(owner) > MAX_BYTES_PER_OWNER / 2
-                && self.images.applied_at(image, caller, id).is_none()
-            {
-                return Err(LedgerError::OwnerIsFull);
-            }
-            if self.images.is_revoked(image, caller) {
-                return Err(LedgerError::RightRevoked);
-            }
-            if self
-                .images
-                .applied_at(image, caller, id)
-                .is_some_and(|at| at.0.saturating_add(VIEW_TTL_MS) <= entry_timestamp.0)
-            {
-                return Err(LedgerError::ViewOver);
-            }
-            let signed = SignatureKeyAndTime { key: UserKeyId([0; 8]), at: entry_timestamp };
-            let command = ImageRightsCommand { image, terms: None, node, signed, action: ImageRightsAction::View };
-            let context = ImageCommandContext { commit, caller, id, command: &command, max_timestamp, entry_timestamp };
-            let AppliedCommandOutput { commit, output, .. } = self.images.apply(&context, |_| false)?;
-            return Ok((commit, LedgerCommandOutput::Image(output)));
-        }
-        let signed = command.signed.ok_or(LedgerError::UnknownCaller)?;
-        let caller = self.users.authenticate(write.caller, signed, entry_timestamp)?;
-        if let ShareLinkAction::Make { link, .. } | ShareLinkAction::Put { link, .. } = &command.action {
-            let blobs = link.pictures.iter().map(|(blob, ..)| *blob).chain([link.list]);
-            self.uploads.check_not_discarded(caller, blobs)?;
-        }
-        match &command.action {
-            ShareLinkAction::Make { link, most_bytes: max_bytes } => {
-                let existing = self.share_links.get(link.id);
-                match existing {
-                    Some(existing) if existing.owner != caller => return Err(LedgerError::IdReused),
-                    Some(existing) if existing.made_by == id => {
-                        return item_result(existing.number, InboxItemState::Open);
-                    }
-                    None if self.share_links.owned_by(caller).count() >= MAX_OPEN_LINKS => {
-                        return Err(LedgerError::TooManyLetters);
-                    }
-                    _ => {}
-                }
-                if link.until <= max_timestamp || link.until.0 > max_timestamp.0.saturating_add(MAX_LINK_TTL_MS) {
-                    return Err(LedgerError::Expired);
-                }
-                let updated = match existing {
-                    None => ShareLinkRecord::new(self.inbox.next_number(), caller, max_timestamp, id, link),
-                    Some(existing) => existing.extended(id, link),
-                };
-                if updated.pictures.len() > MAX_IMAGES_PER_LINK {
-                    return Err(LedgerError::TooManyLetters);
-                }
-                let used_bytes =
-                    self.share_links.blobs().owner_bytes(caller) + self.inbox.offer_blobs().blobs().owner_bytes(caller);
-                let added_blobs =
-                    updated.blobs().filter(|blob| existing.is_none_or(|existing| existing.file(blob.hash).is_none()));
-                if added_blobs.fold(used_bytes, |sum, blob| sum.saturating_add(blob.bytes)) > *max_bytes {
-                    return Err(LedgerError::TooMuchKept { most_bytes: *max_bytes });
-                }
-                // Grant the views atomically, on a cheap clone of the table.
-                let mut images = self.images.clone();
-                for (_, image, terms) in &link.pictures {
-                    let action = ImageRightsAction::SetQuota { user: link.id, left: link.views };
-                    let command =
-                        ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action };
-                    let context =
-                        ImageCommandContext { commit, caller, id, command: &command, max_timestamp, entry_timestamp };
-                    images.apply(&context, |user| user == link.id)?;
-                }
-                self.images = images;
-                let number = updated.number;
-                if existing.is_none() {
-                    self.inbox.reserve_number(number);
-                }
-                updated.blobs().for_each(|blob| self.withdrawals.remove(blob.hash));
-                self.share_links.remove(link.id);
-                self.share_links.insert(link.id, updated);
-                item_result(number, InboxItemState::Open)
-            }
-            ShareLinkAction::Close { number } => {
-                match self.share_links.id_by_number(caller, *number) {
-                    Some(id) => {
-                        let blobs: Vec<BlobRef> =
-                            self.share_links.get(id).into_iter().flat_map(ShareLinkRecord::blobs).collect();
-                        self.share_links.remove(id);
-                        blobs.into_iter().for_each(|blob| self.record_withdrawal(caller, blob));
-                    }
-                    // A retry finds the link already removed.
-                    None if *number < self.inbox.next_number()
-                        && self.inbox.get_for_user(caller, *number).is_none() => {}
-                    None => return Err(LedgerError::NoSuchLetter),
-                }
-                item_result(*number, InboxItemState::Withdrawn)
-            }
-            ShareLinkAction::Put { link, change, max_bytes } => {
-                let context = share_links::PutLinkContext { commit, caller, id, node, signed, max_bytes: *max_bytes };
-                item_result(self.put_link(&context, link, change)?, InboxItemState::Open)
-            }
-            ShareLinkAction::View { .. } => Err(LedgerError::NoSuchLink),
-        }
     }
 
     /// Returns the share link with this ID if it has not expired and its owner is still allowed to share.
@@ -705,31 +451,9 @@ impl Ledger {
         fits || is_shrinking || self.is_duplicate(write)
     }
 
-    /// Whether the write's result is already known, so that applying it changes nothing.
-    pub fn is_duplicate(&self, write: &LedgerWriteCommand) -> bool {
-        match &write.request {
-            LedgerRequest::Kv(operations) => !matches!(
-                self.dedup.lookup(write.caller, write.id, dedup::kv_fingerprint(operations)),
-                DedupLookup::Miss
-            ),
-            LedgerRequest::Image(command) => match write.caller {
-                CommandCaller::User(user) => {
-                    let fingerprint = dedup::image_fingerprint(command);
-                    let lookup = self.unrecorded_image_results.lookup(write.caller, write.id, fingerprint);
-                    !matches!(lookup, DedupLookup::Miss) || self.images.is_no_op(user, write.id, command)
-                }
-                CommandCaller::Anyone | CommandCaller::Administrator => false,
-            },
-            LedgerRequest::User { .. }
-            | LedgerRequest::Letter(_)
-            | LedgerRequest::Link(_)
-            | LedgerRequest::ReserveUpload { .. } => false,
-        }
-    }
-
     /// Number of results cached for deduplication.
     pub fn dedup_len(&self) -> usize {
-        self.dedup.len() + self.unrecorded_image_results.len()
+        self.dedup.len() + self.command_results.len()
     }
 
     /// Approximate size of the cached key-value results, in bytes.
@@ -737,9 +461,9 @@ impl Ledger {
         self.dedup.size_bytes()
     }
 
-    /// Approximate size of the cached results of unrecorded image commands, in bytes.
+    /// Approximate size of the cached results of all other commands, in bytes.
     pub fn unrecorded_dedup_bytes(&self) -> u64 {
-        self.unrecorded_image_results.size_bytes()
+        self.command_results.size_bytes()
     }
 
     /// Whether any key or cached result is waiting to expire.

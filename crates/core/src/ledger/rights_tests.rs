@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use image_cloud_base::id::{NodeId, RequestId, UserKeyId};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::CommandCaller;
+use image_cloud_base::protocol::ledger::{CommandCaller, LedgerCommandOutput};
 use image_cloud_base::protocol::rights::{
-    ImageRightsAction, ImageRightsOutcome, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms, ViewBalance, genesis_hash,
+    ImageRightsAction, ImageRightsCommand, ImageRightsOutcome, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms,
+    ViewBalance, genesis_hash,
 };
 use image_cloud_base::protocol::user::{
     InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand,

@@ -3,6 +3,7 @@
 //! A link stops working when it expires, when its owner revokes it, or when the owner is expelled. The link is looked
 //! up before request deduplication, so from then on even a retry of an already spent view fails.
 
+mod commands;
 mod put;
 #[cfg(test)]
 mod tests;
@@ -16,7 +17,6 @@ use image_cloud_base::protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::put::PutLinkContext;
 use super::blobs::BlobRefCounts;
 use super::snapshot_serde;
 

@@ -5,7 +5,7 @@
 
 use image_cloud_base::id::{UserId, UserKeyId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError};
+use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerWriteCommand};
 use image_cloud_base::protocol::user::{
     InvitationId, MAX_SIGNATURE_SKEW_MS, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis, User,
     UserAccountCommand, UserPublicKeys,
@@ -129,7 +129,7 @@ impl UserTable {
     /// Applies a command. A command that was already applied succeeds without effect.
     pub fn apply(
         &mut self,
-        caller: CommandCaller,
+        &LedgerWriteCommand { caller, id, .. }: &LedgerWriteCommand,
         signed: Option<SignatureKeyAndTime>,
         command: &UserAccountCommand,
         entry_timestamp: UnixMillis,
@@ -162,12 +162,20 @@ impl UserTable {
                 Ok(())
             }
             UserAccountCommand::Reset { user, until } => {
+                // Unlike a signature, the admin token does not expire, so a duplicate can outlive its cached result.
+                let receipt = blake3::derive_key("image-cloud 2026 reset receipt v1", &[&id.0[..], &user.0].concat());
+                if self.is_invited(InvitationId(receipt), entry_timestamp) {
+                    return Ok(());
+                }
                 let record = self.users.get_mut(user).ok_or(LedgerError::NoSuchUser)?;
                 if record.is_expelled {
                     return Err(LedgerError::UserExpelled);
                 }
                 if version >= ClusterVersion::KEY_REVOCATION {
                     record.key = REVOKED_KEY;
+                }
+                if version >= ClusterVersion::COMMAND_DEDUPLICATION {
+                    self.invitations.insert(InvitationId(receipt), *until);
                 }
                 let last_reset = self.resets.0.get(user).and_then(|reset| reset.reset_at);
                 self.resets.0.insert(*user, UserKeyResetRecord { until: *until, reset_at: last_reset });

@@ -45,9 +45,9 @@ const _: () = assert!(MAX_OPERATIONS <= MAX_WRITES_PER_ENTRY);
 /// Maximum size of the writes in one entry, which must fit in a node protocol frame. A larger write gets its own entry.
 const MAX_ENTRY_BYTES: u64 = 512 << 10;
 
-/// Maximum size of the cached results of no-op image commands: about 400,000 results in four minutes. Above this, new
-/// image commands are rejected.
-const MAX_NOOP_DEDUP_BYTES: u64 = 64 << 20;
+/// Maximum size of the cached results of commands other than key-value writes: at least 400,000 results in five minutes.
+/// Above this, new commands are rejected, because forgetting a result would let its duplicate be applied again.
+const MAX_COMMAND_DEDUP_BYTES: u64 = 64 << 20;
 
 /// If an entry takes longer than this to commit, the writes queued after it are rejected with "no quorum". They were
 /// never proposed. A slow disk extends this timeout.
@@ -277,16 +277,12 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         let max_dedup_bytes = self.max_dedup_bytes;
         self.with_ledger(|ledger, timestamps, is_leader| {
             let is_full = ledger.dedup_bytes() > max_dedup_bytes;
-            let is_noop_full = ledger.unrecorded_dedup_bytes() > MAX_NOOP_DEDUP_BYTES;
-            if is_leader && (is_full || is_noop_full) {
+            let are_commands_full = ledger.unrecorded_dedup_bytes() > MAX_COMMAND_DEDUP_BYTES;
+            if is_leader && (is_full || are_commands_full) {
                 reject_new_writes(batch, |write| {
                     let exceeds_limit = match &write.request {
                         LedgerRequest::Kv(_) => is_full,
-                        LedgerRequest::User { .. }
-                        | LedgerRequest::Letter(_)
-                        | LedgerRequest::Link(_)
-                        | LedgerRequest::ReserveUpload { .. } => false,
-                        LedgerRequest::Image(command) => is_noop_full && !command.action.is_allowed_when_dedup_full(),
+                        _ => are_commands_full && !is_exempt_from_dedup_limit(write),
                     };
                     !exceeds_limit || ledger.is_duplicate(write)
                 });
@@ -388,6 +384,15 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
             let is_due = ledger.has_expired_keys(timestamps.stamp) || ledger.is_expiry_due(timestamps.date);
             (is_leader && (is_idle || is_due)).then_some(timestamps)
         })
+    }
+}
+
+/// Whether a command is admitted although the table of command results is full. Views are, because their results are not
+/// stored there. So is whatever ends access, so that a flood of commands cannot prevent a revocation or a ban.
+fn is_exempt_from_dedup_limit(write: &LedgerWriteCommand) -> bool {
+    match &write.request {
+        LedgerRequest::Image(command) => command.action.is_allowed_when_dedup_full(),
+        _ => write.is_view() || write.is_allowed_when_full(),
     }
 }
 

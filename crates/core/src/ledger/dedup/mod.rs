@@ -8,6 +8,7 @@
 
 mod bloom_filter;
 mod compact_run;
+mod fingerprint;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -16,15 +17,18 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::inbox::InboxOutcome;
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, KvOperation, KvOperationResult, KvPrecondition, LedgerCommandOutput, LedgerCommandRejection,
-    LedgerCommandResult, LedgerTime,
+    CommandCaller, KvOperationResult, LedgerCommandOutput, LedgerCommandRejection, LedgerCommandResult, LedgerTime,
 };
-use image_cloud_base::protocol::rights::{ImageRightsCommand, ImageRightsOutcome};
+use image_cloud_base::protocol::rights::ImageRightsOutcome;
 use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use serde::{Deserialize, Serialize};
 
 use self::bloom_filter::RequestIdHash;
+use self::fingerprint::RequestFingerprint;
+pub(super) use self::fingerprint::fingerprint;
 use self::table::DedupResultStore;
 use super::leader_clock;
 
@@ -32,10 +36,12 @@ use super::leader_clock;
 /// its request was applied.
 pub const DEDUP_TTL_MS: u64 = 60_000;
 
-/// Minimum retention of the result of a command that was not added to an image's record, in milliseconds. Covers the
-/// validity of the command's signature, whose timestamp may be two minutes ahead and is accepted for another two
-/// minutes.
-pub(super) const UNRECORDED_DEDUP_TTL_MS: u64 = 2 * MAX_SIGNATURE_SKEW_MS;
+/// Returns the minimum retention of the result of any other command, in milliseconds. It covers the validity of the
+/// command's signature, whose timestamp may be two minutes ahead and is accepted for another two minutes. From cluster
+/// version 10, it also covers a retry that was signed up to a minute later.
+pub(super) fn command_ttl_ms(version: ClusterVersion) -> u64 {
+    2 * MAX_SIGNATURE_SKEW_MS + if version >= ClusterVersion::COMMAND_DEDUPLICATION { DEDUP_TTL_MS } else { 0 }
+}
 
 /// Time span covered by one generation, in milliseconds. A generation's results expire together.
 const GENERATION_WINDOW_MS: u64 = 10_000;
@@ -43,10 +49,6 @@ const GENERATION_WINDOW_MS: u64 = 10_000;
 /// Bytes charged per cached result, excluding per-operation results. The actual size is about 40 bytes in a run and up
 /// to 190 in the map.
 const RESULT_OVERHEAD_BYTES: u64 = 64;
-
-/// A hash of a request's contents: the first 8 bytes of its BLAKE3-256. It detects mistakes, not attacks: a client that
-/// finds a collision gets the first request's result for the second.
-type RequestFingerprint = u64;
 
 /// The ID under which a result is cached: the request ID for an anonymous caller, or a hash of the caller and request
 /// ID for an authenticated one.
@@ -101,6 +103,10 @@ enum CachedCommandOutcome {
     Several(Arc<Vec<KvOperationResult>>),
     Refused(Box<LedgerCommandRejection>),
     Image(Box<ImageRightsOutcome>),
+    /// From cluster version 10.
+    User,
+    /// From cluster version 10.
+    Inbox(Box<InboxOutcome>),
 }
 
 /// The outcome of looking up a request ID.
@@ -109,45 +115,6 @@ pub(super) enum DedupLookup {
     Hit(LedgerCommandResult),
     /// The ID was already used for a different request.
     IdReused,
-}
-
-/// Hashes a write's operations. The request ID and the caller are excluded.
-pub(super) fn kv_fingerprint(operations: &[KvOperation]) -> RequestFingerprint {
-    let mut hasher = blake3::Hasher::new();
-    for operation in operations {
-        match operation {
-            KvOperation::Put { key, value, expires_in_ms } => {
-                let expires = expires_in_ms.map_or([0; 8], |ttl_ms| ttl_ms.saturating_add(1).to_be_bytes());
-                hash_fields(&mut hasher, 0, &[key, value, &expires]);
-            }
-            KvOperation::Delete { key } => hash_fields(&mut hasher, 1, &[key]),
-            KvOperation::Require { key, expect } => match expect {
-                KvPrecondition::Absent => hash_fields(&mut hasher, 2, &[key]),
-                KvPrecondition::Present => hash_fields(&mut hasher, 3, &[key]),
-                KvPrecondition::ModRevision(revision) => hash_fields(&mut hasher, 4, &[key, &revision.to_be_bytes()]),
-                KvPrecondition::Value(value) => hash_fields(&mut hasher, 5, &[key, value]),
-            },
-            KvOperation::Add { key, by, floor: None } => hash_fields(&mut hasher, 6, &[key, &by.to_be_bytes()]),
-            KvOperation::Add { key, by, floor: Some(floor) } => {
-                hash_fields(&mut hasher, 7, &[key, &by.to_be_bytes(), &floor.to_be_bytes()]);
-            }
-        }
-    }
-    short_hash(&hasher)
-}
-
-/// Hashes a command's image and action. The terms, node and signature are excluded, because they may differ on a retry.
-pub(super) fn image_fingerprint(command: &ImageRightsCommand) -> RequestFingerprint {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(&command.image.0);
-    command.action.hash_into(&mut hasher);
-    short_hash(&hasher)
-}
-
-fn short_hash(hasher: &blake3::Hasher) -> RequestFingerprint {
-    let mut prefix = [0; 8];
-    hasher.finalize_xof().fill(&mut prefix);
-    RequestFingerprint::from_be_bytes(prefix)
 }
 
 impl DedupKey {
@@ -166,14 +133,6 @@ impl DedupKey {
             CommandCaller::Administrator => hashed_key(&[&[1]]),
             CommandCaller::User(user) => hashed_key(&[&[2], &user.0]),
         }
-    }
-}
-
-/// Hashes the operation's tag followed by its length-prefixed fields, which makes the encoding unambiguous.
-fn hash_fields(hasher: &mut blake3::Hasher, kind: u8, fields: &[&[u8]]) {
-    hasher.update(&[kind]);
-    for field in fields {
-        hasher.update(&(field.len() as u64).to_be_bytes()).update(field);
     }
 }
 
@@ -251,10 +210,11 @@ impl DedupGeneration {
 impl CachedWriteResult {
     fn size_bytes(&self) -> u64 {
         let results = match &self.outcome {
-            CachedCommandOutcome::One(_) => 0,
+            CachedCommandOutcome::One(_) | CachedCommandOutcome::User => 0,
             CachedCommandOutcome::Several(results) => size_of_val(results.as_slice()),
             CachedCommandOutcome::Refused(_) => size_of::<LedgerCommandRejection>(),
             CachedCommandOutcome::Image(_) => size_of::<ImageRightsOutcome>(),
+            CachedCommandOutcome::Inbox(_) => size_of::<InboxOutcome>(),
         };
         RESULT_OVERHEAD_BYTES + results as u64
     }
@@ -264,10 +224,8 @@ impl CachedWriteResult {
             Ok(LedgerCommandOutput::Kv(results)) if results.len() == 1 => CachedCommandOutcome::One(results[0]),
             Ok(LedgerCommandOutput::Kv(results)) => CachedCommandOutcome::Several(Arc::new(results.clone())),
             Ok(LedgerCommandOutput::Image(output)) => CachedCommandOutcome::Image(Box::new(*output)),
-            // Results of user and inbox commands are never cached.
-            Ok(LedgerCommandOutput::User | LedgerCommandOutput::Letter(_)) => {
-                CachedCommandOutcome::Several(Arc::default())
-            }
+            Ok(LedgerCommandOutput::User) => CachedCommandOutcome::User,
+            Ok(LedgerCommandOutput::Letter(output)) => CachedCommandOutcome::Inbox(Box::new(*output)),
             Err(error) => CachedCommandOutcome::Refused(Box::new(*error)),
         };
         CachedWriteResult { content: fingerprint, commit: result.commit, revision: result.revision, outcome }
@@ -279,6 +237,8 @@ impl CachedWriteResult {
             CachedCommandOutcome::Several(results) => Ok(LedgerCommandOutput::Kv(results.as_ref().clone())),
             CachedCommandOutcome::Refused(error) => Err(**error),
             CachedCommandOutcome::Image(output) => Ok(LedgerCommandOutput::Image(**output)),
+            CachedCommandOutcome::User => Ok(LedgerCommandOutput::User),
+            CachedCommandOutcome::Inbox(output) => Ok(LedgerCommandOutput::Letter(**output)),
         };
         LedgerCommandResult { commit: self.commit, revision: self.revision, outcome }
     }

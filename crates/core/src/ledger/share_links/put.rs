@@ -14,7 +14,7 @@ use crate::ledger::Ledger;
 use crate::ledger::image_rights::{ImageCommandContext, ImageTable};
 
 /// The authenticated request that carries the edit.
-pub(in crate::ledger) struct PutLinkContext {
+pub(super) struct PutLinkContext {
     /// Log index of the command's entry.
     pub commit: u64,
     pub caller: UserId,
@@ -27,7 +27,7 @@ pub(in crate::ledger) struct PutLinkContext {
 
 impl Ledger {
     /// Applies the edit, or changes nothing. Returns the link's number.
-    pub(in crate::ledger) fn put_link(
+    pub(super) fn put_link(
         &mut self,
         context: &PutLinkContext,
         link: &NewShareLink,
@@ -100,7 +100,15 @@ impl Ledger {
             action,
         };
         let apply = |images: &mut ImageTable, id: RequestId, command: &ImageRightsCommand| {
-            let context = ImageCommandContext { commit, caller, id, command, max_timestamp, entry_timestamp };
+            let context = ImageCommandContext {
+                commit,
+                caller,
+                id,
+                command,
+                max_timestamp,
+                entry_timestamp,
+                version: self.version,
+            };
             images.apply(&context, |user| user == link.id).map(drop)
         };
         let set_quota = ImageRightsAction::SetQuota { user: link.id, left: link.views };
@@ -112,7 +120,15 @@ impl Ledger {
                 apply(&mut images, id, &command(image, None, ImageRightsAction::Revoke { user: link.id }))?;
             } else if change.resets_views {
                 let command = &command(image, None, set_quota);
-                let context = ImageCommandContext { commit, caller, id, command, max_timestamp, entry_timestamp };
+                let context = ImageCommandContext {
+                    commit,
+                    caller,
+                    id,
+                    command,
+                    max_timestamp,
+                    entry_timestamp,
+                    version: self.version,
+                };
                 images.reset_quota(&context)?;
             }
         }

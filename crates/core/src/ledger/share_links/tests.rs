@@ -3,8 +3,9 @@
 use std::ops::Range;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::rights::{MAX_VIEWS, UnwrappedAccessTerms};
+use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand, MAX_VIEWS, UnwrappedAccessTerms};
 use image_cloud_base::protocol::share_links::{ShareLinkAction, ShareLinkChange, ShareLinkCommand};
 use image_cloud_base::protocol::user::{
     PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand, UserPublicKeys,
@@ -147,4 +148,25 @@ fn owner_over_the_quota_can_remove_but_not_add() {
     harness.max_bytes = 20;
     assert_eq!(harness.put(5..6, |_, _| ()), Err(LedgerError::TooMuchKept { most_bytes: 20 }));
     harness.put(0..0, |_, change| change.removed.push(image(0))).unwrap();
+}
+
+#[test]
+fn formerly_unlimited_link_can_be_granted_views() {
+    let mut harness = LinkHarness::with_images(0..1);
+    for views in [MAX_VIEWS, 1] {
+        harness.put(0..0, |link, change| (link.views, change.resets_views) = (views, true)).unwrap();
+    }
+    let grant = |harness: &mut LinkHarness, views| {
+        let (action, signed) = (ImageRightsAction::Grant { user: LINK, views }, harness.signed().unwrap());
+        let command = ImageRightsCommand { image: image(0), terms: None, node: NodeId(1), signed, action };
+        let request = LedgerRequest::Image(Box::new(command));
+        let id = RequestId([harness.ledger.dedup_len() as u8 + 100; 16]);
+        let write = LedgerWriteCommand { caller: CommandCaller::User(KEYS.user()), id, request };
+        harness.ledger.apply(harness.commit, &write).outcome.map(drop).map_err(|rejection| rejection.why)
+    };
+    assert_eq!(grant(&mut harness, 2), Err(LedgerError::TooManyViews), "earlier logs keep their rule");
+    harness.ledger.upgrade(ClusterVersion::REMAINING_VIEWS_LIMIT);
+    assert_eq!(grant(&mut harness, MAX_VIEWS), Err(LedgerError::TooManyViews));
+    assert_eq!(grant(&mut harness, 2), Ok(()));
+    assert_eq!(harness.ledger.image(image(0)).unwrap().rights[&LINK].left, 3);
 }

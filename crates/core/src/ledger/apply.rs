@@ -1,0 +1,240 @@
+//! Applies each write at most once, however late a retry or a hedged copy of it arrives.
+//!
+//! | Write | Its result is kept | For |
+//! |---|---|---|
+//! | key-value | in `Ledger::dedup` | one minute |
+//! | one that changes an image's rights, including a view | in the image's record | the record's lifetime |
+//! | an invitation or a key reset | as a receipt in the user table | until it expires |
+//! | a rejected view | nowhere, because the client repeats it with the same ID until it has the image | |
+//! | one whose signature is rejected | nowhere, so that the caller can sign it again | |
+//! | any other | in `Ledger::command_results` | as long as its signature can be valid |
+//!
+//! Before cluster version 10, a key reset has no receipt, and the last row covers only image commands. The other tables
+//! then recognize a duplicate only by the record that it created, so one that follows a later change is applied again.
+
+use image_cloud_base::id::UserId;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::inbox::{InboxAction, InboxLedgerCommand, InboxOutcome};
+use image_cloud_base::protocol::ledger::{
+    CommandCaller, KvOperation, LedgerCommandOutput, LedgerCommandRejection, LedgerCommandResult, LedgerError,
+    LedgerRequest, LedgerWriteCommand,
+};
+use image_cloud_base::protocol::rights::ImageRightsCommand;
+use image_cloud_base::protocol::share_links::{ShareLinkAction, ShareLinkCommand};
+use image_cloud_base::protocol::user::{SignatureKeyAndTime, UserAccountCommand};
+
+use super::Ledger;
+use super::dedup::{DedupLookup, fingerprint};
+use super::image_rights::{AppliedCommandOutput, ImageCommandContext};
+use super::inbox::InboxCommandContext;
+
+/// The outcome of evaluating a command, and whether the deduplication table must remember it.
+struct Evaluation {
+    result: LedgerCommandResult,
+    needs_caching: bool,
+}
+
+impl Ledger {
+    /// Applies a write atomically at log index `commit`. A duplicate request ID returns the original result and changes
+    /// nothing.
+    pub fn apply(&mut self, commit: u64, write: &LedgerWriteCommand) -> LedgerCommandResult {
+        let result = match &write.request {
+            LedgerRequest::Kv(operations) => self.apply_operations(commit, write, operations),
+            LedgerRequest::User { signed, command } => self.apply_once(write, |ledger| {
+                let output = ledger.users.apply(write, *signed, command, ledger.entry_timestamp, ledger.version);
+                let needs_caching = !matches!(output, Err(LedgerError::NotOfThisTime { .. }));
+                Evaluation { result: ledger.result(commit, output.map(|()| LedgerCommandOutput::User)), needs_caching }
+            }),
+            LedgerRequest::Image(command) => self
+                .authenticate(write, Some(command.signed))
+                .and_then(|caller| self.apply_once(write, |ledger| ledger.apply_image(commit, caller, write, command))),
+            LedgerRequest::Letter(command) => {
+                self.apply_signed(commit, write, Some(command.signed), |ledger, caller| {
+                    ledger.apply_inbox(commit, caller, write, command).map(LedgerCommandOutput::Letter)
+                })
+            }
+            LedgerRequest::Link(command) => match **command {
+                ShareLinkCommand { action: ShareLinkAction::View { image }, node, .. } => {
+                    self.view_link_image(commit, write, node, image).map(|view| self.image_result(&view))
+                }
+                _ => self.apply_signed(commit, write, command.signed, |ledger, caller| {
+                    let item = ledger.edit_link(commit, caller, write.id, command)?;
+                    Ok(LedgerCommandOutput::Letter(InboxOutcome { letter: Some(item) }))
+                }),
+            },
+            LedgerRequest::ReserveUpload { signed, blob, quota_bytes } => {
+                self.apply_signed(commit, write, Some(*signed), |ledger, owner| {
+                    ledger.reserve_upload(owner, *blob, *quota_bytes).map(|()| LedgerCommandOutput::User)
+                })
+            }
+        };
+        result.unwrap_or_else(|reason| self.result(commit, Err(reason)))
+    }
+
+    /// Whether the write's result is already known, so that applying it changes nothing.
+    pub fn is_duplicate(&self, write: &LedgerWriteCommand) -> bool {
+        let table = if matches!(write.request, LedgerRequest::Kv(_)) { &self.dedup } else { &self.command_results };
+        let is_cached =
+            || !matches!(table.lookup(write.caller, write.id, fingerprint(&write.request)), DedupLookup::Miss);
+        match (&write.request, write.caller) {
+            (LedgerRequest::Image(command), CommandCaller::User(user)) => {
+                is_cached() || self.images.is_no_op(user, write.id, command)
+            }
+            _ => self.is_deduplicated(write) && is_cached(),
+        }
+    }
+
+    /// Whether the write's result can be in a deduplication table.
+    fn is_deduplicated(&self, write: &LedgerWriteCommand) -> bool {
+        match &write.request {
+            LedgerRequest::Kv(_) | LedgerRequest::Image(_) => true,
+            LedgerRequest::Link(command) if matches!(command.action, ShareLinkAction::View { .. }) => false,
+            // Once the invitation has expired, the same ID creates a new one.
+            LedgerRequest::User { command: UserAccountCommand::InviteOnce { .. }, .. } => false,
+            _ => self.version >= ClusterVersion::COMMAND_DEDUPLICATION,
+        }
+    }
+
+    fn result(&self, commit: u64, outcome: Result<LedgerCommandOutput, LedgerError>) -> LedgerCommandResult {
+        let outcome = outcome.map_err(|why| LedgerCommandRejection { operation: 0, why });
+        LedgerCommandResult { commit, revision: self.revision, outcome }
+    }
+
+    fn image_result(&self, applied: &AppliedCommandOutput) -> LedgerCommandResult {
+        self.result(applied.commit, Ok(LedgerCommandOutput::Image(applied.output)))
+    }
+
+    fn authenticate(
+        &self,
+        write: &LedgerWriteCommand,
+        signed: Option<SignatureKeyAndTime>,
+    ) -> Result<UserId, LedgerError> {
+        self.users.authenticate(write.caller, signed.ok_or(LedgerError::UnknownCaller)?, self.entry_timestamp)
+    }
+
+    fn apply_operations(
+        &mut self,
+        commit: u64,
+        write: &LedgerWriteCommand,
+        operations: &[KvOperation],
+    ) -> Result<LedgerCommandResult, LedgerError> {
+        let fingerprint = fingerprint(&write.request);
+        match self.dedup.lookup(write.caller, write.id, fingerprint) {
+            DedupLookup::Hit(result) => return Ok(result),
+            DedupLookup::IdReused => return Err(LedgerError::IdReused),
+            DedupLookup::Miss => {}
+        }
+        let outcome = self.kv.apply(operations, self.time, self.revision + 1);
+        let (outcome, changed) = match outcome {
+            Ok((results, changed)) => (Ok(LedgerCommandOutput::Kv(results)), changed),
+            Err(error) => (Err(error), false),
+        };
+        self.revision += u64::from(changed);
+        let result = LedgerCommandResult { commit, revision: self.revision, outcome };
+        self.dedup.insert(self.time, write.caller, write.id, fingerprint, &result);
+        Ok(result)
+    }
+
+    /// Checks the signature, and then applies the command unless it is a duplicate.
+    fn apply_signed(
+        &mut self,
+        commit: u64,
+        write: &LedgerWriteCommand,
+        signed: Option<SignatureKeyAndTime>,
+        apply: impl FnOnce(&mut Ledger, UserId) -> Result<LedgerCommandOutput, LedgerError>,
+    ) -> Result<LedgerCommandResult, LedgerError> {
+        let caller = self.authenticate(write, signed)?;
+        self.apply_once(write, |ledger| {
+            let outcome = apply(ledger, caller);
+            Evaluation { result: ledger.result(commit, outcome), needs_caching: true }
+        })
+    }
+
+    /// Returns the cached result of a duplicate, or else evaluates the command.
+    fn apply_once(
+        &mut self,
+        write: &LedgerWriteCommand,
+        evaluate: impl FnOnce(&mut Ledger) -> Evaluation,
+    ) -> Result<LedgerCommandResult, LedgerError> {
+        if !self.is_deduplicated(write) {
+            return Ok(evaluate(self).result);
+        }
+        let fingerprint = fingerprint(&write.request);
+        match self.command_results.lookup(write.caller, write.id, fingerprint) {
+            DedupLookup::Hit(result) => return Ok(result),
+            DedupLookup::IdReused => return Err(LedgerError::IdReused),
+            DedupLookup::Miss => {}
+        }
+        let Evaluation { result, needs_caching } = evaluate(self);
+        if needs_caching {
+            self.command_results.insert(self.time, write.caller, write.id, fingerprint, &result);
+        }
+        Ok(result)
+    }
+
+    fn apply_image(
+        &mut self,
+        commit: u64,
+        caller: UserId,
+        write: &LedgerWriteCommand,
+        command: &ImageRightsCommand,
+    ) -> Evaluation {
+        let (max_timestamp, entry_timestamp) = (self.latest_timestamp, self.entry_timestamp);
+        let context = ImageCommandContext {
+            commit,
+            caller,
+            id: write.id,
+            command,
+            max_timestamp,
+            entry_timestamp,
+            version: self.version,
+        };
+        let applied = self
+            .images
+            .apply(&context, |user| self.users.can_hold_rights(user) || self.share_links.get(user).is_some());
+        let (result, is_recorded) = match applied {
+            Ok(applied) => (self.image_result(&applied), applied.is_recorded),
+            // The record already holds a reused ID, with the command that first used it.
+            Err(reason) => (self.result(commit, Err(reason)), reason == LedgerError::IdReused),
+        };
+        Evaluation { result, needs_caching: !is_recorded && !command.action.is_reevaluated_on_retry() }
+    }
+
+    fn apply_inbox(
+        &mut self,
+        commit: u64,
+        caller: UserId,
+        write: &LedgerWriteCommand,
+        command: &InboxLedgerCommand,
+    ) -> Result<InboxOutcome, LedgerError> {
+        let (id, max_timestamp, entry_timestamp) = (write.id, self.latest_timestamp, self.entry_timestamp);
+        let link_blob_bytes = self.share_links.blobs().owner_bytes(caller);
+        let context = InboxCommandContext {
+            commit,
+            caller,
+            id,
+            command,
+            max_timestamp,
+            entry_timestamp,
+            link_blob_bytes,
+            version: self.version,
+        };
+        if let InboxAction::OfferKept { kept: blob, .. } = &command.action {
+            self.uploads.check_not_discarded(caller, [blob.file])?;
+        }
+        let closed_offer = match command.action {
+            InboxAction::Close { number } => self.inbox.offer_blobs().owner_and_blob(number),
+            _ => None,
+        };
+        let output = self.inbox.apply(&context, &mut self.images, |user| self.users.can_hold_rights(user))?;
+        if let Some((owner, blob)) = closed_offer {
+            self.record_withdrawal(owner, blob);
+        }
+        if let InboxAction::OfferKept { kept: blob, .. } = &command.action
+            && self.references(caller, blob.file)
+        {
+            self.withdrawals.remove(blob.file.hash);
+        }
+        Ok(output)
+    }
+}
