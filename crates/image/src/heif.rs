@@ -43,6 +43,15 @@ impl<'a> HeifFile<'a> {
         })
     }
 
+    /// The bodies of the primary image's `colr` boxes, or of all of them if it has none, as a grid of tiles may not. A gain
+    /// map's color space does not apply to the primary image.
+    pub(crate) fn primary_color_boxes(&self) -> Vec<&'a [u8]> {
+        let indexes = self.meta.primary_property_indexes(self.file).unwrap_or_default();
+        let colors = (1..).zip(self.meta.properties(self.file)).filter(|(_, property)| property.kind == *b"colr");
+        let (primary, others): (Vec<_>, Vec<_>) = colors.partition(|(index, _)| indexes.contains(index));
+        if primary.is_empty() { others } else { primary }.into_iter().map(|(_, color)| &self.file[color.body]).collect()
+    }
+
     /// Whether the file also has an image sequence, such as an animation or a burst.
     pub fn has_sequence(&self) -> bool {
         find_box(self.file, 0..self.file.len(), b"moov").is_some()
@@ -161,6 +170,23 @@ impl MetaBox {
     pub fn properties(&self, file: &[u8]) -> impl Iterator<Item = IsoBox> {
         let container = self.child(b"iprp").and_then(|iprp| find_box(file, iprp.body.clone(), b"ipco"));
         boxes(file, container.map_or(0..0, |container| container.body))
+    }
+
+    /// Returns the positions in [`properties`](Self::properties), counted from 1, of the primary item's properties.
+    fn primary_property_indexes(&self, file: &[u8]) -> Option<Vec<usize>> {
+        let mut reader = FieldReader::new(file, find_box(file, self.child(b"iprp")?.body.clone(), b"ipma")?.body);
+        let (version, flags) = (reader.uint(1)?, reader.uint(3)?);
+        // The highest bit of an index marks the property as essential.
+        let (index_size, index_mask) = if flags & 1 == 0 { (1, 0x7f) } else { (2, 0x7fff) };
+        for _ in 0..reader.uint(4)? {
+            let id = reader.uint(if version == 0 { 2 } else { 4 })?;
+            let indexes = (0..reader.uint(1)?).map(|_| Some(reader.uint(index_size)? & index_mask));
+            let indexes = indexes.collect::<Option<_>>()?;
+            if Some(id) == self.primary_item {
+                return Some(indexes);
+            }
+        }
+        None
     }
 
     /// Returns the location of all item data, as pairs of item ID and file range. Returns `None` if any data is

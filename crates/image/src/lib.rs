@@ -62,6 +62,7 @@ pub mod buffer_pool;
 mod carrier;
 mod carrier_layout;
 pub mod cluster_keys;
+mod color_space;
 pub mod cover;
 mod decode;
 mod deprecated;
@@ -87,6 +88,7 @@ pub mod unseal;
 
 pub use buffer_pool::BufferPool;
 pub use cluster_keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
+pub use color_space::has_color_code_points;
 pub use cover::CoverImage;
 pub use encrypt::{decrypt_image, encrypt_image};
 pub use error::ImageError;

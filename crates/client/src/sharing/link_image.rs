@@ -7,7 +7,8 @@ use std::path::Path;
 use bytes::Bytes;
 use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::{
-    DownscaledImage, ImageError, ImageFileFormat, ImageSizeLimits, PreviewKind, detect_corruption, strip_metadata,
+    DownscaledImage, ImageError, ImageFileFormat, ImageSizeLimits, PreviewKind, detect_corruption,
+    has_color_code_points, strip_metadata,
 };
 
 use super::heif_converter::{self, ConversionError};
@@ -72,6 +73,9 @@ impl ShareLinkImageCopy {
         match decoded {
             _ if keep_original => {}
             DecodedPhoto::Still(image) => {
+                if has_color_code_points(&copy.bytes) {
+                    copy.warnings.push(LinkImageWarning { name: copy.name.clone(), kind: WarningKind::ColorLost });
+                }
                 copy.name = format!("{}.jpg", Path::new(&copy.name).file_stem().unwrap_or_default().display());
                 (copy.bytes, copy.dimensions) = (image.to_jpeg().into(), Some(image.dimensions()));
                 copy.is_smaller = true;
@@ -159,6 +163,7 @@ enum WarningKind {
     LocationRetained,
     Unconverted(ConversionError),
     MayNotDisplay,
+    ColorLost,
 }
 
 impl fmt::Display for LinkImageWarning {
@@ -183,6 +188,11 @@ impl fmt::Display for LinkImageWarning {
                 };
                 write!(formatter, "{name} is shared as HEIC, which only Safari displays ({error}); hint: {hint}")
             }
+            WarningKind::ColorLost => write!(
+                formatter,
+                "{name} has HDR or wide-gamut color, and will look flat through the link; hint: {EXPORT}, or add \
+                 --original to send the file with its metadata"
+            ),
             WarningKind::MayNotDisplay => {
                 write!(formatter, "{name} is shared in a format that browsers may not display; hint: {EXPORT}")
             }

@@ -13,13 +13,20 @@ fn png() -> Vec<u8> {
 
 /// The header of a square HEIF image, with a location in a metadata box.
 fn heif(brand: &[u8], side: u32) -> Vec<u8> {
+    heif_with_colors(brand, side, &[])
+}
+
+/// Like [`heif`], with `colr` boxes. Only the first belongs to the primary image.
+fn heif_with_colors(brand: &[u8], side: u32, colors: &[&[u8]]) -> Vec<u8> {
     let iso_box = |kind: &[u8], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes(), kind, body].concat();
     let size = iso_box(b"ispe", &[0, side, side].map(u32::to_be_bytes).concat());
+    let properties = [size, colors.iter().flat_map(|color| iso_box(b"colr", color)).collect()].concat();
+    let associations = iso_box(b"ipma", b"\0\0\0\0\0\0\0\x01\0\x01\x02\x01\x82");
     let children = [
         vec![0; 4],
         iso_box(b"pitm", b"\0\0\0\0\0\x01"),
         iso_box(b"iinf", &[&b"\0\0\0\0\0\x01"[..], &iso_box(b"infe", b"\x02\0\0\0\0\x01\0\0hvc1\0")].concat()),
-        iso_box(b"iprp", &iso_box(b"ipco", &size)),
+        iso_box(b"iprp", &[iso_box(b"ipco", &properties), associations].concat()),
         iso_box(b"xml ", LOCATION),
     ];
     [iso_box(b"ftyp", brand), iso_box(b"meta", &children.concat())].concat()
@@ -84,4 +91,18 @@ fn unusable_files_are_rejected() {
     assert!(matches!(prepare("a.heic", &heif(b"heic", 15_000), unreachable), Err(ImageError::TooManyPixels { .. })));
     assert!(matches!(prepare("a.heic", &heif(b"heic", 1)[..40], unreachable), Err(ImageError::Truncated { .. })));
     assert_eq!(prepare("a.txt", b"text", unreachable).err(), Some(ImageError::NotAnImage));
+}
+
+#[test]
+fn color_that_a_jpeg_cannot_keep_is_reported() {
+    let warns = |name: &str, file: &[u8]| {
+        warnings(&prepare(name, file, WORKING).unwrap()).starts_with(&format!("{name} has HDR or wide-gamut color"))
+    };
+    let [srgb, p3, pq]: [&[u8]; 3] = [b"nclx\0\x01\0\x0d", b"nclx\0\x0c\0\x0d", b"nclx\0\x09\0\x10"];
+    for (colors, expected) in [(&[srgb][..], false), (&[p3], true), (&[pq], true), (&[srgb, pq], false)] {
+        assert_eq!(warns("a.heic", &heif_with_colors(b"heic", 1, colors)), expected, "{colors:?}");
+    }
+    let mut hdr_png = png();
+    hdr_png.splice(33..33, *b"\0\0\0\x04cICP\x09\x10\0\x01\x4d\x23\x23\xfe");
+    assert!(warns("a.png", &hdr_png) && !warns("a.png", &png()));
 }
