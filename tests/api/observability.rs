@@ -109,6 +109,12 @@ async fn admin_can_reset_lost_keys() {
     let with_lost_keys = format!("inbox --user alice --keys {}", fixture.path("lost").display());
     let (code, _, stderr) = fixture.cluster.run_client(&with_lost_keys).await;
     assert!(code == 5 && stderr.contains("revoked by a key reset"), "{stderr}");
+    let (_, stdout, stderr) =
+        fixture.cluster.run_client(&(with_lost_keys.replacen("inbox", "whoami", 1) + " --json")).await;
+    assert!(
+        stdout.contains("\"key_is_current\":false") && stderr.contains("revoked by a key reset"),
+        "{stdout}{stderr}"
+    );
     fixture.run_ok("register alice").await;
     fixture.run_ok("revoke @locked.png bob --user alice").await;
     assert_ne!(fixture.run_client("register bob").await.0, 0, "the reset must not affect other users");

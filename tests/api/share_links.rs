@@ -101,6 +101,27 @@ async fn link_expires_and_link_port_does_not_expose_api() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn expired_image_is_neither_offered_nor_linked_until_it_is_extended() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    let url = fixture.run_client("share @photo.png --link Grandma=2 --user alice").await.1;
+    let link = ShareLinkClient::new(&fixture, &url);
+    let image = link.status().await.unwrap().left.into_keys().next().unwrap();
+    fixture.run_ok(&format!("expire {image} --in 1ms --user alice")).await;
+    testkit::wait_for("the link has no views", async || {
+        (remaining_views(&link.status().await.unwrap()) == [0]).then_some(())
+    })
+    .await;
+
+    fixture.run_ok("share @photo.png --to bob=3 --user alice").await;
+    fixture.run_ok("expire @locked_photo.png --in 1ms --user alice").await;
+    let inbox = async |user: &str| fixture.run_client(&format!("inbox --user {user} -o json")).await.1;
+    testkit::wait_for("the offer has ended", async || (inbox("bob").await.trim() == "[]").then_some(())).await;
+    assert!(inbox("alice").await.contains("\"left\":0"), "the owner can still withdraw the offer");
+    fixture.run_ok("expire @locked_photo.png --never --user alice").await;
+    assert!(inbox("bob").await.contains("\"left\":3"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sharing_warns_about_location_metadata() {
     let fixture = SharingFixture::start(&["alice"]).await;
     fs::write(fixture.path("scan.tif"), b"II*\0 with GPS tags").unwrap();

@@ -64,10 +64,10 @@ pub async fn join(
     let name = options.name.to_owned();
     if let Some(local_name) = find_local_name(cluster_identity, store, &name)? {
         let identity = store.load(cluster_identity.cluster_id, &local_name, prompt)?;
-        match cluster.user(Some(identity.signer()), new_request_id(), &identity.user().to_string()).await {
-            Ok(Some(_)) => return Ok(identity),
-            // The cluster was restored from a backup that predates this user.
-            Ok(None) => {}
+        // Unlike the user list, the inbox always checks the signature, and so rejects keys that were reset.
+        match cluster.inbox_item(identity.signer(), 1).await {
+            Ok(_) => return Ok(identity),
+            // The cluster may have been restored from a backup that predates this user.
             Err(error) if error.problem_code() == Some(ProblemCode::SignatureRefused) => {}
             Err(error) => return Err(error.into()),
         }

@@ -98,6 +98,7 @@ pub async fn get(
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
     let BlobDownloadQuery { offer: letter, offset: from } = query.into_inner();
+    node.rights.check_offer_not_ended(signer.user, letter).await?;
     let download = node.kept.open_offer(signer.user, letter).await?;
     download_response(download, from, node.into_inner())
 }

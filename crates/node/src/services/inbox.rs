@@ -13,7 +13,7 @@ use image_cloud_base::protocol::inbox::{
     MAX_INBOX_PAGE_SIZE, NewInboxItem,
 };
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerRequest, LedgerWriteCommand,
+    CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
 };
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::UnixMillis;
@@ -114,11 +114,45 @@ impl RightsService {
         self.read_barrier().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
         let (user, now) = (signer.user, self.ledger.raft.cluster_time());
-        let mut records = ledger.inbox().list_after(user, after);
+        let mut records =
+            ledger.inbox().list_after(user, after).filter(|(_, record)| !has_ended_for(user, &ledger, now, record));
         let page = records.by_ref().take(limit.clamp(1, MAX_INBOX_PAGE_SIZE));
         let items = page.filter_map(|(number, record)| to_inbox_item(user, &ledger, now, (number, record))).collect();
         Ok(InboxPage { commit, letters: items, more: records.next().is_some() })
     }
+
+    /// Rejects the download of an offer that has ended, because its blob includes a preview that needs no view.
+    pub(crate) async fn check_offer_not_ended(&self, user: UserId, number: u64) -> Result<(), ProblemDetails> {
+        let now = self.date();
+        let has_ended = || {
+            let (_, ledger) = self.ledger.raft.ledger();
+            ledger.inbox().get_for_user(user, number).map(|record| has_ended_for(user, &ledger, now, record))
+        };
+        if has_ended() != Some(false) {
+            // The local state may be missing the offer, or an extension.
+            self.read_barrier().await?;
+        }
+        if has_ended() == Some(true) {
+            return Err(ProblemDetails::new(ProblemCode::NotFound, LedgerError::NoSuchLetter.to_string()));
+        }
+        Ok(())
+    }
+}
+
+/// When the item ends. An offer ends early if its image expires, and continues if the owner extends the image.
+fn end_time(ledger: &Ledger, record: &InboxRecord) -> UnixMillis {
+    let NewInboxItem { image, terms, matter, .. } = &record.letter;
+    let image_expiry = match matter {
+        InboxItemKind::Offer { .. } => ledger.image(*image).map_or(terms.expires, |image| image.expires),
+        InboxItemKind::Request { .. } => None,
+    };
+    image_expiry.map_or(record.expires_at(), |expiry| expiry.min(record.expires_at()))
+}
+
+/// Whether the item is hidden from `user`. The sender still sees an offer that has ended, because its stored image counts
+/// toward their quota until they withdraw it.
+fn has_ended_for(user: UserId, ledger: &Ledger, now: UnixMillis, record: &InboxRecord) -> bool {
+    record.from != user && end_time(ledger, record) <= now
 }
 
 /// Rejects a malformed key, which the ledger would otherwise retain for a month.
@@ -139,7 +173,9 @@ fn to_inbox_item(
     let is_offer = matches!(matter, InboxItemKind::Offer { .. });
     // Possessing an image must not reveal its owner, so a requester sees the owner only after approval.
     let can_see_owner = is_offer || user == *to || matches!(record.state, InboxItemState::Approved { .. });
+    let until = end_time(ledger, record);
     let views_left = match ledger.image(*image) {
+        _ if until <= now => 0,
         Some(record) => record.rights.get(to).map_or(0, |right| right.left),
         None => terms.rights.get(to).copied().unwrap_or_default(),
     };
@@ -149,7 +185,7 @@ fn to_inbox_item(
         to: if can_see_owner { ledger.user(*to) } else { None },
         image: *image,
         at: record.at,
-        until: record.expires_at(),
+        until,
         matter: *matter,
         state: record.state,
         name: BASE64_STANDARD.encode(name),

@@ -156,11 +156,21 @@ impl RightsService {
         ledger.links().owned_by(owner).map(|(_, link)| (link.number, link.list.hash)).collect()
     }
 
-    /// Returns the images of a link to which the owner has revoked access.
+    /// Returns the images of a link to which the owner has revoked access, or that have expired.
     pub(crate) fn revoked_link_images(&self, id: UserId) -> Vec<ImageId> {
         let (_, ledger) = self.ledger.raft.ledger();
         let images = ledger.active_link(id).into_iter().flat_map(|link| link.pictures.keys().copied());
-        images.filter(|image| ledger.is_revoked(*image, id)).collect()
+        images.filter(|image| self.link_image_error(&ledger, id, *image).is_some()).collect()
+    }
+
+    /// Returns why one of a link's images is closed, if it is.
+    fn link_image_error(&self, ledger: &Ledger, link: UserId, image: ImageId) -> Option<LedgerError> {
+        let has_expired = || ledger.image(image).and_then(|record| record.expires).is_some_and(|at| at <= self.date());
+        if ledger.is_revoked(image, link) {
+            Some(LedgerError::RightRevoked)
+        } else {
+            has_expired().then_some(LedgerError::Expired)
+        }
     }
 
     /// Returns a ledger snapshot in which to look up link `id`. If the link is unknown locally, catches up first,
@@ -181,7 +191,9 @@ impl RightsService {
     pub async fn link_status(&self, id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
         let ledger = self.ledger_with_link(id).await?;
         let link = ledger.active_link(id).ok_or_else(link_not_found)?;
-        let views_left = link_rights(&ledger, id, link).into_iter().map(|(image, right)| (image, right.left)).collect();
+        let left = |image, right: ViewBalance| self.link_image_error(&ledger, id, image).map_or(right.left, |_| 0);
+        let views_left = link_rights(&ledger, id, link).into_iter().map(|(image, right)| (image, left(image, right)));
+        let views_left = views_left.collect();
         Ok(ShareLinkVisitorInfo { until: link.until, list: link.list.hash, left: views_left })
     }
 
@@ -193,8 +205,9 @@ impl RightsService {
         let ledger = self.ledger_with_link(id).await?;
         let link = ledger.active_link(id).ok_or_else(link_not_found)?;
         // The blob contains the image's thumbnails, which need no view.
-        if link.pictures.iter().any(|(image, blob)| blob.hash == hash && ledger.is_revoked(*image, id)) {
-            return Err(ProblemDetails::new(ProblemCode::Denied, LedgerError::RightRevoked.to_string()));
+        let mut images = link.pictures.iter().filter(|(_, blob)| blob.hash == hash);
+        if let Some(error) = images.find_map(|(image, _)| self.link_image_error(&ledger, id, *image)) {
+            return Err(ProblemDetails::new(ProblemCode::Denied, error.to_string()));
         }
         let file = link.file(hash).ok_or_else(link_not_found)?;
         self.kept.open_linked(id, file).await

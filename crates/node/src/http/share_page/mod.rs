@@ -95,7 +95,7 @@ async fn authenticate_link(node: &Node, request: &HttpRequest) -> Result<UserId,
 struct LinkStatusResponse {
     #[serde(flatten)]
     info: ShareLinkVisitorInfo,
-    /// The images that the page hides, because the owner revoked access to them.
+    /// The images that the page hides, because the owner revoked access to them or they have expired.
     revoked: Vec<ImageId>,
 }
 

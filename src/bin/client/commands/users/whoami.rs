@@ -1,6 +1,7 @@
 //! `client whoami`: shows the local identity and whether the cluster accepts its keys.
 
 use image_cloud_base::id::{ClusterId, UserId, UserKeyId};
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
 use serde::Serialize;
@@ -8,6 +9,7 @@ use serde::Serialize;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
 use crate::support::output::{OutputFormat, print_values};
+use crate::support::report::warn;
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -29,7 +31,7 @@ struct WhoamiResult {
     user: UserId,
     key: UserKeyId,
     cluster: ClusterId,
-    /// Whether the local keys match the user's current keys in the cluster.
+    /// Whether the local keys are the user's current keys in the cluster, and were not rejected.
     key_is_current: bool,
     is_expelled: bool,
     has_passphrase: bool,
@@ -39,13 +41,26 @@ pub async fn run(arguments: &WhoamiArguments, target: &ClusterConnectionArgument
     let UserSession { cluster, about, identity } = arguments.user.open(target).await?;
     let registered = cluster.user(Some(identity.signer()), new_request_id(), &identity.user().to_string()).await?;
     let keys = identity.signer().keys();
+    let is_expelled = registered.as_ref().is_some_and(|registered| registered.is_expelled);
+    let mut key_is_current = registered.is_some_and(|registered| registered.keys == keys);
+    // The user list still shows keys that were reset. Only a request that needs a signature finds out.
+    if key_is_current
+        && !is_expelled
+        && let Err(error) = cluster.inbox_item(identity.signer(), 1).await
+    {
+        if error.problem_code() != Some(ProblemCode::SignatureRefused) {
+            return Err(error.into());
+        }
+        warn(error);
+        key_is_current = false;
+    }
     let result = WhoamiResult {
         name: identity.name().to_owned(),
         user: identity.user(),
         key: keys.id(),
         cluster: about.cluster_id,
-        key_is_current: registered.as_ref().is_some_and(|registered| registered.keys == keys),
-        is_expelled: registered.is_some_and(|registered| registered.is_expelled),
+        key_is_current,
+        is_expelled,
         has_passphrase: identity.file().is_encrypted(),
     };
     print_values(&result, arguments.output)
