@@ -1,7 +1,11 @@
 //! Log filters that all binaries share. A bare level in `RUST_LOG`, such as `debug`, applies to Image Cloud only.
 //! Libraries log at most warnings unless `RUST_LOG` names them, as in `debug,reqwest=trace`.
 
+mod queue;
+
 use log::LevelFilter;
+
+pub use queue::LogQueue;
 
 /// Log target prefixes of the workspace's libraries and binaries.
 const OWN_TARGETS: [&str; 4] = ["image_cloud", "client", "cloud_node", "demo"];

@@ -5,15 +5,14 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::logging::LogQueue;
 use parking_lot::Mutex;
 
-/// The queue capacity. Excess lines are dropped, and the log reports how many.
-const MAX_QUEUED_LINES: usize = 4096;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of recent lines retained in memory per node.
 const TAIL_LINES: usize = 8;
@@ -21,33 +20,16 @@ const TAIL_LINES: usize = 8;
 /// Longer lines are split.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 
-/// A message for the writer thread.
-enum NodeLogWriterCommand {
-    Line(String),
-    /// Notifies the caller once all earlier lines are written.
-    Flush(SyncSender<()>),
-}
-
 #[derive(Clone, Debug)]
 pub struct CombinedNodeLog {
-    sender: SyncSender<NodeLogWriterCommand>,
+    queue: LogQueue,
     tails: Arc<Mutex<BTreeMap<NodeId, VecDeque<String>>>>,
 }
 
 impl CombinedNodeLog {
     /// Spawns a thread that writes the log to `out`.
-    pub fn new(mut out: impl Write + Send + 'static) -> io::Result<CombinedNodeLog> {
-        let (sender, receiver) = sync_channel(MAX_QUEUED_LINES);
-        thread::Builder::new().name("log".to_owned()).spawn(move || {
-            for command in receiver {
-                // Ignore errors: the reader may have exited.
-                let _ = match command {
-                    NodeLogWriterCommand::Line(line) => out.write_all(line.as_bytes()),
-                    NodeLogWriterCommand::Flush(ack) => out.flush().map(|()| drop(ack)),
-                };
-            }
-        })?;
-        Ok(CombinedNodeLog { sender, tails: Arc::default() })
+    pub fn new(out: impl Write + Send + 'static) -> io::Result<CombinedNodeLog> {
+        Ok(CombinedNodeLog { queue: LogQueue::start(out)?, tails: Arc::default() })
     }
 
     /// Spawns a thread that logs a node's output until the node exits, and copies it to `node_file` if given.
@@ -62,7 +44,6 @@ impl CombinedNodeLog {
         let log = self.clone();
         thread::Builder::new().name(format!("log-{node}")).spawn(move || {
             let mut output = BufReader::new(output);
-            let mut dropped = 0_u64;
             let mut line = Vec::new();
             while (&mut output).take(MAX_LINE_BYTES).read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
                 if let Some(file) = &mut node_file {
@@ -70,14 +51,7 @@ impl CombinedNodeLog {
                 }
                 let text = String::from_utf8_lossy(&line).trim_end().to_owned();
                 log.push_tail(node, &text);
-                let gap = match dropped {
-                    0 => String::new(),
-                    _ => format!("node {node} | ({dropped} lines dropped)\n"),
-                };
-                match log.sender.try_send(NodeLogWriterCommand::Line(format!("{gap}node {node} | {text}\n"))) {
-                    Ok(()) => dropped = 0,
-                    Err(_) => dropped += 1,
-                }
+                log.queue.push(format!("node {node} | {text}\n").into_bytes());
                 line.clear();
             }
         })?;
@@ -95,16 +69,13 @@ impl CombinedNodeLog {
 
     /// Logs a message from the runner, prefixing each of its lines.
     pub fn write_runner_line(&self, text: &str) {
-        let lines = text.lines().map(|line| format!("runner | {line}\n")).collect();
-        let _ = self.sender.try_send(NodeLogWriterCommand::Line(lines));
+        let lines: String = text.lines().map(|line| format!("runner | {line}\n")).collect();
+        self.queue.push(lines.into_bytes());
     }
 
     /// Waits up to one second for queued lines to be written.
     pub fn flush(&self) {
-        let (ack, ack_rx) = sync_channel(1);
-        if self.sender.try_send(NodeLogWriterCommand::Flush(ack)).is_ok() {
-            let _ = ack_rx.recv_timeout(Duration::from_secs(1));
-        }
+        self.queue.flush(FLUSH_TIMEOUT);
     }
 
     /// Returns a node's most recent lines.
@@ -122,7 +93,7 @@ pub struct RotatingLogFile {
 }
 
 impl RotatingLogFile {
-    /// The rotation threshold. The two files together use at most twice this size, unless rotation fails.
+    /// The rotation threshold. While rotation fails, the file is truncated at twice this size.
     const MAX_BYTES: u64 = 32 << 20;
 
     /// Opens the file for appending, creating it if necessary.
@@ -137,7 +108,13 @@ impl Write for RotatingLogFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.bytes > RotatingLogFile::MAX_BYTES {
             // On Windows, a program that follows the log prevents the rename. The next write tries again.
-            let _ = std::fs::rename(&self.path, self.path.with_added_extension("old"));
+            let old = self.path.with_added_extension("old");
+            if let Err(error) = std::fs::rename(&self.path, &old)
+                && self.bytes > 2 * RotatingLogFile::MAX_BYTES
+            {
+                let notice = format!("runner | log truncated: cannot rename it to {}: {error}\n", old.display());
+                std::fs::write(&self.path, notice)?;
+            }
             *self = RotatingLogFile::open(&self.path)?;
         }
         let written = self.file.write(bytes)?;
@@ -180,6 +157,18 @@ mod tests {
         RotatingLogFile::open(&path).unwrap().write_all(b"new").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"new");
         assert!(directory.path().join("nodes.log.old").exists());
+    }
+
+    #[test]
+    fn file_is_bounded_while_rotation_fails() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("nodes.log");
+        File::create(&path).unwrap().set_len(2 * RotatingLogFile::MAX_BYTES + 1).unwrap();
+        std::fs::create_dir_all(directory.path().join("nodes.log.old/obstacle")).unwrap();
+        RotatingLogFile::open(&path).unwrap().write_all(b"new").unwrap();
+        assert!(path.metadata().unwrap().len() < 1000);
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert!(text.contains("cannot rename") && text.ends_with("\nnew"), "{text}");
     }
 
     #[test]

@@ -1,0 +1,142 @@
+//! A bounded queue in front of a log destination, so that a full pipe or a slow file never blocks the code that logs.
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{mem, thread};
+
+/// Capacity of a queue: about 30,000 lines.
+const MAX_QUEUED_BYTES: usize = 4 << 20;
+
+/// Writes records to a destination on a dedicated thread. Clones share the same queue.
+///
+/// A full queue drops its oldest records, because the last ones explain an exit. The output reports each gap.
+#[derive(Clone, Debug)]
+pub struct LogQueue(Arc<Producer>);
+
+/// Ends the writer thread when the last handle is dropped.
+#[derive(Debug)]
+struct Producer(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<QueueState>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct QueueState {
+    records: VecDeque<Vec<u8>>,
+    bytes: usize,
+    /// Lines dropped before the first queued record.
+    dropped_lines: usize,
+    /// Number of records ever pushed.
+    pushed: u64,
+    /// Number of records that have been written or reported as dropped.
+    finished: u64,
+    is_closed: bool,
+}
+
+impl LogQueue {
+    /// Starts the thread that writes to `destination`.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be started.
+    pub fn start(mut destination: impl Write + Send + 'static) -> io::Result<LogQueue> {
+        let shared = Arc::<Shared>::default();
+        let queue = LogQueue(Arc::new(Producer(shared.clone())));
+        thread::Builder::new().name("output".to_owned()).spawn(move || shared.write_records(&mut destination))?;
+        Ok(queue)
+    }
+
+    /// Queues one or more complete lines. Never waits for the destination.
+    pub fn push(&self, record: Vec<u8>) {
+        let shared = &self.0.0;
+        let mut state = shared.state();
+        while state.bytes + record.len() > MAX_QUEUED_BYTES
+            && let Some(oldest) = state.pop()
+        {
+            state.dropped_lines += oldest.split_inclusive(|byte| *byte == b'\n').count();
+        }
+        state.bytes += record.len();
+        state.pushed += 1;
+        state.records.push_back(record);
+        drop(state);
+        shared.changed.notify_all();
+    }
+
+    /// Waits up to `timeout` until the records queued so far are written.
+    pub fn flush(&self, timeout: Duration) {
+        let shared = &self.0.0;
+        let state = shared.state();
+        let pushed = state.pushed;
+        drop(shared.changed.wait_timeout_while(state, timeout, |state| state.finished < pushed));
+    }
+}
+
+impl Drop for Producer {
+    fn drop(&mut self) {
+        self.0.state().is_closed = true;
+        self.0.changed.notify_all();
+    }
+}
+
+impl QueueState {
+    fn pop(&mut self) -> Option<Vec<u8>> {
+        self.records.pop_front().inspect(|record| self.bytes -= record.len())
+    }
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, QueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs until the queue is closed and empty.
+    fn write_records(&self, destination: &mut dyn Write) {
+        loop {
+            let state = self.changed.wait_while(self.state(), |state| state.records.is_empty() && !state.is_closed);
+            let mut state = state.unwrap_or_else(PoisonError::into_inner);
+            let Some(mut record) = state.pop() else { return };
+            let (dropped, finished) = (mem::take(&mut state.dropped_lines), state.pushed - state.records.len() as u64);
+            drop(state);
+            if dropped > 0 {
+                let notice = format!("({dropped} log lines dropped because the output was blocked or too slow)\n");
+                record = [notice.into_bytes(), record].concat();
+            }
+            // The reader may have exited, and there is nowhere to report that.
+            let _ = destination.write_all(&record).and_then(|()| destination.flush());
+            self.state().finished = finished;
+            self.changed.notify_all();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocked_destination_loses_only_the_oldest_lines_and_counts_them() {
+        let (reader, writer) = io::pipe().unwrap();
+        let queue = LogQueue::start(writer).unwrap();
+        let total = 2 * MAX_QUEUED_BYTES / 1000;
+        (0..total).for_each(|number| queue.push(format!("{number:999}\n").into_bytes()));
+        queue.flush(Duration::from_millis(1));
+        assert!(queue.0.0.state().bytes <= MAX_QUEUED_BYTES);
+        drop(queue);
+
+        let (mut next, mut gaps) = (0, 0);
+        for line in io::read_to_string(reader).unwrap().lines() {
+            if let Some(notice) = line.strip_prefix('(') {
+                next += notice.split(' ').next().unwrap().parse::<usize>().unwrap();
+                gaps += 1;
+            } else {
+                assert_eq!(line.trim().parse(), Ok(next));
+                next += 1;
+            }
+        }
+        assert!(gaps > 0 && next == total, "{gaps} gaps, {next} of {total} lines");
+    }
+}
