@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 mod blobs;
+mod broken_node;
 mod demo_report;
 mod ledger;
 mod lessons;

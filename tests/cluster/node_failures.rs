@@ -108,11 +108,9 @@ async fn least_loaded_node_wins_and_result_is_logged() {
     cluster.kill(first.node.0);
     let second = cluster.wait_until_stable_after(first.term.0).await;
     assert_eq!(second.node.0, idle);
-    let log = cluster.log(idle);
-    let result_text = log
-        .split(&format!("Election result, term {}", second.term))
-        .nth(1)
-        .expect("the election result should be logged");
+    let heading = format!("Election result, term {}", second.term);
+    let result_text =
+        wait_for("the result is printed", async || cluster.log(idle).split(&heading).nth(1).map(str::to_owned)).await;
     let lines: Vec<&str> = result_text.lines().filter(|line| line.trim_start().starts_with("node ")).collect();
     assert!(lines[0].contains(&format!("node {idle}")) && lines[0].contains("[COORDINATOR]"), "{lines:?}");
     assert!(lines[1].contains(&format!("node {busy}")) && !lines[1].contains("[COORDINATOR]"), "{lines:?}");

@@ -144,6 +144,7 @@ fn run_election(seed: u64, fault: LeaderFault) -> Result<Duration, String> {
             LeaderFault::Paused => stage.set_paused(leader, false),
         }
         run_for(&stage, Duration::from_millis(400)).await?;
+        stage.check_election_history()?;
         match stage.coordinator() {
             Some(last) if last == next && (0..NODES).all(|index| known_coordinator(&stage, index) == Some(next)) => {
                 Ok(failover_time)

@@ -38,7 +38,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     (
         "node",
-        &["raft transport", "state cluster_upgrade data_dir", "jobs", "actor", "services", "http admin", "daemon"],
+        &[
+            "supervisor output panic_injection",
+            "raft transport",
+            "state cluster_upgrade data_dir",
+            "jobs",
+            "actor",
+            "services",
+            "http admin",
+            "daemon",
+        ],
     ),
     ("client", &["api", "jobs keystore observe", "sharing", "p2p node_runner", "web"]),
     ("bin-client", &["support", "commands", "args", "shell"]),

@@ -5,6 +5,7 @@
 mod build_profiles;
 #[cfg(target_os = "linux")] // Records system calls with LD_PRELOAD.
 mod crash_points;
+mod election_history;
 mod election_model;
 mod election_simulation;
 mod fuzz_corpus;

@@ -340,7 +340,8 @@ fn simulate_on_current_thread(script: SimulationScript) -> RecordedSimulation {
         world,
         disabled_rules,
         Some(Arc::new(move |_, index, effect| listener.record_effect(index, effect))),
-    );
+    )
+    .without_election_history();
     // Cannot fail: the cell was just created.
     let _ = recorder.cluster.set(cluster.clone());
     SimRuntime::with_seed(script.seed).block_on(run_script(&recorder, &cluster));

@@ -4,6 +4,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | `supervisor`, `output`, `panic_injection` | Detecting a broken node; queued stdout and stderr; panics for tests |
 //! | [`raft`], [`transport`] | Consensus and the log store; TLS connections between nodes |
 //! | [`state`], [`data_dir`], [`cluster_upgrade`] | State shared across threads; the data directory; raising the cluster version |
 //! | [`jobs`] | The image job queue and its worker threads |
@@ -23,7 +24,10 @@ pub mod data_dir;
 mod deprecated;
 pub mod http;
 pub mod jobs;
+mod output;
+mod panic_injection;
 pub mod raft;
 pub mod services;
 pub mod state;
+mod supervisor;
 pub mod transport;

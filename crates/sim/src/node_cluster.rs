@@ -1,11 +1,12 @@
 //! Complete nodes in virtual time: the production cores and Raft on a simulated network, clock and disk. This module
 //! provides only the glue between them, mirroring `actor/`.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeLoad;
-use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ElectionResult, Heartbeat};
 use image_cloud_base::protocol::state_sync::StateSyncResponse;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_core::failure_detector::{self, PortProbeOutcome};
@@ -34,6 +35,9 @@ pub struct SimCluster {
     /// Election rules that are disabled for this run.
     disabled_rules: Vec<election::ElectionRule>,
     observer: Option<EffectObserver>,
+    /// Every leadership that a node has announced.
+    winners: Arc<Mutex<BTreeSet<ElectedCoordinator>>>,
+    records_elections: bool,
 }
 
 #[derive(Default)]
@@ -57,7 +61,13 @@ impl SimCluster {
         observer: Option<EffectObserver>,
     ) -> SimCluster {
         let nodes = (0..NODES).map(|_| SimNode::default()).collect();
-        SimCluster { world, nodes: Arc::new(Mutex::new(nodes)), disabled_rules, observer }
+        let (nodes, winners) = (Arc::new(Mutex::new(nodes)), Arc::default());
+        SimCluster { world, nodes, disabled_rules, observer, winners, records_elections: true }
+    }
+
+    /// Keeps election records (E7) out of the log, so that a trace shows only the election itself.
+    pub fn without_election_history(self) -> SimCluster {
+        SimCluster { records_elections: false, ..self }
     }
 
     /// Starts or restarts a node.
@@ -167,6 +177,21 @@ impl SimCluster {
         reported.iter().copied().find(|candidate| has_majority(candidate) && is_running(candidate))
     }
 
+    /// Checks rule E7 on a settled cluster: the coordinator's history lists every announced election once, in order.
+    /// Returns that history.
+    pub fn check_election_history(&self) -> Result<Vec<ElectionResult>, String> {
+        let coordinator =
+            self.coordinator().and_then(|leader| self.world.running_group(usize::from(leader.node.0) - 1));
+        let (group, _) = coordinator.ok_or("there is no coordinator")?;
+        let history: Vec<ElectionResult> = group.machine().applied().state.elections().cloned().collect();
+        let recorded: Vec<ElectedCoordinator> = history.iter().map(|result| result.coordinator).collect();
+        let winners = self.winners.lock().unwrap();
+        if !recorded.iter().eq(winners.iter()) {
+            return Err(format!("E7 is violated: {winners:?} were elected, but the history has {recorded:?}"));
+        }
+        Ok(history)
+    }
+
     fn is_alive(&self, index: usize, epoch: u64) -> bool {
         let nodes = self.nodes.lock().unwrap();
         nodes[index].epoch == epoch && nodes[index].core.is_some()
@@ -186,6 +211,18 @@ impl SimCluster {
                 observer(self, index, &effect);
             }
         }
+        if self.records_elections {
+            self.record_election(index);
+        }
+    }
+
+    /// Proposes the next record of the election history, if one is due.
+    fn record_election(&self, index: usize) {
+        let last_recorded = || self.world.running_group(index)?.0.machine().last_recorded_election();
+        let due = |core: &mut NodeCore| core.election_to_record(now(), last_recorded);
+        let Some(result) = self.nodes.lock().unwrap()[index].core.as_mut().and_then(due) else { return };
+        let Some((group, _)) = self.world.running_group(index) else { return };
+        SimRuntime::spawn(async move { group.propose(RaftCommand::RecordElection(result)).await.is_ok() });
     }
 
     /// Delivers a background task's result to the core, unless the node has restarted since the task began.
@@ -322,6 +359,7 @@ impl SimCluster {
             ElectionEffect::Send { to, message } => {
                 if let ElectionMessage::Coordinator { leadership, .. } = &message {
                     self.nodes.lock().unwrap()[index].announced = Some(*leadership);
+                    self.winners.lock().unwrap().insert(*leadership);
                 }
                 let to = usize::from(to.0) - 1;
                 SimRuntime::spawn(async move {

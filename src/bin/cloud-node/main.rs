@@ -296,7 +296,7 @@ fn node_exit_code(result: Result<(), NodeError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{}", format_error(&error));
+            image_cloud_node::daemon::print_error_line(&format_error(&error));
             ExitCode::from(match () {
                 () if error.is_usage() => 2,
                 () if error.is_removal() => 5,

@@ -74,7 +74,8 @@
 //!   are disabled once there has been a leader again and a quorum responds to a later Bully round. Strategy `raft`
 //!   keeps the switch on permanently.
 //! - **E7, election history.** The leader records in the log the node that initiated the election or transfer, the
-//!   cause, every node's load, the votes and the time. The last 64 elections are retained.
+//!   cause, every node's load, the votes and the time. If a winner transfers leadership (E1) or fails first, the next
+//!   leader records its announced result (`NodeCore::election_to_record`). The last 64 elections are retained.
 //! - **E8, check-quorum.** A coordinator that has had no contact with a quorum for 300 ms, or three round trips if that
 //!   is longer, stops sending appends and sends only one heartbeat per second until contact resumes. Otherwise its
 //!   messages might still arrive and prevent a new election. It still responds to handshakes, probes and vote requests.

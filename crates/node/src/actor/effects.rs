@@ -1,7 +1,6 @@
 //! Executes the effects produced by the state machines.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 
 use actix::{AsyncContext, Context};
 use image_cloud_base::id::MemberId;
@@ -16,6 +15,7 @@ use log::Level;
 
 use super::NodeActor;
 use crate::actor::node_core::{NodeCoreEffect, NodeCoreInput};
+use crate::output::print_line;
 use crate::raft::RaftCommand;
 
 impl NodeActor {
@@ -35,6 +35,7 @@ impl NodeActor {
                 NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Fail { .. }) => {}
             }
         }
+        self.record_election();
     }
 
     fn perform_election(&mut self, effect: election::ElectionEffect, context: &mut Context<Self>) {
@@ -114,11 +115,9 @@ impl NodeActor {
             // Already handled by the other state machines.
             ElectionEffect::AskFinding { .. } | ElectionEffect::CoordinatorLost => {}
             ElectionEffect::Decided(result) => {
-                // `println!` panics on a closed pipe, which must not take down the coordinator.
-                let _ = writeln!(std::io::stdout(), "{result}");
+                print_line(&result.to_string());
                 shared.record(Level::Info, NodeEventKind::Elected(result.clone()));
                 shared.record_load_parts(result.coordinator, self.components.cores.candidate_load_parts(&result));
-                self.pending_election = Some(result);
             }
             ElectionEffect::CampaignRefused { term, why: reason } => {
                 let event = NodeEventKind::CampaignRefused { campaign_term: term, why: reason };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use actix::{Actor, AsyncContext, Context, Handler, Message};
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::platform::process::TIMER_RESOLUTION;
-use image_cloud_base::protocol::election::{ElectionMessage, ElectionResult, Heartbeat};
+use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::cluster_size_warning;
@@ -23,8 +23,10 @@ use tokio::sync::watch;
 use crate::actor::node_core::{NodeCore, NodeCoreInput, NodeTickMeasurements};
 use crate::cluster_upgrade::initialize_cluster_version;
 use crate::jobs::{JobQueue, LoadSample, WorkerContext};
+use crate::panic_injection::panic_if_requested;
 use crate::raft::{RaftCommand, RaftNode};
 use crate::state::{NodeLeadershipView, SharedNodeState};
+use crate::supervisor::Supervisor;
 use crate::transport::{FailureGate, OwnMembershipStatus, PeerPool};
 
 mod effects;
@@ -63,9 +65,6 @@ pub struct NodeActor {
     memberships: watch::Receiver<Membership>,
     /// Number of jobs that this node has assigned as coordinator.
     placements: u64,
-    /// An election that this node won but has not yet recorded. It is proposed once the node has applied an entry from
-    /// its own term.
-    pending_election: Option<ElectionResult>,
     /// Members whose clock skew has already been reported. Empty unless this node is the leader.
     skewed_clocks: Vec<ClockSkew>,
     started_at: MonotonicTime,
@@ -76,14 +75,7 @@ impl NodeActor {
     pub fn new(components: NodeActorComponents) -> Self {
         let mut memberships = components.raft.memberships();
         memberships.mark_changed();
-        NodeActor {
-            components,
-            memberships,
-            placements: 0,
-            pending_election: None,
-            skewed_clocks: Vec::new(),
-            started_at: time::now(),
-        }
+        NodeActor { components, memberships, placements: 0, skewed_clocks: Vec::new(), started_at: time::now() }
     }
 
     fn node_id(&self) -> NodeId {
@@ -91,6 +83,7 @@ impl NodeActor {
     }
 
     fn tick(&mut self, context: &mut Context<Self>) {
+        panic_if_requested("actor");
         let now = time::now();
         self.components.desk.record_tick(now, self.components.tick.max(TIMER_RESOLUTION));
         let LoadSample { load, pressure, counters, report, .. } = self.components.desk.sample_load();
@@ -131,6 +124,17 @@ impl NodeActor {
                 log::warn!("node {node_id}: failed to commit {description}: {error}");
             }
         });
+    }
+
+    /// Proposes the next record of the election history, if one is due.
+    fn record_election(&mut self) {
+        let NodeActorComponents { cores, raft, links, .. } = &mut self.components;
+        let last_recorded = || raft.group().machine().last_recorded_election();
+        let Some(result) = cores.election_to_record(time::now(), last_recorded) else { return };
+        if last_recorded().is_none() {
+            spawn(initialize_cluster_version(raft.clone(), links.clone()));
+        }
+        self.propose(RaftCommand::RecordElection(result));
     }
 
     fn publish_view(&self) {
@@ -178,6 +182,11 @@ impl Actor for NodeActor {
             }
         });
         log::info!("node {}: started in state Recovering", self.node_id());
+    }
+
+    fn stopped(&mut self, _context: &mut Self::Context) {
+        // After a normal shutdown, the supervisor is no longer observed.
+        Supervisor::current().fail("the node actor stopped unexpectedly".to_owned());
     }
 }
 
@@ -235,15 +244,6 @@ impl Handler<RaftChanged> for NodeActor {
         self.sync_membership(now, context);
         let effects = self.components.cores.on_raft_change(now, view);
         self.perform(effects, context);
-        if self.components.cores.has_applied_own_term()
-            && let Some(result) = self.pending_election.take()
-        {
-            if self.components.raft.elections().is_empty() {
-                let (raft, links) = (self.components.raft.clone(), self.components.links.clone());
-                spawn(initialize_cluster_version(raft, links));
-            }
-            self.propose(RaftCommand::RecordElection(result));
-        }
     }
 }
 

@@ -4,12 +4,13 @@
 //! each to the others. `actor/mod.rs` executes the resulting effects on real nodes, and `crates/sim/src/` on simulated
 //! ones.
 
+mod election_history;
 mod peers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_base::id::{MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionResult, Heartbeat};
 use image_cloud_base::protocol::load::{CandidateLoadParts, LoadParts, LoadReport};
@@ -22,6 +23,7 @@ use image_cloud_core::job_placement::{self, NodeLoadTable};
 use image_cloud_core::membership::Membership;
 use image_cloud_core::node_lifecycle::{self, NodeRecovery};
 
+use election_history::UnrecordedElections;
 pub use peers::KnownPeers;
 
 /// The state machines of one node.
@@ -37,6 +39,7 @@ pub struct NodeCore {
     last_append: Option<MonotonicTime>,
     /// The latest parts of each node's load, including this node's.
     load_parts: BTreeMap<NodeId, LoadParts>,
+    unrecorded: UnrecordedElections,
 }
 
 /// Settings for all state machines.
@@ -98,6 +101,7 @@ impl NodeCore {
             raft: RaftView::default(),
             last_append: None,
             load_parts: BTreeMap::new(),
+            unrecorded: UnrecordedElections::default(),
         }
     }
 
@@ -109,6 +113,19 @@ impl NodeCore {
     pub fn has_applied_own_term(&self) -> bool {
         let RaftView { term, leader, last_log, applied, .. } = &self.raft;
         *leader == Some(self.peers.me()) && last_log.term == *term && *applied >= last_log.length
+    }
+
+    /// Returns the election that this node must now propose for the history (E7). Call it after every input.
+    /// `last_recorded` returns the latest term in the applied history.
+    pub fn election_to_record(
+        &mut self,
+        now: MonotonicTime,
+        last_recorded: impl FnOnce() -> Option<Term>,
+    ) -> Option<ElectionResult> {
+        if self.has_failed() || self.raft.leader != Some(self.peers.me()) {
+            return None;
+        }
+        self.unrecorded.next(now, &self.raft, last_recorded)
     }
 
     /// Delivers an input to its state machine and propagates the results to the others. Returns all effects in order.
@@ -220,6 +237,12 @@ impl NodeCore {
         if self.has_failed() {
             return Vec::new();
         }
+        if let ElectionMessage::Coordinator { result, .. } = &message
+            && result.coordinator.node == from.node
+            && self.raft.voters.contains(&from)
+        {
+            self.unrecorded.remember(result.clone());
+        }
         self.step(now, election::ElectionInput::Received { from, message })
     }
 
@@ -256,9 +279,21 @@ impl NodeCore {
             };
             for effect in produced {
                 self.propagate(now, &effect, &mut inputs);
+                let follow_up = self.track_election(now, &effect);
                 effects.push(effect);
+                effects.extend(follow_up);
             }
         }
+    }
+
+    /// Retains the result of an election that this node won. If the election ended in a transfer, returns a second
+    /// announcement for the successor, which records the result and may have missed the first.
+    fn track_election(&mut self, now: MonotonicTime, effect: &NodeCoreEffect) -> Option<NodeCoreEffect> {
+        let NodeCoreEffect::Election(election::ElectionEffect::Decided(result)) = effect else { return None };
+        self.unrecorded.on_decided(now, result.clone());
+        let to = result.handed_over_to?;
+        let message = ElectionMessage::Coordinator { leadership: result.coordinator, result: result.clone() };
+        Some(NodeCoreEffect::Election(election::ElectionEffect::Send { to, message }))
     }
 
     /// Enqueues the inputs that `effect` implies for the other state machines.

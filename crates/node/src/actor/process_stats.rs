@@ -2,7 +2,13 @@
 
 use std::time::Duration;
 
+use image_cloud_base::task::spawn_blocking;
+use parking_lot::Mutex;
 use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
+use tokio::sync::Semaphore;
+
+/// How long a status request waits for a new measurement.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// CPU time and memory used by the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,4 +29,22 @@ pub fn usage() -> ResourceUsage {
         cpu: Duration::from_millis(process.accumulated_cpu_time()),
         memory_bytes: process.memory(),
     })
+}
+
+/// Like [`usage`], but measures on the blocking pool, and returns the previous measurement if that takes too long.
+pub(super) async fn usage_without_blocking() -> ResourceUsage {
+    static LATEST: Mutex<ResourceUsage> = Mutex::new(ResourceUsage { cpu: Duration::ZERO, memory_bytes: 0 });
+    // A stalled measurement must occupy only one thread of the pool, which Raft also uses.
+    static TURN: Semaphore = Semaphore::const_new(1);
+    let measure = async {
+        let turn = TURN.acquire().await;
+        let store = move || {
+            let usage = usage();
+            *LATEST.lock() = usage;
+            drop(turn);
+        };
+        spawn_blocking(store).await
+    };
+    let _ = tokio::time::timeout(MEASUREMENT_TIMEOUT, measure).await;
+    *LATEST.lock()
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use actix::{Handler, Message, MessageResult};
+use actix::{Handler, Message, MessageResult, ResponseFuture};
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
@@ -17,7 +17,9 @@ use image_cloud_core::job_placement;
 use super::NodeActor;
 use crate::actor::process_stats;
 use crate::jobs::LoadSample;
+use crate::panic_injection::panic_if_requested;
 use crate::state::quorum::{lost_majority, time_without_quorum};
+use crate::supervisor::isolate;
 
 /// A recovering peer's request for the coordinator, the placement table and the log index to catch up to.
 #[derive(Message)]
@@ -73,8 +75,9 @@ impl Handler<PlaceJobs> for NodeActor {
         let mut responses = Vec::with_capacity(announcement.requests.len());
         for request in announcement.requests {
             let request_id = request.request_id;
-            let work = JobWork::new(request.operation, request.size_bytes);
-            let placement = if is_coordinator { self.place_job(now, work) } else { None };
+            let work = || JobWork::new(request.operation, request.size_bytes);
+            // The client chooses the size, and a placement is only advice.
+            let placement = if is_coordinator { isolate(|| self.place_job(now, work())).flatten() } else { None };
             if let Some(node) = placement {
                 verbose!(
                     "node {node_id}: assigned {} {request_id} ({} bytes) to node {node}",
@@ -101,6 +104,7 @@ impl NodeActor {
 
     /// Chooses the node for one job. Called only on the coordinator.
     fn place_job(&mut self, now: MonotonicTime, work: JobWork) -> Option<NodeId> {
+        panic_if_requested("placement");
         self.components
             .cores
             .placement
@@ -125,18 +129,17 @@ impl Handler<GetLastContact> for NodeActor {
 }
 
 impl Handler<GetStatus> for NodeActor {
-    type Result = MessageResult<GetStatus>;
+    type Result = ResponseFuture<Box<NodeStatus>>;
 
     fn handle(&mut self, _: GetStatus, _context: &mut Self::Context) -> Self::Result {
         let now = time::now();
         let shared = &self.components.shared;
         let LoadSample { load, counters, report, added, .. } = self.components.desk.sample_load();
-        let usage = process_stats::usage();
         let health = shared.signs.lock().clone();
         let view = &self.components.cores.raft;
         let without_quorum = time_without_quorum(shared);
         let coordinator = self.components.cores.election.coordinator().filter(|_| without_quorum.is_none());
-        MessageResult(Box::new(NodeStatus {
+        let status = NodeStatus {
             node: self.node_id(),
             incarnation: shared.member.incarnation,
             address: shared.address.to_string(),
@@ -168,14 +171,18 @@ impl Handler<GetStatus> for NodeActor {
             applied: view.applied,
             last_log: view.last_log,
             uptime_ms: now.since(self.started_at).as_millis() as u64,
-            cpu_ms: usage.cpu.as_millis() as u64,
-            memory_bytes: usage.memory_bytes,
+            cpu_ms: 0,
+            memory_bytes: 0,
             cluster_id: self.components.tools.cluster_id.get().map(ToString::to_string),
             faults: self.components.links.faults().active_faults(),
             wrong_clocks: self.skewed_clocks.clone(),
             resources: health.0,
             warnings: health.1,
             peers: self.components.cores.peers.statuses(now, |node| self.link_problem(node)),
-        }))
+        };
+        Box::pin(async move {
+            let usage = process_stats::usage_without_blocking().await;
+            Box::new(NodeStatus { cpu_ms: usage.cpu.as_millis() as u64, memory_bytes: usage.memory_bytes, ..status })
+        })
     }
 }

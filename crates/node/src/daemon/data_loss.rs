@@ -2,12 +2,14 @@
 //! their data, every node that detects this reports the recovery steps to the operator.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::format_quorum_loss;
 use image_cloud_base::protocol::peer_frame::HandshakeRejection;
 use image_cloud_base::protocol::status::StaleData;
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_core::election;
 
 use crate::actor::node_core::NodeCoreInput;
@@ -22,18 +24,20 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// Staleness is reported by the leader or was recorded by an earlier run. It is persisted, because a later leader could
 /// not detect it.
-pub async fn stop_if_data_is_stale(directory: &DataDir, node: &Node) -> Infallible {
+pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Infallible {
     let mut local_status = node.membership.links.membership_status();
     let result = local_status.wait_for(|status| status.stale_data().is_some()).await;
     if let Some(stale_data) = result.ok().and_then(|status| status.stale_data()) {
         let caller = directory.member();
-        if let Err(error) = directory.mark_stale(stale_data) {
+        let directory = directory.clone();
+        let marked = spawn_blocking(move || directory.mark_stale(stale_data));
+        node.ledger.raft.shutdown().await;
+        if let Ok(Err(error)) = marked.await {
             log::error!(
                 "node {}: cannot persist the stale data marker, so it will be lost on restart: {error}",
                 caller.node
             );
         }
-        node.ledger.raft.shutdown().await;
         let StaleData { has, had } = stale_data;
         let reason = HandshakeRejection::OldCopy { caller, has, had }.to_string();
         // A closed mailbox means that the node is already stopping.

@@ -9,6 +9,7 @@ use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::time;
 
 use crate::jobs::LoadSample;
+use crate::panic_injection::panic_if_requested;
 use crate::services::Node;
 
 /// Sends a heartbeat to every peer once per `period`, until Raft stops.
@@ -20,6 +21,7 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, workers: u32) {
     let mut sends_load_reports = false;
     for sequence in 1.. {
         interval.tick().await;
+        panic_if_requested("heartbeats");
         // Raft has stopped, e.g. because the local data is stale. Peers must not consider this node available.
         if views.has_changed().is_err() {
             return;

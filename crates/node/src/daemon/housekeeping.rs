@@ -65,7 +65,9 @@ pub async fn run_housekeeping(
 ) {
     let mut sighup = if stdin().is_terminal() { None } else { Signal::listen(SignalKind::Hangup).ok() };
     let mut interval = tokio::time::interval(HEALTH_CHECK_INTERVAL);
-    let (mut last_reload, auto_renews) = (now(), has_ca_key(&options.config.secrets_directory()));
+    // All file access runs on the blocking pool, because this task shares its thread with Raft.
+    let (mut last_reload, secrets) = (now(), options.config.secrets_directory());
+    let auto_renews = spawn_blocking(move || has_ca_key(&secrets)).await.unwrap_or_default();
     loop {
         let got_sighup = tokio::select! {
             _ = interval.tick() => false,
@@ -73,7 +75,8 @@ pub async fn run_housekeeping(
         };
         if got_sighup {
             log::info!("node {}: received SIGHUP, reloading the certificate and log level", options.id);
-            reload_log_level(&options);
+            let options = options.clone();
+            let _ = spawn_blocking(move || reload_log_level(&options)).await;
         }
         if got_sighup || now().since(last_reload) >= CERTIFICATE_CHECK_INTERVAL {
             last_reload = now();
@@ -81,7 +84,7 @@ pub async fn run_housekeeping(
                 log::error!("node {}: cannot reload the certificate, keeping the current one: {error}", options.id);
             }
         }
-        let usage = measure_resources(&node, directory.path(), &options.config, &reloader.credentials);
+        let usage = measure_resources(&node, directory.path(), &options.config, &reloader.credentials).await;
         update_warnings(&node, usage, auto_renews);
     }
 }
@@ -115,13 +118,14 @@ fn reload_log_level(options: &NodeOptions) {
     }
 }
 
-fn measure_resources(
+async fn measure_resources(
     node: &Node,
     data_dir: &Path,
     config: &ClusterConfig,
     credentials: &NodeTlsCredentials,
 ) -> NodeResources {
-    let disk = disk_space(data_dir).ok();
+    let data_dir = data_dir.to_owned();
+    let disk = spawn_blocking(move || disk_space(&data_dir).ok()).await.unwrap_or_default();
     NodeResources {
         ledger_bytes: node.ledger.raft.read(|ledger| ledger.footprint_bytes()).1,
         ledger_limit_bytes: config.limits.ledger_mib << 20,

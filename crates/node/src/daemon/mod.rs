@@ -22,21 +22,33 @@ mod standby;
 mod startup;
 mod wiring;
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use env_logger::{Target, WriteStyle};
 use image_cloud_base::cli::{format_error, format_warning};
 use image_cloud_base::logging::{filters_from_env, quiet_libraries};
 use log::{Level, LevelFilter};
+
+use crate::output::QueuedStderr;
+pub use crate::output::print_error_line;
 
 pub use lan::lan_addresses;
 pub use options::NodeOptions;
 pub use startup::run;
 
 /// Initializes logging to stderr according to `RUST_LOG`. If it is unset, nodes log at `level` (default: info) and
-/// dependencies are mostly silenced.
+/// dependencies are mostly silenced. While a node runs, logging never waits for stderr.
 pub fn init_logging(level: Option<LevelFilter>) {
-    init_logger(env_logger::Builder::from_default_env(), level);
+    let mut logger = env_logger::Builder::from_default_env();
+    logger.target(Target::Pipe(Box::new(QueuedStderr)));
+    // `env_logger` cannot detect the terminal behind the queue.
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    let allows_color = variable("NO_COLOR").is_empty() && variable("TERM") != "dumb";
+    if std::io::stderr().is_terminal() && allows_color && variable("RUST_LOG_STYLE") != "never" {
+        logger.write_style(WriteStyle::Always);
+    }
+    init_logger(logger, level);
 }
 
 /// Like [`init_logging`], for commands that do not run a node: prints `error:`, `warning:` and `hint:` lines.

@@ -15,21 +15,28 @@ use super::housekeeping::{CertificateReloader, load_secrets};
 use super::options::{NodeOptions, bind};
 use super::settings::image_limits;
 use super::shutdown::ParentProcess;
-use super::wiring::{NodeListeners, NodeRunOutcome, ProcessContext, run_member};
+use super::wiring::{NodeListeners, NodeRunOutcome, ProcessContext, internal_error, run_member};
 use super::{bind_policy, fd_limit, lan, set_log_level, standby};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
 use crate::http;
 use crate::jobs::WorkerContext;
+use crate::output::NonBlockingOutput;
 use crate::services::Bucket;
 use crate::state::ClusterKeyFileCache;
+use crate::supervisor::{Supervisor, install_panic_hook};
 use crate::transport::NodeTlsConfig;
+
+/// How long a broken node may take to close its listeners and stop Raft.
+const FAILURE_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a node until Ctrl-C, SIGTERM or the exit of its parent process.
 ///
 /// # Errors
-/// Fails on a startup error or a disk fault at run time.
+/// Fails on a startup error, on a disk fault at run time, or if one of the node's tasks panics or ends unexpectedly. To
+/// detect panics, it installs a panic hook that passes those of other threads to the previous hook.
 pub fn run(options: NodeOptions) -> Result<(), NodeError> {
+    let _output = NonBlockingOutput::begin();
     let configured = options.config.node(options.id)?.clone();
     let exposure_warning = bind_policy::check(&options.config, &configured)?;
     let file_warning = options.config.origins.warning().map(str::to_owned);
@@ -81,18 +88,32 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
     }
 }
 
-/// Runs `task` in a dedicated actor system. Everything that it spawned is dropped with the system.
+/// Runs `task` in a dedicated, supervised actor system. Everything that it spawned is dropped with the system.
 fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 'static) -> Result<T, NodeError> {
     // The actor, Raft and the peer connections share the main thread. None of them is CPU-bound, and separate threads
     // would add a wakeup to every message between them. Image jobs and most HTTP handling run on other threads.
     let runtime = || {
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("failed to build the tokio runtime")
     };
-    let system = System::with_tokio_rt(runtime);
-    // Spawn the task, because the future passed to `block_on` is polled whenever any actor wakes.
-    system
-        .block_on(async { actix::spawn(task).await })
-        .unwrap_or_else(|error| Err(NodeError::System(error.to_string())))
+    install_panic_hook();
+    let supervisor = Supervisor::default();
+    let observer = supervisor.clone();
+    let task = async move {
+        let overdue_failure = async {
+            observer.wait_for_failure().await;
+            tokio::time::sleep(FAILURE_STOP_TIMEOUT).await;
+        };
+        tokio::select! {
+            result = task => Some(result),
+            () = overdue_failure => None,
+        }
+    };
+    let result = supervisor.run_thread(|| {
+        // Spawn the task, because the future passed to `block_on` is polled whenever any actor wakes.
+        System::with_tokio_rt(runtime).block_on(async { actix::spawn(task).await.ok().flatten() })
+    });
+    let failure = || supervisor.failure().unwrap_or_else(|| "the main task panicked".to_owned());
+    result.flatten().unwrap_or_else(|| Err(internal_error(&failure())))
 }
 
 fn http_settings(
@@ -142,4 +163,33 @@ fn build_worker_context(config: &ClusterConfig, keys: ClusterKeyFileCache) -> Re
     };
     let simulated_delay = Duration::from_millis(config.jobs.simulated_delay_ms);
     Ok(WorkerContext { keys: Arc::new(keys), cluster_id: OnceLock::new(), cover, limits, simulated_delay })
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::task::spawn;
+
+    use super::*;
+    use crate::supervisor::{essential, isolate_future};
+
+    /// Runs `task` beside a main task that, like a node's, ends at the first failure.
+    fn failure_caused_by(task: impl Future<Output = ()> + Send + 'static) -> String {
+        let main = async {
+            spawn(task);
+            Err::<(), _>(internal_error(&Supervisor::current().wait_for_failure().await))
+        };
+        run_in_system(main).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn failures_are_returned_to_the_host_process() {
+        assert!(failure_caused_by(async { panic!("unregistered task") }).contains("unregistered task"));
+        assert!(failure_caused_by(essential("test", async {})).contains("the test task ended unexpectedly"));
+        let after_harmless_panics = async {
+            assert_eq!(isolate_future(async { panic!("request") }).await, None::<()>);
+            assert!(std::thread::spawn(|| panic!("host")).join().is_err());
+            panic!("last");
+        };
+        assert!(failure_caused_by(after_harmless_panics).contains(": last; hint: "));
+    }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use actix::Actor;
 use futures::FutureExt;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn;
@@ -44,6 +44,7 @@ use crate::services::{
 };
 use crate::state::SharedNodeState;
 use crate::state::quorum::NO_QUORUM_TIMEOUT;
+use crate::supervisor::{Supervisor, essential};
 use crate::transport::listener::{self, PeerListenerConfig};
 use crate::transport::{NodeTlsConfig, OwnMembershipStatus};
 
@@ -93,7 +94,8 @@ enum StopReason {
 /// Runs the node as a cluster member until it stops or enters standby.
 ///
 /// # Errors
-/// Fails on a startup error or a disk fault, or with [`NodeError::Removed`] if the node is removed from the cluster.
+/// Fails on a startup error, a disk fault or a failed task, or with [`NodeError::Removed`] if the node is removed from
+/// the cluster.
 pub async fn run_member(
     process: ProcessContext,
     worker_context: Arc<WorkerContext>,
@@ -108,20 +110,18 @@ pub async fn run_member(
 
     let network = NodeNetworkStack::open(&process.options, &process.directory, &tls).await?;
     let node = Arc::new(start_node(&process, &network, worker_context, &http_socket)?);
-    let mut tasks = start_tasks(&process, &network, &node, peer_socket, tls)?;
-    tasks.push(spawn(housekeeping::run_housekeeping(
-        process.options.clone(),
-        process.directory.clone(),
-        node.clone(),
-        reloader,
-    )));
+    let tasks = start_tasks(&process, &network, &node, peer_socket, tls, reloader)?;
     let listeners = iter::once(HttpListener { listener: http_socket, settings: http }).chain(lan).collect();
     let mut servers = http::serve(listeners, node.clone(), http_threads()).map_err(NodeError::system)?;
     servers.extend(share_link_listener::serve(&node, &process.options.config)?);
 
+    let supervisor = Supervisor::current();
     let outcome = tokio::select! {
-        outcome = run_until_stopped(&process, &node, &mut signals, standby_socket) => outcome,
+        // A panic may also stop Raft, but only the supervisor knows its message.
+        biased;
+        reason = supervisor.wait_for_failure() => Err(internal_error(&reason)),
         fault = wait_for_raft_fault(&network.raft) => Err(fault.into()),
+        outcome = run_until_stopped(&process, &node, &mut signals, standby_socket) => outcome,
     };
     // Stop the peer listener and heartbeats first, so that peers detect the shutdown immediately.
     tasks.iter().for_each(JoinHandle::abort);
@@ -131,6 +131,11 @@ pub async fn run_member(
         return outcome.map(|_| NodeRunOutcome::Stopped);
     }
     outcome
+}
+
+/// Builds the error for a failure that the supervisor detected.
+pub fn internal_error(reason: &str) -> NodeError {
+    NodeError::System(format!("internal error: {reason}; hint: restart the node, and report this bug with its log"))
 }
 
 fn log_start(
@@ -232,13 +237,14 @@ fn start_node(
     })
 }
 
-/// Spawns the background tasks, such as the peer listener and the heartbeat sender.
+/// Spawns the background tasks, such as the peer listener and the heartbeat sender. The node stops if one ends.
 fn start_tasks(
     process: &ProcessContext,
     network: &NodeNetworkStack,
     node: &Arc<Node>,
     peer_socket: TcpListener,
     tls: NodeTlsConfig,
+    reloader: CertificateReloader,
 ) -> Result<Vec<JoinHandle<()>>, NodeError> {
     let NodeOptions { config, place, .. } = &process.options;
     let NodeNetworkStack { configured, gate, faults, peers, weak_raft: logs, raft } = network;
@@ -258,22 +264,35 @@ fn start_tasks(
     let peer_socket = tokio::net::TcpListener::from_std(peer_socket).map_err(NodeError::system)?;
     let handler = Arc::new(InboundPeerHandler(node.clone()));
     let heartbeat_interval = Duration::from_millis(config.election.heartbeat_ms);
-    Ok(vec![
-        spawn(listener::serve(peer_socket, listener_settings, gate.clone(), faults.clone(), handler)),
-        spawn(heartbeats::send_heartbeats(node.clone(), heartbeat_interval, worker_count(config))),
-        spawn(raft_status_log::log_progress(local_member, raft.as_ref().clone())),
-        spawn(member_events::report_presence(node.clone())),
-        spawn(persist_cluster_version::persist_cluster_version(process.directory.clone(), raft.as_ref().clone())),
-        spawn(address_changes::track_address_changes(node.membership.clone())),
-        spawn({
-            let node = node.clone();
-            async move { node.kept.run_resync_loop().await }
-        }),
-        spawn({
-            let node = node.clone();
-            async move { node.kept.run_key_sync_loop().await }
-        }),
-    ])
+    let (directory, blobs, keys) = (&process.directory, node.kept.clone(), node.kept.clone());
+    let peer_listener = listener::serve(peer_socket, listener_settings, gate.clone(), faults.clone(), handler);
+    let heartbeats = heartbeats::send_heartbeats(node.clone(), heartbeat_interval, worker_count(config));
+    let version = persist_cluster_version::persist_cluster_version(directory.clone(), raft.as_ref().clone());
+    let chores = housekeeping::run_housekeeping(process.options.clone(), directory.clone(), node.clone(), reloader);
+    let tasks = [
+        ("peer listener", peer_listener.boxed()),
+        ("heartbeat", heartbeats.boxed()),
+        ("status log", raft_status_log::log_progress(local_member, raft.as_ref().clone()).boxed()),
+        ("member event", member_events::report_presence(node.clone()).boxed()),
+        ("cluster version", version.boxed()),
+        ("address tracking", address_changes::track_address_changes(node.membership.clone()).boxed()),
+        ("blob repair", async move { blobs.run_resync_loop().await }.boxed()),
+        ("key sync", async move { keys.run_key_sync_loop().await }.boxed()),
+        ("housekeeping", chores.boxed()),
+    ];
+    Ok(tasks.into_iter().map(|(name, task)| spawn_essential(name, task, raft)).collect())
+}
+
+/// Spawns a task that may end only after Raft has stopped. Raft reports its own faults, and a node with stale data runs
+/// without it.
+fn spawn_essential(name: &'static str, task: BoxFuture<'static, ()>, raft: &RaftNode) -> JoinHandle<()> {
+    let views = raft.views();
+    spawn(essential(name, async move {
+        task.await;
+        if views.has_changed().is_err() {
+            std::future::pending::<()>().await;
+        }
+    }))
 }
 
 /// Waits for a stop condition, then shuts down gracefully.

@@ -1,6 +1,5 @@
 //! Image workers. They run on dedicated low-priority threads, so that image jobs never delay heartbeats or Raft.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -16,7 +15,9 @@ use image_cloud_image::{
 };
 
 use super::queue::QueuedImageJob;
+use crate::panic_injection::panic_if_requested;
 use crate::state::ClusterKeyFileCache;
+use crate::supervisor::{Supervisor, isolate};
 
 /// Keys, limits and settings shared by all workers.
 pub struct WorkerContext {
@@ -35,14 +36,16 @@ pub struct WorkerContext {
 pub struct ImageWorker {
     worker_context: Arc<WorkerContext>,
     scratch: BufferPool,
+    supervisor: Supervisor,
 }
 
 /// Starts a pool of `count` workers. Their mailbox is unbounded, so the job queue limits its length.
 pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<ImageWorker> {
-    let worker_context = Arc::clone(worker_context);
+    let (worker_context, supervisor) = (Arc::clone(worker_context), Supervisor::current());
     SyncArbiter::start(count as usize, move || ImageWorker {
         worker_context: Arc::clone(&worker_context),
         scratch: BufferPool::default(),
+        supervisor: supervisor.clone(),
     })
 }
 
@@ -58,13 +61,21 @@ impl Handler<QueuedImageJob> for ImageWorker {
     type Result = Result<CompletedJob, ProblemDetails>;
 
     fn handle(&mut self, item: QueuedImageJob, _context: &mut Self::Context) -> Self::Result {
+        let result = self.supervisor.clone().run_thread(|| self.run_job(item));
+        result.unwrap_or_else(|| Err(ProblemDetails::new(ProblemCode::Dropped, "the node is stopping")))
+    }
+}
+
+impl ImageWorker {
+    fn run_job(&mut self, item: QueuedImageJob) -> Result<CompletedJob, ProblemDetails> {
         let QueuedImageJob { ticket: mut job_permit, work: task, image, permit } = item;
+        panic_if_requested("image-worker");
         job_permit.start();
         let started = time::now();
         // If a decoder panics on a malicious file, only that request fails.
-        let result = catch_unwind(AssertUnwindSafe(|| self.process(&task, &image)));
+        let result = isolate(|| self.process(&task, &image));
         drop(permit);
-        let output = result.unwrap_or_else(|_| {
+        let output = result.unwrap_or_else(|| {
             self.scratch = BufferPool::default();
             Err(ProblemDetails::new(ProblemCode::BadImage, "cannot decode the file: it is corrupt or malicious"))
         })?;
@@ -74,10 +85,9 @@ impl Handler<QueuedImageJob> for ImageWorker {
         }
         Ok(job_permit.finish(Bytes::from(output), task, &image))
     }
-}
 
-impl ImageWorker {
     fn process(&mut self, task: &ImageTask, file: &[u8]) -> Result<Vec<u8>, ProblemDetails> {
+        panic_if_requested("decoder");
         let worker_context = &self.worker_context;
         let image_error = |error: ImageError| error.problem();
         match task {

@@ -53,6 +53,7 @@ pub(crate) async fn run_compaction(
     let mut compaction = SnapshotScheduler::new(limits, time::now(), stats);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        group.expire_partial_snapshot();
         let Some((stats, purged)) = measure() else { return };
         if compaction.step(time::now(), stats) && group.raft().trigger().snapshot().await.is_err() {
             return;

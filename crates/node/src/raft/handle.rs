@@ -32,6 +32,7 @@ use openraft::type_config::alias::InstantOf;
 use openraft::{AsyncRuntime, Config, Instant, Raft, ServerState, SnapshotPolicy};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::panic_injection::panic_if_requested;
 use crate::raft::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError};
 use crate::raft::forward_response::{AppliedWrite, ForwardError};
 use crate::raft::late_votes::count_late_votes;
@@ -40,10 +41,11 @@ use crate::raft::messages::{
     RaftRpcResponse, SnapshotChunk,
 };
 use crate::raft::network::{self, MAX_APPEND_ENTRIES, RaftClientFactory, RaftTransport, ReplicationHealth};
+use crate::raft::partial_snapshot::SnapshotReceiver;
 use crate::raft::read_index::ReadIndexBatcher;
 use crate::raft::stall_timer::StallTimer;
 use crate::raft::state_machine::StateMachine;
-use crate::raft::types::{RaftCommand, Snapshot, SnapshotMeta, TypeConfig, Vote, log_position};
+use crate::raft::types::{RaftCommand, Snapshot, TypeConfig, Vote, log_position};
 use crate::raft::vote_tracker::VoteTracker;
 use crate::raft::{AppliedCommand, RaftConfig};
 
@@ -72,9 +74,6 @@ const MAX_SLOW_DISK_DELAY: Duration = Duration::from_secs(3);
 /// How long [`RaftGroup::loses_entries_to`] keeps reporting a link that lost entries.
 const ENTRY_LOSS_TTL: Duration = Duration::from_secs(30);
 
-/// Maximum size of a snapshot accepted from a leader.
-const MAX_SNAPSHOT_BYTES: u64 = codec::MAX_SNAPSHOT_BYTES as u64;
-
 /// A handle to this node's Raft instance. Clones share the same state.
 pub struct RaftGroup<R: AsyncRuntime> {
     raft: Raft<TypeConfig<R>, StateMachine>,
@@ -87,7 +86,7 @@ pub struct RaftGroup<R: AsyncRuntime> {
     replication_health: ReplicationHealth,
     /// How long a leader is considered live after its last message or its last quorum acknowledgment.
     leader_contact_ttl: Duration,
-    partial_snapshot: Arc<Mutex<Option<PartialSnapshot>>>,
+    partial_snapshot: Arc<Mutex<SnapshotReceiver>>,
     /// The leader that sent the most recently accepted append or snapshot.
     last_contact: Arc<Mutex<Option<LastLeaderContact<R>>>>,
     read_index_batcher: ReadIndexBatcher,
@@ -123,13 +122,6 @@ struct LastLeaderContact<R: AsyncRuntime> {
     leader: MemberId,
     raft_time: InstantOf<TypeConfig<R>>,
     node_time: MonotonicTime,
-}
-
-/// A snapshot that is still being received.
-struct PartialSnapshot {
-    vote: Vote,
-    meta: SnapshotMeta,
-    bytes: Vec<u8>,
 }
 
 impl<R: AsyncRuntime> RaftGroup<R> {
@@ -550,6 +542,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                     Ok(()) => {
                         let result = match envelope {
                             RaftRequestEnvelope { request: RaftRpcRequest::Write(write), .. } => {
+                                panic_if_requested("forwarded-write");
                                 Ok(RaftRpcResponse::Written(handle_write(*write).await))
                             }
                             envelope => self.handle_request(envelope).await,
@@ -680,31 +673,13 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         self.last_contact.lock()
     }
 
-    /// Appends a chunk to the partial snapshot. Returns the snapshot once it is complete.
     fn append_chunk(&self, chunk: SnapshotChunk) -> Result<Option<(Vote, Snapshot)>, String> {
-        let SnapshotChunk { vote, meta, offset, total, bytes } = chunk;
-        if total > MAX_SNAPSHOT_BYTES {
-            return Err(format!("the snapshot size of {total} bytes exceeds the limit of {MAX_SNAPSHOT_BYTES}"));
-        }
-        let mut partial_snapshot = self.partial_snapshot.lock();
-        if offset == 0 {
-            *partial_snapshot = Some(PartialSnapshot { vote, meta: meta.clone(), bytes: Vec::new() });
-        }
-        let is_contiguous = |partial: &&mut PartialSnapshot| {
-            partial.vote == vote && partial.meta == meta && partial.bytes.len() as u64 == offset
-        };
-        let Some(current) = partial_snapshot.as_mut().filter(is_contiguous) else {
-            *partial_snapshot = None;
-            return Err(format!("snapshot chunk at offset {offset} is out of sequence"));
-        };
-        current.bytes.extend_from_slice(&bytes.0);
-        if (current.bytes.len() as u64) < total {
-            return Ok(None);
-        }
-        let complete = partial_snapshot
-            .take()
-            .map(|complete| (complete.vote, Snapshot { meta: complete.meta, snapshot: complete.bytes }));
-        Ok(complete)
+        self.partial_snapshot.lock().append(time::now(), chunk)
+    }
+
+    /// Frees a partly received snapshot if the leader has stopped sending it.
+    pub(super) fn expire_partial_snapshot(&self) {
+        self.partial_snapshot.lock().expire(time::now());
     }
 
     /// Stops Raft. The log closes shortly afterward, when its last handle is dropped.
@@ -712,6 +687,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         if self.raft.shutdown().await.is_err() {
             verbose!("node {}: the Raft task panicked", self.me);
         }
+        *self.partial_snapshot.lock() = SnapshotReceiver::default();
     }
 
     pub(crate) fn to_raft_error(&self, fatal: &Fatal<TypeConfig<R>>) -> RaftError {

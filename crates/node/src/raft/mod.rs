@@ -75,6 +75,7 @@ mod late_votes;
 mod membership_changes;
 pub mod messages;
 mod network;
+mod partial_snapshot;
 mod proposals;
 mod read_index;
 mod role_log;
@@ -241,6 +242,8 @@ impl RaftNode {
     /// [`RaftError::Settings`] or [`RaftError::Stopped`] if Raft cannot start.
     pub async fn open(config: RaftConfig, transport: Arc<dyn RaftTransport>) -> Result<RaftNode, RaftError> {
         let (log_store, machine) = open_stores(config.member, &config.directory, config.segment_bytes)?;
+        let disk_space = DiskSpace::monitor(config.directory.clone())
+            .map_err(|error| storage_error(config.member, "monitor", &config.directory, &error))?;
         let (sync_timer, compaction_log, log) =
             (log_store.sync_timer(), log_store.downgrade(), Arc::new(log_store.downgrade()));
         let group = RaftGroup::start(&config, SnapshotPolicy::Never, transport, log_store, machine).await?;
@@ -263,7 +266,6 @@ impl RaftNode {
             config.keep_bytes,
         ));
         let cluster_clock = ClusterClock::new(config.member, memberships.clone());
-        let disk_space = Arc::new(DiskSpace::new(config.directory.clone()));
         let (max_pending_writes, max_dedup_bytes) = (config.waiting_writes, config.answers_bytes);
         let proposals = ProposalQueue::start(group.clone(), cluster_clock.clone(), max_pending_writes, max_dedup_bytes);
         let (max_ledger_bytes, hash_lock, forwarded_calls) = (config.ledger_bytes, Arc::default(), Arc::default());

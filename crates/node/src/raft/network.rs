@@ -34,7 +34,7 @@ use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::raft::vote_tracker::VoteTracker;
 
 /// Size of a snapshot chunk. Each chunk is sent after the previous one is acknowledged.
-const SNAPSHOT_CHUNK_BYTES: usize = 8 << 20;
+pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 8 << 20;
 
 /// Maximum number of entries per append. A new leader finds each follower's match index by binary search, and each
 /// probe carries up to this many entries. Its first commit waits for those probes, so they should be small. A log of

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::id::MemberId;
+use image_cloud_base::id::{MemberId, Term};
 use image_cloud_base::protocol::codec::{self, CodecError};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::peer_frame::VersionMismatchError;
@@ -15,6 +15,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::panic_injection::panic_if_requested;
 use crate::raft::change_feed::ChangeFeed;
 use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::snapshot::SnapshotStore;
@@ -65,6 +66,11 @@ impl StateMachine {
     /// Locks the applied state. Hold the lock briefly, because it blocks applying entries.
     pub fn applied(&self) -> MutexGuard<'_, AppliedState> {
         self.applied.lock()
+    }
+
+    /// Returns the latest term in the election history.
+    pub fn last_recorded_election(&self) -> Option<Term> {
+        self.applied().state.elections().map(|result| result.coordinator.term).max()
     }
 
     pub(crate) fn feed(&self) -> &ChangeFeed {
@@ -134,6 +140,7 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig<R>>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
+            panic_if_requested("state-machine");
             let mut changes = Vec::new();
             let outcome = {
                 let mut applied = self.applied();

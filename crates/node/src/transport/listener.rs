@@ -33,6 +33,7 @@ use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, oneshot, watch};
 
+use crate::supervisor::isolate_future;
 use crate::transport::faults::{FaultInjector, NetworkFaults};
 use crate::transport::framing::{FrameReader, PeerProtocolError, encode_frame, write_with_timeout};
 use crate::transport::log_position::LogPositionSource;
@@ -168,7 +169,8 @@ pub async fn serve<I: PeerMessageHandler>(
             Ok((stream, remote_addr)) => {
                 let listener = listener.clone();
                 tasks.spawn(async move {
-                    listener.handle_connection(stream, remote_addr, connection_id).await;
+                    // Peers forward the requests of clients, so a panic closes only this connection.
+                    isolate_future(listener.handle_connection(stream, remote_addr, connection_id)).await;
                     drop(permit);
                 });
             }

@@ -57,6 +57,7 @@ use self::index::LogPayloadLookup;
 use self::writer::{FsyncWaiter, LogWriter, LogWriterState};
 use crate::raft::stall_timer::StallTimer;
 use crate::raft::types::{Entry, LogId, Payload, Tokio, TypeConfig, Vote};
+use crate::supervisor::Supervisor;
 
 /// Size of a segment file. A large final frame may exceed it. Purging deletes only whole segments.
 pub const SEGMENT_BYTES: usize = 8 << 20;
@@ -79,10 +80,9 @@ struct LogStoreInner {
 impl Drop for LogStoreInner {
     fn drop(&mut self) {
         self.shared.close();
-        if let Some(writer) = self.writer.take()
-            && writer.join().is_err()
-        {
-            log::error!("log writer thread panicked");
+        if let Some(writer) = self.writer.take() {
+            // The thread reports a panic to its supervisor.
+            let _ = writer.join();
         }
     }
 }
@@ -131,8 +131,9 @@ impl LogStore {
             segments.push(segments::create(directory, 1, segment_bytes, &contents.checkpoint)?);
         }
         let shared = Arc::new(LogWriter::new(directory.to_owned(), segment_bytes, contents, segments));
-        let writer_shared = shared.clone();
-        let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || writer_shared.run())?;
+        let (writer_shared, supervisor) = (shared.clone(), Supervisor::current());
+        let write = move || _ = supervisor.run_thread(|| writer_shared.run());
+        let writer = std::thread::Builder::new().name("log".to_owned()).spawn(write)?;
         let vote_marker = Arc::new(VoteMarkerFile { path: marker_path.to_owned(), marked: Mutex::new(has_voted) });
         Ok(LogStore(Arc::new(LogStoreInner { shared, vote_marker, writer: Some(writer) })))
     }

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use super::frame::{self, FRAME_HEADER_BYTES, LogSegmentMetadata, RaftLogMutation};
 use super::index::InMemoryLogIndex;
 use super::segments::{self, LogSegmentFile};
+use crate::panic_injection::panic_if_requested;
 use crate::raft::stall_timer::StallTimer;
 use crate::raft::types::{LogId, Tokio, TypeConfig};
 
@@ -170,6 +171,7 @@ impl LogWriter {
     pub fn run(&self) {
         let _guard = LogWriterExitGuard(self);
         while let Some(job) = self.next_job() {
+            panic_if_requested("log-writer");
             self.process_job(job);
         }
     }

@@ -1,0 +1,125 @@
+//! Detects that a node can no longer do its work, so that it stops instead of looking healthy.
+//!
+//! Any panic on a supervised thread is fatal to the node, whichever task or library raised it. The node's main thread
+//! is supervised, so new tasks need no registration. Work on a single request opts out with [`isolate`]. A task or
+//! thread that must also never return uses [`essential`] or [`Supervisor::run_thread`].
+//!
+//! The supervisor only reports the failure: `daemon::run` returns it, and the caller decides whether the process exits.
+//! Panics on the other threads of a host process reach the previous panic hook unchanged.
+
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::panic::{self, AssertUnwindSafe, PanicHookInfo, catch_unwind};
+use std::pin::pin;
+use std::sync::Once;
+use std::task::Poll;
+
+use tokio::sync::watch;
+
+/// Holds the first failure of one node. Clones share the same state.
+#[derive(Clone, Default)]
+pub struct Supervisor(watch::Sender<Option<String>>);
+
+/// What a panic on this thread means.
+#[derive(Clone, Default)]
+enum PanicScope {
+    #[default]
+    Unsupervised,
+    Fatal(Supervisor),
+    Isolated,
+}
+
+thread_local! {
+    static SCOPE: RefCell<PanicScope> = const { RefCell::new(PanicScope::Unsupervised) };
+}
+
+impl PanicScope {
+    fn current() -> PanicScope {
+        SCOPE.try_with(|scope| scope.borrow().clone()).unwrap_or_default()
+    }
+
+    /// Runs `work` in this scope. Returns `None` if it panics.
+    fn run<T>(self, work: impl FnOnce() -> T) -> Option<T> {
+        let outer = SCOPE.replace(self);
+        let result = catch_unwind(AssertUnwindSafe(work));
+        SCOPE.set(outer);
+        result.ok()
+    }
+}
+
+impl Supervisor {
+    /// Returns the supervisor of this thread. Outside a node, returns one that is not observed.
+    pub fn current() -> Supervisor {
+        match PanicScope::current() {
+            PanicScope::Fatal(supervisor) => supervisor,
+            PanicScope::Unsupervised | PanicScope::Isolated => Supervisor::default(),
+        }
+    }
+
+    /// Supervises this thread while it runs `work`. Returns `None` if `work` itself panics.
+    pub fn run_thread<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let result = PanicScope::Fatal(self.clone()).run(work);
+        if result.is_none() {
+            self.fail("a thread panicked".to_owned());
+        }
+        result
+    }
+
+    /// Reports a failure, unless an earlier one was reported.
+    pub fn fail(&self, reason: String) {
+        self.0.send_modify(|failure| _ = failure.get_or_insert(reason));
+    }
+
+    pub fn failure(&self) -> Option<String> {
+        self.0.borrow().clone()
+    }
+
+    /// Resolves with the reason of the first failure.
+    pub async fn wait_for_failure(&self) -> String {
+        // The sender is part of `self`, so the channel cannot close.
+        let _ = self.0.subscribe().wait_for(Option::is_some).await;
+        self.failure().unwrap_or_default()
+    }
+}
+
+/// Makes panics reach their thread's supervisor. Later calls do nothing.
+pub fn install_panic_hook() {
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(|| {
+        let previous = panic::take_hook();
+        panic::set_hook(Box::new(move |panic| match PanicScope::current() {
+            PanicScope::Unsupervised => previous(panic),
+            PanicScope::Fatal(supervisor) => supervisor.fail(log_panic(panic)),
+            PanicScope::Isolated => drop(log_panic(panic)),
+        }));
+    });
+}
+
+/// Logs a panic and returns its description. The default hook would block on a full stderr pipe.
+fn log_panic(panic: &PanicHookInfo<'_>) -> String {
+    let description = panic.to_string().replace('\n', " ");
+    let backtrace = Backtrace::capture();
+    match backtrace.status() {
+        BacktraceStatus::Captured => log::error!("{description}\n{backtrace}"),
+        _ => log::error!("{description}"),
+    }
+    description
+}
+
+/// Runs a task that must last as long as the node, and reports a failure if it returns. Aborting it is not a failure.
+pub async fn essential(name: &'static str, task: impl Future<Output = ()>) {
+    task.await;
+    Supervisor::current().fail(format!("the {name} task ended unexpectedly"));
+}
+
+/// Runs `work` for a single request. If it panics, logs the panic and returns `None`, and the node keeps running.
+pub fn isolate<T>(work: impl FnOnce() -> T) -> Option<T> {
+    PanicScope::Isolated.run(work)
+}
+
+/// Like [`isolate`], for a future. Tasks that the future spawns are not isolated.
+pub async fn isolate_future<T>(future: impl Future<Output = T>) -> Option<T> {
+    let mut future = pin!(future);
+    poll_fn(|context| isolate(|| future.as_mut().poll(context)).map_or(Poll::Ready(None), |poll| poll.map(Some))).await
+}

@@ -1,0 +1,84 @@
+//! A node that cannot do its work exits, and neither a request nor a blocked output can stop a healthy one. Only debug
+//! builds can inject panics.
+#![cfg(debug_assertions)]
+
+use std::fs;
+use std::io::{self, Write};
+use std::process::Command;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::kv::route as kv;
+use image_cloud_client::node_runner::NodeProcesses;
+use testkit::binary_paths::binary;
+use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
+
+const PANIC_DIRECTORY: &str = "CLOUD_PANIC_DIR";
+const WRITE: &str = r#"{"operations":[{"op":"add","key":"visits","by":1}]}"#;
+
+/// Makes the next node that reaches `point` panic there.
+fn request_panic(cluster: &TestCluster, point: &str) {
+    fs::write(cluster.directory().join(point), "").unwrap();
+}
+
+async fn try_write(cluster: &TestCluster, id: u16) -> bool {
+    let request = testkit::http::client().post(cluster.url(id) + kv::KV).bearer_auth(cluster.admin_token().secret());
+    request.body(WRITE).send().await.is_ok_and(|response| response.status().is_success())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn panic_in_a_task_or_thread_exits_with_the_reason() {
+    let mut cluster = TestCluster::configure(1, RELAXED_TIMINGS);
+    for point in ["actor", "heartbeats", "state-machine", "log-writer", "image-worker"] {
+        cluster.spawn_with_env(1, &[(PANIC_DIRECTORY, cluster.directory())]);
+        cluster.wait_until_stable().await;
+        request_panic(&cluster, point);
+        // These requests reach the last three points, and may fail.
+        try_write(&cluster, 1).await;
+        let _ = cluster.post(1, route::SEAL, test_png(1)).await;
+        assert_eq!(cluster.wait_for_exit(1).await.code(), Some(1), "{point}");
+        let log = cluster.log(1);
+        let error = log.lines().rfind(|line| line.starts_with("error: ")).unwrap();
+        assert!(error.contains(&format!("injected panic in {point}")) && error.contains(".rs:"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn panic_in_a_request_fails_only_that_request() {
+    let mut cluster = TestCluster::configure(2, RELAXED_TIMINGS);
+    for id in [1, 2] {
+        cluster.spawn_with_env(id, &[(PANIC_DIRECTORY, cluster.directory())]);
+    }
+    let leader = cluster.wait_until_stable().await.node.0;
+    let points = ["decoder", "placement", "forwarded-write"];
+    points.iter().for_each(|point| request_panic(&cluster, point));
+
+    assert!(cluster.post(leader, route::SEAL, test_png(1)).await.unwrap().status().is_client_error());
+    let job = format!(r#"{{"requests":[{{"request_id":"{}","operation":"seal","size_bytes":1}}]}}"#, "07".repeat(16));
+    assert_eq!(cluster.post_json(leader, route::ANNOUNCEMENTS, &job).await.status(), 200);
+    wait_for("a forwarded write succeeds", async || try_write(&cluster, 3 - leader).await.then_some(())).await;
+    assert!(cluster.post(leader, route::SEAL, test_png(1)).await.unwrap().status().is_success());
+
+    cluster.stop(leader).await;
+    let log = cluster.log(leader);
+    points.iter().for_each(|point| assert!(log.contains(&format!("injected panic in {point}")), "{point}"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_full_output_pipes_works_and_exits() {
+    let cluster = TestCluster::configure(1, RELAXED_TIMINGS);
+    let (_unread, pipe) = io::pipe().unwrap();
+    let mut filler = pipe.try_clone().unwrap();
+    // Blocks until `_unread` is dropped.
+    std::thread::spawn(move || filler.write_all(&vec![b'\n'; 4 << 20]));
+    let mut command = Command::new(binary("cloud-node"));
+    command.args(["1", "--config"]).arg(cluster.directory().join("cluster.toml"));
+    command.env(PANIC_DIRECTORY, cluster.directory()).stdout(pipe.try_clone().unwrap()).stderr(pipe);
+    let mut processes = NodeProcesses::default();
+    processes.start(NodeId(1), &mut command).unwrap();
+
+    wait_for("the election is recorded", async || cluster.status(1).await?.cause).await;
+    assert!(try_write(&cluster, 1).await);
+    request_panic(&cluster, "actor");
+    assert_eq!(wait_for("the node exits", async || processes.reap_node(NodeId(1))).await.code(), Some(1));
+}
