@@ -106,6 +106,7 @@ const PURE_MODULES: &[&str] = &[
     "client/api/retry/call",
     "client/api/retry/budget",
     "client/api/retry/silence_detector",
+    "client/sharing/albums/permission",
     "client/sharing/albums/plan",
     "client/sharing/albums/record",
 ];

@@ -1,12 +1,13 @@
 //! The local catalog of images that a user has sealed. Each entry holds the image's header, which is enough to read and
 //! change its rights if the file is moved or lost. Headers are not secret: every copy of the file contains one.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError, read_secret};
 use image_cloud_base::id::{ImageId, UserId};
 use serde::{Deserialize, Serialize};
 
+use super::records::{Records, damaged};
 use super::{KeyStore, UserIdentity};
 
 /// The subdirectory of the user's key directory that holds the catalog.
@@ -54,16 +55,18 @@ impl UserIdentity {
         self.directory.child(CATALOG_DIRECTORY)?.write(&entry.image.to_string(), &json)
     }
 
-    /// Hides an image's entry from commands and returns it. The entry is not deleted, because restoring a backup undoes
-    /// a revocation and revoking again requires the header.
-    pub(crate) fn retire_record(&self, image: ImageId) -> Result<Option<CatalogEntry>, SecretsError> {
-        if let Some(record) = self.catalog_entry(image)? {
-            self.save_retired_record(&record)?;
-            self.directory.child(CATALOG_DIRECTORY)?.remove(&image.to_string())?;
-            return Ok(Some(record));
-        }
-        let json = read_secret(&self.directory.path(RETIRED_DIRECTORY).join(image.to_string()));
-        Ok(json.ok().and_then(|json| serde_json::from_str(&json).ok()))
+    /// Hides an image's entry from commands. The entry is not deleted, because restoring a backup undoes a revocation
+    /// and revoking again may require the header.
+    pub(crate) fn retire_record(&self, image: ImageId) -> Result<(), SecretsError> {
+        let Some(record) = self.catalog_entry(image)? else { return Ok(()) };
+        self.save_retired_record(&record)?;
+        self.directory.child(CATALOG_DIRECTORY)?.remove(&image.to_string())
+    }
+
+    /// Returns any readable entry for `image`, for callers that can do without one.
+    pub(crate) fn current_or_retired_entry(&self, image: ImageId) -> Option<CatalogEntry> {
+        let read = |directory| read_entry(&self.directory.path(directory).join(image.to_string())).ok().flatten();
+        read(CATALOG_DIRECTORY).or_else(|| read(RETIRED_DIRECTORY))
     }
 
     pub(crate) fn save_retired_record(&self, record: &CatalogEntry) -> Result<(), SecretsError> {
@@ -73,13 +76,17 @@ impl UserIdentity {
 
     /// Returns all of the user's catalog entries.
     pub fn catalog_entries(&self) -> Result<Vec<CatalogEntry>, SecretsError> {
-        read_entries_with_prefix("", &self.directory)
+        self.readable_catalog_entries().all()
+    }
+
+    #[doc(hidden)]
+    pub fn readable_catalog_entries(&self) -> Records<CatalogEntry> {
+        read_entries_with_prefix("", &self.directory).unwrap_or_else(|error| Records::from_iter([Err(error)]))
     }
 
     /// Returns the catalog entry for `image`, if any.
     pub fn catalog_entry(&self, image: ImageId) -> Result<Option<CatalogEntry>, SecretsError> {
-        let path = self.directory.path(CATALOG_DIRECTORY).join(image.to_string());
-        Ok(if path.exists() { serde_json::from_str(&read_secret(&path)?).ok() } else { None })
+        read_entry(&self.directory.path(CATALOG_DIRECTORY).join(image.to_string()))
     }
 }
 
@@ -89,7 +96,7 @@ impl KeyStore {
         let mut entries = Vec::new();
         for cluster in subdirectories(&self.0)? {
             for user in subdirectories(&cluster)? {
-                entries.extend(read_entries_with_prefix(prefix, &user)?);
+                entries.extend(read_entries_with_prefix(prefix, &user)?.all()?);
             }
         }
         Ok(entries)
@@ -102,16 +109,23 @@ fn subdirectories(directory: &SecretDirectory) -> Result<Vec<SecretDirectory>, S
     directories.map(|path| SecretDirectory::open(&path)).collect()
 }
 
-fn read_entries_with_prefix(prefix: &str, user_directory: &SecretDirectory) -> Result<Vec<CatalogEntry>, SecretsError> {
+fn read_entries_with_prefix(
+    prefix: &str,
+    user_directory: &SecretDirectory,
+) -> Result<Records<CatalogEntry>, SecretsError> {
     if !user_directory.has(CATALOG_DIRECTORY) {
-        return Ok(Vec::new());
+        return Ok(Records::from_iter([]));
     }
     let directory = user_directory.child(CATALOG_DIRECTORY)?;
-    let mut entries = Vec::new();
-    for name in directory.names()?.iter().filter(|name| name.starts_with(prefix)) {
-        let json = read_secret(&directory.path(name))?;
-        // Skip files left incomplete by a crash or written by other programs.
-        entries.extend(serde_json::from_str(&json).ok());
+    let mut names = directory.names()?;
+    // Skip temporary files and those of other programs.
+    names.retain(|name| name.starts_with(prefix) && name.parse::<ImageId>().is_ok());
+    Ok(names.iter().map(|name| read_entry(&directory.path(name))).collect())
+}
+
+fn read_entry(path: &Path) -> Result<Option<CatalogEntry>, SecretsError> {
+    if !path.exists() {
+        return Ok(None);
     }
-    Ok(entries)
+    serde_json::from_str(&read_secret(path)?).map(Some).map_err(|_| damaged(path, "image record"))
 }

@@ -9,7 +9,8 @@ use image_cloud_base::config::secrets::{ClusterConnectionDetails, SecretsError, 
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
 
-use super::KeyStore;
+use super::records::{damaged, is_hex_name};
+use super::{CLUSTER_ID_PREFIX_LEN, KeyStore};
 use crate::api::Cluster;
 
 /// The suffix of cluster records, which are stored next to each cluster's key directory.
@@ -34,9 +35,12 @@ impl KeyStore {
     /// Returns the clusters that this machine has joined.
     pub fn clusters(&self) -> Result<Vec<ClusterConnectionDetails>, SecretsError> {
         let mut clusters = Vec::new();
-        for name in self.0.names()?.iter().filter(|name| name.ends_with(FILE_SUFFIX)) {
-            // Skip files written by other programs.
-            clusters.extend(serde_json::from_str::<ClusterConnectionDetails>(&read_secret(&self.0.path(name))?).ok());
+        // Skip files written by other programs.
+        let is_record =
+            |name: &&String| name.strip_suffix(FILE_SUFFIX).is_some_and(|id| is_hex_name(id, CLUSTER_ID_PREFIX_LEN));
+        for path in self.0.names()?.iter().filter(is_record).map(|name| self.0.path(name)) {
+            let details = serde_json::from_str::<ClusterConnectionDetails>(&read_secret(&path)?);
+            clusters.push(details.map_err(|_| damaged(&path, "cluster record"))?);
         }
         clusters.retain(|cluster| !cluster.nodes.is_empty());
         Ok(clusters)

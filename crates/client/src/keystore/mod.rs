@@ -1,5 +1,5 @@
 //! The local key store. Each user has a directory `CLUSTER/NAME/` that holds the keys (`identity.toml`), the journal of
-//! pending requests, leases, the catalog of sealed images, albums and previews. For a remote cluster, `CLUSTER.json`
+//! pending requests, leases, the catalog of sealed images, permission notes, albums and previews. For a remote cluster, `CLUSTER.json`
 //! holds the connection details.
 //!
 //! New keys are written under a temporary name (`registering.toml`, `rotating.toml`) before they are sent to the
@@ -9,6 +9,8 @@
 mod image_catalog;
 mod joined_clusters;
 mod leases;
+mod permission_notes;
+mod records;
 mod request_journal;
 
 use std::iter;
@@ -18,6 +20,8 @@ use std::sync::OnceLock;
 pub use image_catalog::{CatalogEntry, OriginalImageHash};
 pub use joined_clusters::require_single_cluster;
 pub use leases::{OfflineViewLease, StoredViewLeases, ViewLeaseError, ViewLeaseStore};
+pub use records::Records;
+pub(crate) use records::{is_hex_name, read_record};
 pub use request_journal::RequestJournalEntry;
 
 use image_cloud_base::config::secrets::{
@@ -230,6 +234,11 @@ impl UserIdentity {
     /// A signer that uses the new keys of a pending rotation.
     pub fn next_signer(&self) -> Option<UserRequestSigner> {
         Some(UserRequestSigner::new(self.signer.cluster, self.signer.user, self.next.clone()?))
+    }
+
+    /// Returns the file names in a subdirectory, without creating it.
+    pub(crate) fn record_names(&self, directory: &str) -> Result<Vec<String>, SecretsError> {
+        if self.directory.has(directory) { self.directory.child(directory)?.names() } else { Ok(Vec::new()) }
     }
 
     /// Whether the keys on disk still match the loaded keys. Another process may have replaced them.

@@ -23,8 +23,8 @@ use zeroize::Zeroizing;
 
 use super::link_manifest::{ManifestImageEntry, ShareLinkManifest, ThumbnailSeed};
 use super::{
-    CreatedShareLink, DecryptedShareLink, PreviewMetadata, SealedImageFile, ShareLinkImageCopy, ShareLinkOptions,
-    ShareOptions, SharingError, UserSession,
+    CreatedShareLink, DecryptedShareLink, PreviewMetadata, ShareLinkImageCopy, ShareLinkOptions, ShareOptions,
+    SharingError, UserSession,
 };
 use crate::api::new_request_id;
 use crate::keystore::CatalogEntry;
@@ -51,6 +51,14 @@ impl ShareLinkLimits {
     /// Checks that one link can hold `count` images.
     pub fn check_image_count(&self, count: usize) -> Result<(), SharingError> {
         if count > self.max_images { Err(SharingError::LargeLink { have: count }) } else { Ok(()) }
+    }
+
+    pub(super) fn check_can_change_expiry(self) -> Result<(), SharingError> {
+        self.check_can_change_terms("change the expiry of a share link")
+    }
+
+    pub(super) fn check_can_switch_views(self) -> Result<(), SharingError> {
+        self.check_can_change_terms("switch a share link between limited and unlimited views")
     }
 
     fn check_can_change_terms(self, change: &'static str) -> Result<(), SharingError> {
@@ -89,7 +97,8 @@ pub struct ShareLinkEditor<'a> {
 
 struct PublishedLink {
     link: DecryptedShareLink,
-    manifest: ShareLinkManifest,
+    /// `None` if it was not read.
+    manifest: Option<ShareLinkManifest>,
     manifest_hash: FileHash,
     base_url: String,
 }
@@ -133,16 +142,32 @@ impl UserSession {
         link: &DecryptedShareLink,
         views: Option<u64>,
     ) -> Result<ShareLinkEditor<'_>, SharingError> {
+        self.open_share_link(link, views, false).await
+    }
+
+    /// With `replaces_list`, the edit removes all images and does not read the link's manifest, which may be lost.
+    pub(super) async fn open_share_link(
+        &self,
+        link: &DecryptedShareLink,
+        views: Option<u64>,
+        replaces_list: bool,
+    ) -> Result<ShareLinkEditor<'_>, SharingError> {
         let secret = link.secret()?;
         let listing = self.cluster.describe_share_links(self.signer()).await?;
         // The caller's copy of the link may predate an earlier edit.
         let current = listing.links.into_iter().find(|current| current.id == link.id);
         let current = current.ok_or(SharingError::NoList { number: link.number })?;
         let link = DecryptedShareLink { until: current.until, rights: current.pictures, ..link.clone() };
-        let (published, manifest_hash) =
-            self.fetch_manifest(&link, &secret, listing.lists.get(&link.number).copied()).await?;
-
-        let mut manifest = published.clone();
+        let current_hash = listing.lists.get(&link.number).copied();
+        let (published, manifest_hash) = match current_hash.filter(|_| replaces_list && listing.is_editable) {
+            Some(hash) => (None, hash),
+            None => self.fetch_manifest(&link, &secret, current_hash).await.map(|(list, hash)| (Some(list), hash))?,
+        };
+        let (sender, recipient) = (self.identity.name().to_owned(), link.name.clone().unwrap_or_default());
+        let mut manifest = published.clone().unwrap_or(ShareLinkManifest { sender, recipient, ..Default::default() });
+        if replaces_list {
+            manifest.images.iter_mut().for_each(ManifestImageEntry::erase);
+        }
         let thumbnail_seed = manifest.thumbnail_seed.as_deref().and_then(|sealed| self.open_own_secret(sealed));
         let thumbnail_seed = match thumbnail_seed.and_then(|secret| <[u8; 32]>::try_from(secret).ok()) {
             Some(secret) => secret,
@@ -203,6 +228,14 @@ impl ShareLinkEditor<'_> {
         self.secret.id()
     }
 
+    pub(super) fn is_new(&self) -> bool {
+        self.published.is_none()
+    }
+
+    pub(super) fn limits(&self) -> ShareLinkLimits {
+        self.limits
+    }
+
     /// Returns the ID and name of each image that the link has after the commit.
     pub fn images(&self) -> Vec<(ImageId, String)> {
         let added = self.added.lock();
@@ -231,17 +264,17 @@ impl ShareLinkEditor<'_> {
         if until != self.until {
             self.session.check_link_expiry(until)?;
             if self.published.is_some() {
-                self.limits.check_can_change_terms("change the expiry of a share link")?;
+                self.limits.check_can_change_expiry()?;
             }
             self.until = until;
         }
         Ok(())
     }
 
-    /// Sets the remaining views of every image. `None` means unlimited.
+    /// Sets the remaining views of every image that is not revoked. `None` means unlimited.
     pub fn set_views(&mut self, views: Option<u64>) -> Result<(), SharingError> {
         if self.manifest.listed_images().any(|entry| entry.is_counted != views.is_some()) {
-            self.limits.check_can_change_terms("switch a share link between limited and unlimited views")?;
+            self.limits.check_can_switch_views()?;
         }
         let listed = self.manifest.images.iter_mut().filter(|entry| !entry.is_erased());
         listed.for_each(|entry| entry.is_counted = views.is_some());
@@ -296,17 +329,16 @@ impl ShareLinkEditor<'_> {
         Ok(image)
     }
 
-    /// Publishes the changes. From cluster version 9, this is one atomic write, which fails if the link was edited
-    /// elsewhere in the meantime. Before that, removing images and resetting views take one write per image.
+    /// Revokes the removed images, then publishes the other changes. From cluster version 9, the latter is one atomic
+    /// write, which fails if the link was edited elsewhere in the meantime.
     pub async fn commit(mut self) -> Result<CommittedShareLink, SharingError> {
-        self.check_room(0)?;
         let identity = &self.session.identity;
-        let removed: Vec<ImageId> =
-            self.manifest.images.iter().filter(|entry| entry.is_erased()).map(|entry| entry.image).collect();
+        self.revoke_removed_images().await?;
+        self.check_room(0)?;
+        self.prepare_reset().await?;
+        let removed = self.removed_images();
         if self.limits.can_change_terms {
             self.manifest.images.retain(|entry| !entry.is_erased());
-        } else {
-            self.update_rights_per_image().await?;
         }
         let (mut uploads, mut records) = (Vec::new(), Vec::new());
         // Concurrent uploads finish in any order.
@@ -321,7 +353,7 @@ impl ShareLinkEditor<'_> {
         if let Some(published) = &self.published {
             let has_new_terms =
                 self.until != published.link.until || (self.resets_views && self.limits.can_change_terms);
-            if self.manifest == published.manifest && !has_new_terms {
+            if published.manifest.as_ref() == Some(&self.manifest) && !has_new_terms {
                 return Ok(self.unchanged(published, false));
             }
             // If this call is interrupted after the commit, these records still allow the images to be revoked.
@@ -371,19 +403,49 @@ impl ShareLinkEditor<'_> {
         Ok(session.cluster.put_share_link(signer, &PutShareLinkRequest { link, change }).await?)
     }
 
-    /// Revokes the removed images and resets the views of the others, for clusters before version 9.
-    async fn update_rights_per_image(&self) -> Result<(), SharingError> {
-        let Some(PublishedLink { link, .. }) = &self.published else { return Ok(()) };
-        let (session, limits) = (self.session, ImageSizeLimits::default());
+    /// Returns the images that the link has in the ledger, but not after the commit.
+    fn removed_images(&self) -> Vec<ImageId> {
         let retained: BTreeSet<ImageId> = self.manifest.listed_images().map(|entry| entry.image).collect();
-        session.revoke_link_images_except(link, &retained, &limits).await?;
-        let Some(left) = self.views.filter(|_| self.resets_views) else { return Ok(()) };
-        for image in retained {
-            let record = session.identity.catalog_entry(image)?;
-            let file = record.and_then(|record| SealedImageFile::from_catalog_entry(&record, limits.clone()));
-            let change = "reset the views of an image that was added to a share link on another computer";
-            let file = file.ok_or(SharingError::LinkNeedsUpgrade { change })?;
-            session.act(&file, ImageRightsAction::SetQuota { user: link.id, left }, new_request_id()).await?;
+        let published = self.published.iter().flat_map(|published| published.link.rights.keys().copied());
+        let all: BTreeSet<ImageId> = self.manifest.images.iter().map(|entry| entry.image).chain(published).collect();
+        all.difference(&retained).copied().collect()
+    }
+
+    /// Publishing uploads a manifest, which can fail for lack of space. A revocation must not depend on that.
+    async fn revoke_removed_images(&self) -> Result<(), SharingError> {
+        let Some(PublishedLink { link, .. }) = &self.published else { return Ok(()) };
+        let (revoke, limits) = (ImageRightsAction::Revoke { user: link.id }, ImageSizeLimits::default());
+        for image in self.removed_images() {
+            if link.rights.get(&image).is_some_and(|right| !right.is_revoked) {
+                self.session.act_by_id(image, revoke, new_request_id(), &limits).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps a reset of the views from reopening revoked images. The ledger resets every image that stays in the link,
+    /// so these are removed. Before cluster version 9, resets the other images one at a time instead.
+    async fn prepare_reset(&mut self) -> Result<(), SharingError> {
+        let (session, id) = (self.session, self.id());
+        if !self.resets_views || self.is_new() {
+            return Ok(());
+        }
+        // An image may have been revoked during the uploads.
+        let links = session.cluster.list_share_links(session.signer()).await?.links;
+        let mut rights = links.into_iter().find(|link| link.id == id).map(|link| link.pictures).unwrap_or_default();
+        let retained: BTreeSet<ImageId> = self.manifest.listed_images().map(|entry| entry.image).collect();
+        rights.retain(|image, right| retained.contains(image) && right.left != self.views.unwrap_or(MAX_VIEWS));
+        let (revoked, changed): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            rights.into_iter().partition(|(_, right)| right.is_revoked);
+        self.resets_views = !changed.is_empty();
+        if self.limits.can_change_terms && self.resets_views {
+            revoked.iter().try_for_each(|(image, right)| session.identity.note_permission(*image, id, *right))?;
+            self.retain(|image| !revoked.contains_key(&image));
+        } else if let Some(left) = self.views {
+            let (action, limits) = (ImageRightsAction::SetQuota { user: id, left }, ImageSizeLimits::default());
+            for image in changed.into_keys() {
+                session.act_by_id(image, action, new_request_id(), &limits).await?;
+            }
         }
         Ok(())
     }

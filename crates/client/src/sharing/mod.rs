@@ -50,8 +50,10 @@ mod lease;
 mod link_editor;
 mod link_image;
 mod link_manifest;
+pub mod names;
 pub mod output_file;
 mod owned_images;
+mod permissions;
 mod photo_decoder;
 mod preview;
 mod registration;
@@ -82,10 +84,10 @@ pub use view::{
     save_cover, view_offline,
 };
 
-use image_cloud_base::id::{ClusterId, RequestId, UserId};
+use image_cloud_base::id::{ClusterId, UserId};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing_api::{ClusterIdentityResponse, ImageRightsActionResponse};
+use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
 use image_cloud_base::protocol::user::{User, UserPublicKeys, resolve_recipient};
 
 use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};
@@ -211,7 +213,7 @@ impl UserSession {
         }
         // Share links appear in rights like users do. Expired links are recorded only in the local catalog.
         if !unknown.is_empty() {
-            let links = self.identity.catalog_entries()?.into_iter().filter_map(|entry| entry.link);
+            let links = self.identity.readable_catalog_entries().readable.into_iter().filter_map(|entry| entry.link);
             let links = links.filter(|(id, _)| unknown.contains(id));
             names.extend(links);
             unknown.retain(|id| !names.contains_key(id));
@@ -221,19 +223,6 @@ impl UserSession {
             names.extend(links.filter_map(|link| Some((link.id, link.name?))));
         }
         Ok(UserNames(names))
-    }
-
-    /// Applies an action to an image's rights.
-    ///
-    /// # Errors
-    /// See [`Cluster::apply_rights_action`].
-    pub async fn act(
-        &self,
-        file: &SealedImageFile,
-        action: ImageRightsAction,
-        id: RequestId,
-    ) -> Result<ImageRightsActionResponse, ClientError> {
-        self.cluster.apply_rights_action(self.signer(), id, &file.request(action)).await
     }
 
     /// Sets each recipient's remaining views of a sealed image. Idempotent.

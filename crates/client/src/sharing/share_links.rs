@@ -1,21 +1,20 @@
 //! Share links: browser access to images for recipients without keys. See `protocol/share_links.rs` for what the
 //! cluster stores, and `link_editor.rs` for how a link is published.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::identity::{HpkeBinding, ShareLinkSecret, open, seal};
-use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS, ViewBalance};
+use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_image::ImageSizeLimits;
 use serde::{Deserialize, Serialize};
 
 use super::link_manifest::ShareLinkManifest;
-use super::{SealedImageFile, ShareLinkEditor, ShareLinkImageCopy, SharingError, UserSession};
-use crate::api::new_request_id;
+use super::{ShareLinkEditor, ShareLinkImageCopy, SharingError, UserSession};
 
 /// The maximum length of a share link's recipient name, in characters.
 pub const MAX_NAME_CHARS: usize = 64;
@@ -100,25 +99,6 @@ impl UserSession {
         limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
         add_and_commit(self.edit_share_link(link, views).await?, renditions, limits).await
-    }
-
-    /// Revokes every image of a share link that is not in `retained`, and retires its catalog entry so that no command
-    /// can grant it views again.
-    pub(super) async fn revoke_link_images_except(
-        &self,
-        link: &DecryptedShareLink,
-        retained: &BTreeSet<ImageId>,
-        limits: &ImageSizeLimits,
-    ) -> Result<(), SharingError> {
-        for (image, right) in link.rights.iter().filter(|(image, _)| !retained.contains(image)) {
-            let record = self.identity.retire_record(*image)?;
-            if let Some(file) = record.and_then(|record| SealedImageFile::from_catalog_entry(&record, limits.clone()))
-                && !right.is_revoked
-            {
-                self.act(&file, ImageRightsAction::Revoke { user: link.id }, new_request_id()).await?;
-            }
-        }
-        Ok(())
     }
 
     pub(super) fn seal_note(

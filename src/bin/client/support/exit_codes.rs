@@ -297,6 +297,9 @@ impl From<NodeRunnerError> for CommandError {
 impl From<SecretsError> for CommandError {
     fn from(error: SecretsError) -> Self {
         let exit = match &error {
+            SecretsError::Unusable { source, .. } if source.kind() == std::io::ErrorKind::InvalidData => {
+                CliExitCode::Corrupt
+            }
             SecretsError::Unusable { source, .. } => exit_for_io(source),
             SecretsError::TooOpen { .. }
             | SecretsError::CurrentRetired { .. }

@@ -1,38 +1,38 @@
-//! Turns an album edit into a plan: validates it, encrypts the added images and reads the cluster's state.
+//! Validates an album edit and runs it in two rounds: first the removals, which depend on nothing else, then the rest.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::User;
-use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::{ImageSizeLimits, PreviewKind};
 
-use super::Album;
-use super::apply::{AddedImage, AlbumExecutor};
-use super::plan::{Changes, CurrentLink, CurrentRights, plan};
-use super::record::{AlbumRecord, LinkState};
+use super::deliver::AlbumDelivery;
+use super::observe::AlbumContext;
+use super::plan::{Changes, Difference, Holder, plan};
+use super::record::AlbumRecord;
 use super::selector::select_image;
-use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
-use crate::sharing::share::{SealedImageIndex, Sharer};
+use crate::sharing::names::fold_name;
+use crate::sharing::share::Sharer;
 use crate::sharing::{
-    AlbumRemoval, DecryptedShareLink, ImageSource, LinkRecipient, PreviewMetadata, ShareError, ShareEventFn,
-    ShareOutcome, ShareRequest, SharingError, UserSession,
+    AlbumRemoval, DecryptedShareLink, ImageSource, LinkRecipient, ShareError, ShareEventFn, ShareOutcome, ShareRequest,
+    ShareWarning, UserSession,
 };
 
 /// Changes to an album. Start with [`AlbumEdit::default`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct AlbumEdit {
-    /// Images to add. An image that the album already contains is skipped.
+    /// Images to add. An image that the album already contains is skipped, and an edited one replaces its old version.
     pub add: Vec<ImageSource>,
     /// New or existing recipients, by name or ID, and their views per image.
     pub to: Vec<(String, u64)>,
     /// Share links to create, or whose views to reset.
     pub links: Vec<LinkRecipient>,
     /// The time until those links expire. By default, a new link expires after 30 days and an existing one is unchanged.
+    /// If this is set, an existing link that is given without views keeps the views that it has.
     pub links_expire_in: Option<Duration>,
     /// What to remove: a user, a link by name or number, or an image by name, path or ID prefix.
     pub remove: Vec<String>,
@@ -45,7 +45,7 @@ pub struct AlbumEdit {
 
 impl UserSession {
     /// Edits an album, or creates it if the edit adds images. Also completes earlier edits that were interrupted, and
-    /// repeats link removals that a restore has undone. Blocks while another process edits the user's albums.
+    /// repeats those that a restore has undone. Blocks while another process edits the user's albums.
     ///
     /// An image that cannot be shared does not affect the others. It is listed in [`ShareOutcome::failures`].
     ///
@@ -60,148 +60,126 @@ impl UserSession {
         let deletion = AlbumEdit { delete: true, limits: edit.limits.clone(), ..AlbumEdit::default() };
         let edit = if edit.delete { &deletion } else { edit };
         let _lock = self.identity.lock_albums()?;
-        let mut other_albums = self.identity.album_records()?;
-        let position = other_albums.iter().position(|other| other.album.name.to_lowercase() == name.to_lowercase());
-        let record = match position {
-            Some(position) => other_albums.remove(position),
-            None if edit.add.is_empty() => return Err(ShareError::NoSuchAlbum { album: name.to_owned() }),
-            None => AlbumRecord { album: Album { name: name.to_owned(), ..Album::default() }, ..Default::default() },
-        };
+        let stored = self.identity.find_album(name)?;
+        let (exists, album) = (stored.exists, &stored.record.album);
+        let no_such_album = || ShareError::NoSuchAlbum { album: name.to_owned() };
+        if !exists && edit.add.is_empty() && !edit.delete {
+            return Err(no_such_album());
+        }
         let request = ShareRequest {
             to: edit.to.clone(),
             expires_in: edit.links_expire_in,
-            preview: edit.preview.or(record.album.preview),
-            title: Some(record.album.name.clone()),
+            preview: edit.preview.or(album.preview),
+            title: Some(album.name.clone()),
             limits: edit.limits.clone(),
             ..ShareRequest::default()
         };
         let sharer = Sharer::new(self, &request, on_event);
-        let catalog = self.identity.catalog_entries()?.into_iter().map(|entry| (entry.image, entry)).collect();
-        let mut editor = AlbumEditor { sharer: &sharer, edit, record, catalog, changes: Changes::default() };
-        let (recipients, links) = (sharer.validate_recipients().await?, editor.load_links().await?);
-        let removals = editor.resolve(&recipients, &links).await?;
-        editor.validate_links(&links).await?;
-        let result = editor.run(links, other_albums, removals, position.is_none()).await;
+        let recipients = sharer.validate_recipients().await?;
+        let mut context = AlbumContext::load(&sharer, stored).await?;
+        if !edit.delete
+            && edit.remove.is_empty()
+            && let Some(error) = context.damage.take()
+        {
+            return Err(error.into());
+        }
+        let repairs = plan(&context.record, &context.current, &Changes::default());
+        if edit.delete && !exists && !repairs.restricts() {
+            return Err(no_such_album());
+        }
+        let removals = context.resolve_removals(edit).await?;
+        // Removing only what is gone is a mistake, unless an earlier edit or a restore has left something to do.
+        let differences = context.describe_differences(&repairs, &[Difference::Excess, Difference::Lost]);
+        let has_work = repairs.restricts() || !repairs.prune_links.is_empty() || !differences.is_empty();
+        let only_removes = edit.add.is_empty() && edit.to.is_empty() && edit.links.is_empty() && edit.preview.is_none();
+        if let Some(selector) = edit.remove.first().filter(|_| only_removes && !has_work && !removals.has_members) {
+            return Err(context.not_in_album(selector));
+        }
+        context.validate_links(edit, &removals.changes).await?;
+        differences.into_iter().for_each(|difference| sharer.warn(ShareWarning::AlbumDiffered { difference }));
+        let result = context.run(edit, &recipients, removals, exists).await;
         Ok(sharer.finish(result))
     }
 }
 
-struct AlbumEditor<'a> {
-    sharer: &'a Sharer<'a>,
-    edit: &'a AlbumEdit,
-    record: AlbumRecord,
-    catalog: BTreeMap<ImageId, CatalogEntry>,
+/// The removals of an edit.
+#[derive(Default)]
+struct Removals {
     changes: Changes,
+    /// What to report once they are complete.
+    reports: Vec<AlbumRemoval>,
+    /// Whether any of them is still in the album.
+    has_members: bool,
 }
 
-impl<'a> AlbumEditor<'a> {
-    fn entries(&self) -> Vec<&CatalogEntry> {
-        self.record.album.pictures.iter().filter_map(|image| self.catalog.get(image)).collect()
-    }
-
-    /// Returns the album's active links.
-    async fn load_links(&mut self) -> Result<Vec<DecryptedShareLink>, ShareError> {
-        let (session, mut links) = (self.sharer.session, Vec::new());
-        if self.record.album.links.is_empty() && self.record.state.links.is_empty() {
-            return Ok(links);
-        }
-        for link in session.share_links().await? {
-            if !self.record.state.links.contains_key(&link.id) {
-                if !session.identity.is_album_link(&self.record.album, link.number, link.id)? {
-                    continue;
-                }
-                let views = self.record.album.links.get(&link.number).and_then(|listed| listed.views);
-                let copies = self.match_copies(&link).await?;
-                self.record.state.links.insert(link.id, LinkState { views, copies });
-            }
-            links.push(link);
-        }
-        Ok(links)
-    }
-
-    /// Matches a link's copies to the album's images by file stem and original, for a link that was last edited by a
-    /// release that did not record them.
-    async fn match_copies(&self, link: &DecryptedShareLink) -> Result<BTreeMap<ImageId, ImageId>, ShareError> {
-        let stem = |name: &str| Path::new(&sanitize_name(name)).file_stem().unwrap_or_default().to_owned();
-        let mut unmatched: BTreeMap<_, Vec<ImageId>> = BTreeMap::new();
-        for entry in self.entries() {
-            let original = match &entry.original {
-                Some(original) => Some(original.clone()),
-                None => self.hash_original(entry).await?,
-            };
-            unmatched.entry((stem(&entry.name), original)).or_default().push(entry.image);
-        }
-        let mut copies: Vec<&CatalogEntry> = link.rights.keys().filter_map(|copy| self.catalog.get(copy)).collect();
-        copies.sort_by_key(|copy| link.rights[&copy.image].is_revoked);
-        let find_image = |copy: &CatalogEntry| {
-            let mut originals = [copy.original.clone(), None].into_iter();
-            let image = originals.find_map(|original| unmatched.get_mut(&(stem(&copy.name), original))?.pop())?;
-            Some((image, copy.image))
-        };
-        Ok(copies.into_iter().filter_map(find_image).collect())
-    }
-
-    /// Unseals an image that was sealed on another machine and hashes it. Returns `None` if its file is missing.
-    async fn hash_original(&self, entry: &CatalogEntry) -> Result<Option<OriginalImageHash>, ShareError> {
-        let Some(path) = &entry.file else { return Ok(None) };
-        let Some(file) = self.sharer.read_sealed(path).await else { return Ok(None) };
-        Ok(Some(OriginalImageHash::from_bytes(&self.sharer.session.open_as_owner(&file).await?)))
-    }
-
-    /// Fills in the changes other than added images. Returns the removals to report once they are complete.
-    async fn resolve(
-        &mut self,
-        recipients: &[(User, u64)],
-        links: &[DecryptedShareLink],
-    ) -> Result<Vec<AlbumRemoval>, ShareError> {
-        let album = &self.record.album;
-        let mut changes = Changes {
-            set_recipients: recipients.iter().map(|(user, views)| (user.name.clone(), *views)).collect(),
-            set_links: self.edit.links.clone(),
-            preview: self.edit.preview,
-            ..Changes::default()
-        };
-        let mut removals = Vec::new();
-        if self.edit.delete {
+impl AlbumContext<'_> {
+    async fn resolve_removals(&self, edit: &AlbumEdit) -> Result<Removals, ShareError> {
+        let (AlbumRecord { album, state }, mut removals) = (&self.record, Removals::default());
+        let Removals { changes, reports, has_members } = &mut removals;
+        if edit.delete {
+            changes.remove_images.extend(&album.pictures);
             changes.remove_recipients.extend(album.readers.keys().cloned());
-            changes.remove_links.extend(links.iter().map(|link| link.id));
+            changes.remove_links.extend(self.links.iter().map(|link| link.id));
         }
-        for selector in &self.edit.remove {
-            let users: Vec<&String> = album.readers.keys().filter(|user| is_same_name(user, selector)).collect();
-            let is_selected =
-                |link: &&DecryptedShareLink| has_name(link, selector) || link.number.to_string() == *selector;
-            let link_ids: Vec<UserId> = links.iter().filter(is_selected).map(|link| link.id).collect();
-            if users.is_empty() && link_ids.is_empty() {
-                let image = self.select(selector).await?;
-                changes.remove_images.insert(image);
-                removals.push(AlbumRemoval::Image { selector: selector.clone(), image });
-            } else {
+        for selector in &edit.remove {
+            let name = fold_name(selector);
+            let users: Vec<&String> = album.readers.keys().filter(|user| fold_name(user) == name).collect();
+            let is_selected = |link: &&DecryptedShareLink| has_name(link, &name) || link.number.to_string() == name;
+            let link_ids: Vec<UserId> = self.links.iter().filter(is_selected).map(|link| link.id).collect();
+            if !(users.is_empty() && link_ids.is_empty()) {
                 changes.remove_recipients.extend(users.into_iter().cloned());
                 changes.remove_links.extend(link_ids);
-                removals.push(AlbumRemoval::Recipient(selector.clone()));
+                reports.push(AlbumRemoval::Recipient(selector.clone()));
+                *has_members = true;
+                continue;
+            }
+            let is_file = Path::new(selector).is_file();
+            let contents = if is_file { ImageSource::file(selector).read(&edit.limits).await.ok() } else { None };
+            let contents = contents.map(|contents| OriginalImageHash::from_bytes(&contents));
+            let select = |images: &mut dyn Iterator<Item = &ImageId>| {
+                let entries: Vec<CatalogEntry> = images.map(|image| self.entry_or_id(*image)).collect();
+                select_image(selector, contents.as_ref(), &entries.iter().collect::<Vec<_>>())
+            };
+            let select_former = |image: &ImageId| select(&mut [image].into_iter()).ok().flatten();
+            if let Some(image) = select(&mut album.pictures.iter())? {
+                changes.remove_images.insert(image);
+                reports.push(AlbumRemoval::Image { selector: selector.clone(), image });
+                *has_members = true;
+            } else if state.former_link_names.contains(&name)
+                || state.former_recipients.iter().any(|user| fold_name(user) == name)
+            {
+                reports.push(AlbumRemoval::Recipient(selector.clone()));
+            } else {
+                let image = state.former_images.iter().find_map(select_former);
+                let image = image.ok_or_else(|| self.not_in_album(selector))?;
+                reports.push(AlbumRemoval::Image { selector: selector.clone(), image });
             }
         }
-        self.changes = changes;
         Ok(removals)
     }
 
-    async fn select(&self, selector: &str) -> Result<ImageId, ShareError> {
-        let is_file = Path::new(selector).is_file();
-        let contents = if is_file { ImageSource::file(selector).read(&self.edit.limits).await.ok() } else { None };
-        let contents = contents.map(|contents| OriginalImageHash::from_bytes(&contents));
-        select_image(selector, contents.as_ref(), &self.entries())?.ok_or_else(|| ShareError::NotInAlbum {
-            selector: selector.to_owned(),
-            album: self.record.album.name.clone(),
-        })
+    /// An image whose catalog entry is lost can still be selected by its ID.
+    fn entry_or_id(&self, image: ImageId) -> CatalogEntry {
+        let (name, header) = (image.to_string(), String::new());
+        let by_id = || CatalogEntry { image, name, file: None, header, original: None, link: None };
+        self.catalog.get(&image).cloned().unwrap_or_else(by_id)
     }
 
-    /// Checks that the cluster supports the requested links and changes to links.
-    async fn validate_links(&self, links: &[DecryptedShareLink]) -> Result<(), ShareError> {
-        for recipient in &self.edit.links {
-            let mut remaining = links.iter().filter(|link| !self.changes.remove_links.contains(&link.id));
-            match remaining.find(|link| has_name(link, &recipient.name)) {
-                Some(link) => drop(self.sharer.draft_link_change(link, recipient, true).await?),
-                None => drop(self.sharer.draft_link(recipient).await?),
+    fn not_in_album(&self, selector: &str) -> ShareError {
+        ShareError::NotInAlbum { selector: selector.to_owned(), album: self.record.album.name.clone() }
+    }
+
+    /// Checks that the cluster supports the requested links and changes to links, without reading an image list.
+    async fn validate_links(&self, edit: &AlbumEdit, removals: &Changes) -> Result<(), ShareError> {
+        for recipient in &edit.links {
+            let limits = self.sharer.draft_link(recipient).await?.editor.limits();
+            let mut remaining = self.links.iter().filter(|link| !removals.remove_links.contains(&link.id));
+            let Some(link) = remaining.find(|link| has_name(link, &fold_name(&recipient.name))) else { continue };
+            let is_counted = self.record.state.links.get(&link.id).is_some_and(|state| state.views.is_some());
+            if edit.links_expire_in.is_some() {
+                limits.check_can_change_expiry()?;
+            } else if is_counted != recipient.views.is_some() {
+                limits.check_can_switch_views()?;
             }
         }
         Ok(())
@@ -209,133 +187,60 @@ impl<'a> AlbumEditor<'a> {
 
     async fn run(
         mut self,
-        links: Vec<DecryptedShareLink>,
-        other_albums: Vec<AlbumRecord>,
-        mut removals: Vec<AlbumRemoval>,
-        is_new_album: bool,
+        edit: &AlbumEdit,
+        recipients: &[(User, u64)],
+        removals: Removals,
+        exists: bool,
     ) -> Result<(), ShareError> {
-        let added = self.seal_added_images(&mut removals).await?;
-        if is_new_album && added.is_empty() {
+        let (sharer, session) = (self.sharer, self.sharer.session);
+        let first = plan(&self.record, &self.current, &removals.changes);
+        if edit.delete || !edit.remove.is_empty() || (exists && first.restricts()) {
+            self.restrict(&first).await?;
+        }
+        removals.reports.into_iter().for_each(|removal| sharer.report_removal(removal));
+        if edit.delete {
+            session.identity.mark_album_deleted(&self.record.album.name)?;
+            sharer.report_removal(AlbumRemoval::Album);
+        }
+        if edit.delete || self.damage.is_some() {
+            return self.damage.map_or(Ok(()), |error| Err(error.into()));
+        }
+
+        let mut changes = Changes {
+            set_recipients: recipients.iter().map(|(user, views)| (user.name.clone(), *views)).collect(),
+            set_links: edit.links.clone(),
+            link_expiry: edit.links_expire_in.map(|_| sharer.request.link_expiry(session.about.now)),
+            preview: edit.preview,
+            ..Changes::default()
+        };
+        let mut replaced = Vec::new();
+        let added = self.seal_images(&edit.add, &mut changes, &mut replaced).await?;
+        if !exists && added.is_empty() {
             // Every image failed.
             return Ok(());
         }
-        let users = self.load_users().await?;
-        let current = CurrentRights { other_albums, ..self.observe(&users, &links).await? };
-        let plan = plan(&self.record, &current, &self.changes);
-        if plan.direct_shares != current.direct_shares {
-            self.sharer.session.identity.save_direct_shares(&plan.direct_shares)?;
+        let just_sealed = added.iter().filter(|(_, added)| added.shared.encryption.is_some());
+        let just_sealed: BTreeSet<ImageId> = just_sealed.map(|(image, _)| *image).collect();
+        self.users.extend(recipients.iter().map(|(user, _)| (user.name.clone(), user.clone())));
+        self.observe(&changes, &just_sealed).await?;
+        if let Some(error) = self.damage.take() {
+            return Err(error.into());
         }
-        let AlbumEditor { sharer, edit, catalog, changes, .. } = self;
-        let executor = AlbumExecutor { sharer, album: &plan.album.album.name, catalog, users, added, changes };
-        executor.apply(&plan, &links, removals).await?;
-        if edit.delete {
-            sharer.session.identity.delete_album(&plan.album.album.name)?;
-            sharer.report_removal(AlbumRemoval::Album);
-        }
-        Ok(())
-    }
-
-    /// Seals the added images without granting views, so that an interruption leaves no access outside the album.
-    async fn seal_added_images(
-        &mut self,
-        removals: &mut Vec<AlbumRemoval>,
-    ) -> Result<BTreeMap<ImageId, AddedImage<'a>>, ShareError> {
-        let (sharer, edit, identity) = (self.sharer, self.edit, &self.sharer.session.identity);
-        // The album's expiry applies to links only.
-        let request = ShareRequest { expires_in: None, ..sharer.request.clone() };
-        let sealer = Sharer::new(sharer.session, &request, &|_| ());
-        let in_album = SealedImageIndex::new(self.entries().into_iter().cloned());
-        let in_catalog = SealedImageIndex::new(self.catalog.values().cloned());
-        let mut paths = BTreeSet::new();
-        let is_first = |source: &&ImageSource| {
-            source.path().and_then(|path| path.canonicalize().ok()).is_none_or(|path| paths.insert(path))
+        let second = plan(&self.record, &self.current, &changes);
+        self.restrict(&second).await?;
+        replaced.into_iter().for_each(|removal| sharer.report_removal(removal));
+        let is_affected = |holder: &Holder| match holder {
+            _ if !changes.replace_images.is_empty() => true,
+            Holder::User(name) => changes.set_recipients.contains_key(name),
+            Holder::Link(id) => second.update_links.iter().any(|update| update.id == Some(*id) && update.is_named),
         };
-        let sources: Vec<&'a ImageSource> = edit.add.iter().filter(is_first).collect();
-        let album = &self.record.album;
-        let seal = async |source: &&'a ImageSource| {
-            let contents = source.read(&edit.limits).await?;
-            let mut known = in_album.get(&OriginalImageHash::from_bytes(&contents)).to_vec();
-            known.sort_by_key(|entry| entry.name != source.name);
-            for entry in &known {
-                let Some(path) = &entry.file else { continue };
-                if sharer.read_sealed(path).await.is_some_and(|file| file.image == entry.image) {
-                    return Ok((entry.image, None, None));
-                }
-            }
-            let is_original = !image_cloud_image::has_sealed_prefix(&contents);
-            let sealed = sealer.seal_or_reuse(source, contents, &BTreeMap::new(), &in_catalog).await?;
-            let image = sealed.file.image;
-            // Recipients who are added later get the same preview.
-            if sealed.metadata.preview.is_some() {
-                let metadata = PreviewMetadata { album: Some(album.name.clone()), ..sealed.metadata };
-                identity.save_preview_metadata(image, &metadata)?;
-            }
-            // A new file replaces the album's image if that image's file was deleted or overwritten.
-            let replaced = known.first().filter(|_| !album.pictures.contains(&image)).map(|entry| entry.image);
-            let original = is_original.then_some(*source);
-            Ok::<_, ShareError>((image, Some(AddedImage { shared: sealed.shared, original }), replaced))
-        };
-        let results = sharer.for_each(&sources, seal).await?;
-        let mut added = BTreeMap::new();
-        for (source, result) in sources.iter().zip(results) {
-            match result {
-                Ok((image, details, replaced)) => {
-                    self.changes.add_images.insert(image);
-                    self.changes.remove_images.extend(replaced);
-                    let selector = format!("the previous copy of {}", source.name);
-                    removals.extend(replaced.map(|image| AlbumRemoval::Image { selector, image }));
-                    added.extend(details.map(|details| (image, details)));
-                    self.catalog.extend(identity.catalog_entry(image)?.map(|entry| (image, entry)));
-                }
-                Err(error) => sharer.fail(Some(source.label()), error),
-            }
+        for reason in self.describe_revocations(&second, is_affected) {
+            sharer.warn(ShareWarning::StillRevoked { reason });
         }
-        Ok(added)
-    }
-
-    /// Looks up the current and new recipients. One who no longer exists, e.g. after a restore, can still be removed.
-    async fn load_users(&self) -> Result<BTreeMap<String, User>, ShareError> {
-        let mut users = BTreeMap::new();
-        for name in self.record.album.readers.keys().chain(self.changes.set_recipients.keys()) {
-            match self.sharer.session.get_user(name).await {
-                Err(SharingError::NoSuchUser { .. }) => {}
-                user => _ = users.insert(name.clone(), user?),
-            }
-        }
-        Ok(users)
-    }
-
-    async fn observe(
-        &self,
-        users: &BTreeMap<String, User>,
-        links: &[DecryptedShareLink],
-    ) -> Result<CurrentRights, ShareError> {
-        let session = self.sharer.session;
-        let mut current = CurrentRights { direct_shares: session.identity.direct_shares()?, ..Default::default() };
-        for link in links {
-            let (name, copies) = (link.name.clone().unwrap_or_default(), link.rights.keys().copied().collect());
-            current.links.insert(link.id, CurrentLink { number: link.number, name, copies });
-        }
-        if users.is_empty() {
-            return Ok(current);
-        }
-        let mut unseen = &self.record.album.pictures | &self.changes.add_images;
-        let mut images = session.cluster.images(session.signer(), new_request_id()).await?;
-        images.retain(|image| unseen.remove(&image.image));
-        let unopened = unseen.iter().filter_map(|image| self.catalog.get(image));
-        images.extend(session.unopened_images(unopened, &self.edit.limits).await?);
-        for image in images {
-            let views = users.iter().filter_map(|(name, user)| Some((name.clone(), *image.rights.get(&user.id)?)));
-            current.views.extend(views.map(|(name, views)| ((name, image.image), views)));
-        }
-        Ok(current)
+        AlbumDelivery { context: &self, sharer, added, changes }.deliver(&second).await
     }
 }
 
-fn is_same_name(a: &str, b: &str) -> bool {
-    a.to_lowercase() == b.to_lowercase()
-}
-
-fn has_name(link: &DecryptedShareLink, name: &str) -> bool {
-    link.name.as_ref().is_some_and(|link_name| is_same_name(link_name, name))
+fn has_name(link: &DecryptedShareLink, folded_name: &str) -> bool {
+    link.name.as_deref().is_some_and(|name| fold_name(name) == folded_name)
 }

@@ -1,10 +1,12 @@
-//! An album and the bookkeeping that lets an edit continue after an interruption.
+//! An album and the bookkeeping that lets an edit continue after an interruption or a restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_base::protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
+use super::permission::Allowance;
 use super::{Album, AlbumLink};
 
 /// A recipient's name and an image.
@@ -26,10 +28,13 @@ pub struct AlbumState {
     /// Images and recipients that are being removed. They stay in the album until their views are revoked.
     pub removed_images: BTreeSet<ImageId>,
     pub removed_recipients: BTreeSet<String>,
-    /// Grants to recipients who had no views left, with their `granted` counter at that time. If the counter has changed,
-    /// the grant was applied, and repeating it would restore spent views.
-    pub pending_grants: BTreeMap<String, BTreeMap<ImageId, u64>>,
     pub pending_offers: BTreeSet<Access>,
+    /// What was removed. A restore can give it access again, and a repeated edit can name it again.
+    pub former_images: BTreeSet<ImageId>,
+    pub former_recipients: BTreeSet<String>,
+    pub former_links: BTreeSet<UserId>,
+    /// The folded names and the numbers of the removed links.
+    pub former_link_names: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +43,11 @@ pub struct LinkState {
     pub views: Option<u64>,
     /// Maps album images to the link's own copies of them. The link must not open any other image.
     pub copies: BTreeMap<ImageId, ImageId>,
+    #[serde(default)]
+    pub until: Option<UnixMillis>,
+    /// What the next copy of an album image allows, if that is not `views`.
+    #[serde(default)]
+    pub allowances: BTreeMap<ImageId, Allowance>,
 }
 
 impl AlbumRecord {
@@ -58,24 +68,21 @@ impl AlbumRecord {
         self.album.pictures.difference(&self.state.removed_images).copied()
     }
 
-    /// Drops the removed images and recipients. Call this once their views are revoked.
-    pub fn finish_removals(&mut self) {
-        let AlbumState { removed_images, removed_recipients, .. } = &mut self.state;
-        self.album.pictures.retain(|image| !removed_images.contains(image));
-        self.album.readers.retain(|recipient, _| !removed_recipients.contains(recipient));
-        removed_images.clear();
-        removed_recipients.clear();
-    }
-
-    pub fn finish_grant(&mut self, (recipient, image): &Access) {
-        if let Some(images) = self.state.pending_grants.get_mut(recipient) {
-            images.remove(image);
-        }
+    /// Drops the removed images and recipients, and returns whether there were any. Call this once their views are
+    /// revoked.
+    pub fn finish_removals(&mut self) -> bool {
+        let AlbumRecord { album, state } = self;
+        let has_removals = !(state.removed_images.is_empty() && state.removed_recipients.is_empty());
+        album.pictures.retain(|image| !state.removed_images.contains(image));
+        album.readers.retain(|recipient, _| !state.removed_recipients.contains(recipient));
+        state.former_images.append(&mut state.removed_images);
+        state.former_recipients.append(&mut state.removed_recipients);
+        has_removals
     }
 
     /// Lists a committed link in [`Album::links`].
     pub fn list_link(&mut self, number: u64, id: UserId) {
-        if let Some(LinkState { views, copies }) = self.state.links.get(&id) {
+        if let Some(LinkState { views, copies, .. }) = self.state.links.get(&id) {
             self.album.links.insert(number, AlbumLink { views: *views, pictures: copies.keys().copied().collect() });
         }
     }

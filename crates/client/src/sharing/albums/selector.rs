@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::ImageId;
+use unicode_normalization::UnicodeNormalization;
 
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::ShareError;
+use crate::sharing::names::{fold_name, normalize_name};
 
 /// The minimum length of an ID prefix, and the length shown to users.
 const MIN_ID_DIGITS: usize = 4;
@@ -20,11 +22,12 @@ pub fn select_image(
     contents: Option<&OriginalImageHash>,
     images: &[&CatalogEntry],
 ) -> Result<Option<ImageId>, ShareError> {
-    let (path, lowercase) = (Path::new(selector), selector.to_lowercase());
-    let file = path.canonicalize().ok();
-    let directory = path.parent().and_then(|directory| directory.canonicalize().ok());
+    let (path, lowercase) = (Path::new(selector), fold_name(selector));
+    let file_name = path.file_name().map(|name| normalize_name(&name.to_string_lossy()));
+    let file = canonical(path);
+    let directory = path.parent().and_then(canonical);
     let is_sealed_file = |entry: &CatalogEntry| file.is_some() && entry.file.as_deref().and_then(canonical) == file;
-    let has_file_name = |entry: &CatalogEntry| path.file_name().is_some_and(|name| name == entry.name.as_str());
+    let has_file_name = |entry: &CatalogEntry| file_name == Some(normalize_name(&entry.name));
     let has_contents = |entry: &CatalogEntry| contents.is_some() && entry.original.as_ref() == contents;
     let is_in_directory = |entry: &CatalogEntry| {
         directory.is_some() && entry.file.as_deref().and_then(Path::parent).and_then(canonical) == directory
@@ -34,7 +37,7 @@ pub fn select_image(
         &|entry| has_file_name(entry) && is_in_directory(entry) && has_contents(entry),
         &|entry| has_file_name(entry) && has_contents(entry),
         &|entry| has_file_name(entry) && is_in_directory(entry),
-        &|entry| entry.name.to_lowercase() == lowercase,
+        &|entry| fold_name(&entry.name) == lowercase,
         &has_contents,
         &|entry| selector.len() >= MIN_ID_DIGITS && entry.image.to_string().starts_with(&lowercase),
     ];
@@ -52,8 +55,11 @@ pub fn select_image(
     Ok(None)
 }
 
+/// Resolves a path, which may be spelled in another Unicode normalization than on disk.
 fn canonical(path: &Path) -> Option<PathBuf> {
-    path.canonicalize().ok()
+    let text = path.to_string_lossy();
+    let spellings = [path.to_owned(), normalize_name(&text).into(), text.nfd().collect::<String>().into()];
+    spellings.iter().find_map(|path: &PathBuf| path.canonicalize().ok())
 }
 
 fn describe(entry: &CatalogEntry) -> String {

@@ -82,7 +82,7 @@ impl ShareError {
 }
 
 /// Quotes a word for a shell command in a hint, if necessary.
-pub(super) fn quote(word: &str) -> String {
+pub(in crate::sharing) fn quote(word: &str) -> String {
     ShellSyntax::NATIVE.quote(word).into_owned()
 }
 

@@ -8,14 +8,13 @@ use image_cloud_image::has_sealed_prefix;
 
 use super::request::SourceContents;
 use super::{ImageSource, LinkChange, LinkRecipient, ShareError, ShareWarning, SharedLink, Sharer, blocking};
-use crate::sharing::{DecryptedShareLink, ShareLinkEditor, ShareLinkImageCopy, ShareLinkOptions};
+use crate::sharing::{ShareLinkEditor, ShareLinkImageCopy, ShareLinkOptions};
 
 /// A new or changed link that is not committed yet.
 pub struct LinkDraft<'a> {
     pub editor: ShareLinkEditor<'a>,
     pub recipient: LinkRecipient,
     pub until: UnixMillis,
-    is_new: bool,
 }
 
 impl<'a> Sharer<'a> {
@@ -33,31 +32,19 @@ impl<'a> Sharer<'a> {
     pub async fn draft_link(&self, recipient: &LinkRecipient) -> Result<LinkDraft<'a>, ShareError> {
         let until = self.request.link_expiry(self.session.about.now);
         let options = ShareLinkOptions { name: recipient.name.clone(), views: recipient.views, until };
-        let mut editor = self.session.new_share_link(&options).await?;
-        editor.set_title(self.request.title.as_deref());
-        editor.set_preview(self.request.preview);
-        Ok(LinkDraft { editor, recipient: recipient.clone(), until, is_new: true })
+        Ok(self.draft(self.session.new_share_link(&options).await?, recipient, until))
     }
 
-    /// Opens an existing link. With `sets_terms`, also sets its views and, if one was requested, its expiry.
-    pub async fn draft_link_change(
+    /// Gives a new or existing link the requested title and previews.
+    pub fn draft(
         &self,
-        link: &DecryptedShareLink,
+        mut editor: ShareLinkEditor<'a>,
         recipient: &LinkRecipient,
-        sets_terms: bool,
-    ) -> Result<LinkDraft<'a>, ShareError> {
-        let mut editor = self.session.edit_share_link(link, recipient.views).await?;
+        until: UnixMillis,
+    ) -> LinkDraft<'a> {
         editor.set_title(self.request.title.as_deref());
         editor.set_preview(self.request.preview);
-        let sets_expiry = sets_terms && self.request.expires_in.is_some();
-        let expiry = sets_expiry.then(|| self.request.link_expiry(self.session.about.now));
-        if sets_terms {
-            editor.set_views(recipient.views)?;
-        }
-        if let Some(until) = expiry {
-            editor.set_expiry(until)?;
-        }
-        Ok(LinkDraft { editor, recipient: recipient.clone(), until: expiry.unwrap_or(link.until), is_new: false })
+        LinkDraft { editor, recipient: recipient.clone(), until }
     }
 
     /// Adds an image to a link, and returns the ID of the link's copy.
@@ -125,10 +112,10 @@ impl<'a> Sharer<'a> {
     /// Commits a link, and describes it as newly created.
     pub async fn commit_link(
         &self,
-        LinkDraft { editor, recipient, until, is_new }: LinkDraft<'_>,
+        LinkDraft { editor, recipient, until }: LinkDraft<'_>,
         mut warnings: Vec<ShareWarning>,
     ) -> Result<SharedLink, ShareError> {
-        let image_count = editor.images().len();
+        let (image_count, is_new) = (editor.images().len(), editor.is_new());
         let committed = editor.commit().await?;
         let link = committed.link;
         warnings.extend(committed.is_list_outdated.then_some(ShareWarning::LinkListOutdated { link: link.number }));

@@ -15,6 +15,7 @@ use image_cloud_base::task::spawn_blocking;
 use parking_lot::Mutex;
 
 pub use error::ShareError;
+pub(super) use error::quote;
 pub(super) use link::LinkDraft;
 pub(super) use offer::{SealedImage, SealedImageIndex};
 pub use outcome::{

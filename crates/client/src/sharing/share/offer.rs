@@ -10,6 +10,7 @@ use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::user::User;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_image::{ImageFileFormat, detect_corruption};
+use parking_lot::Mutex;
 
 use super::error::quote;
 use super::{
@@ -74,28 +75,27 @@ impl Sharer<'_> {
     ) -> Result<(), ShareError> {
         let index = SealedImageIndex::new(self.session.identity.catalog_entries()?);
         let quotas: BTreeMap<UserId, u64> = recipients.iter().map(|(user, views)| (user.id, *views)).collect();
+        let reused: Mutex<Vec<ImageId>> = Mutex::default();
         let share = async |source: &ImageSource| {
             let contents = source.read(&self.request.limits).await?;
             let mut sealed = self.seal_or_reuse(source, contents, &quotas, &index).await?;
-            let (image, is_reused) = (sealed.file.image, sealed.shared.encryption.is_none());
-            if is_reused {
+            if sealed.shared.encryption.is_none() {
+                reused.lock().push(sealed.file.image);
                 self.session.set_quotas(&sealed.file, &quotas).await?;
             }
             if let Err(error) = self.offer(&mut sealed, recipients).await {
                 return Err(self.not_offered(sealed.shared, recipients, error));
             }
             self.report_image(sealed.shared);
-            Ok(is_reused.then_some(image))
+            Ok(())
         };
-        let mut reused: Vec<ImageId> = Vec::new();
-        for (source, result) in images.iter().zip(self.for_each(images, share).await?) {
-            match result {
-                Ok(image) => reused.extend(image),
-                Err(error) => self.fail(Some(source.label()), error),
-            }
-        }
+        let results = self.for_each(images, share).await;
         let names: Vec<&str> = recipients.iter().map(|(user, _)| user.name.as_str()).collect();
-        Ok(self.session.identity.record_direct_shares(&reused, &names)?)
+        let recorded = self.session.identity.record_direct_shares(&reused.into_inner(), &names);
+        for (source, result) in images.iter().zip(results?) {
+            result.unwrap_or_else(|error| self.fail(Some(source.label()), error));
+        }
+        Ok(recorded?)
     }
 
     /// Returns the sealed file for `source`. Only a newly sealed file grants `quotas`.

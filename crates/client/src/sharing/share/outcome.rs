@@ -81,6 +81,8 @@ pub enum LinkChange {
     Reset,
     /// These images of the album were added.
     Extended(Vec<ImageId>),
+    /// Only the link's expiry was changed.
+    Renewed,
 }
 
 /// What an edit removed from an album.
@@ -138,6 +140,12 @@ pub enum ShareWarning {
     DirectShareKept { user: String, images: usize },
     /// Work left over from an earlier album edit failed again.
     AlbumIncomplete { reason: String },
+    /// The cluster differed from the album before the edit, e.g. after a restore.
+    AlbumDiffered { difference: String },
+    /// The edit left images closed that the owner had revoked.
+    StillRevoked { reason: String },
+    /// Removed images no longer open, but the link's image list still has their names.
+    LinkListNotUpdated { link: u64, reason: String },
 }
 
 impl ShareWarning {
@@ -189,6 +197,13 @@ impl fmt::Display for ShareWarning {
             ),
             ShareWarning::AlbumIncomplete { reason } => {
                 write!(formatter, "an earlier edit of this album is still incomplete: {reason}")
+            }
+            ShareWarning::AlbumDiffered { difference } => {
+                write!(formatter, "updating the album because {difference}")
+            }
+            ShareWarning::StillRevoked { reason } => formatter.write_str(reason),
+            ShareWarning::LinkListNotUpdated { link, reason } => {
+                write!(formatter, "removed images no longer open, but link {link} still has their names: {reason}")
             }
         }
     }

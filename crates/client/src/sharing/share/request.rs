@@ -53,7 +53,7 @@ impl ShareRequest {
 
     /// Returns the expiry of a link that is created now. The cluster checks the maximum lifetime against its own clock,
     /// so a link with that lifetime expires slightly earlier.
-    pub(super) fn link_expiry(&self, cluster_time: UnixMillis) -> UnixMillis {
+    pub(in crate::sharing) fn link_expiry(&self, cluster_time: UnixMillis) -> UnixMillis {
         let ttl = millis(self.expires_in.unwrap_or(DEFAULT_LINK_TTL));
         let latest = cluster_time.0.saturating_add(MAX_LINK_TTL_MS - MAX_SIGNATURE_SKEW_MS);
         let until = unix_millis().saturating_add(ttl);

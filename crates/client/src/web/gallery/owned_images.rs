@@ -92,7 +92,8 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
         catalog.insert(entry.image, entry);
     }
     paths.extend(gallery.sealed_files().await?.into_iter().map(|(path, header)| (header.image, path)));
-    let albums = session.identity.albums().map_err(api_error)?;
+    // Albums only label the cards, so a damaged one must not hide the buttons that revoke access.
+    let albums = session.identity.readable_albums().readable;
     let links: BTreeMap<UserId, ActiveShareLink> =
         links.iter().map(|link| (link.id, ActiveShareLink::new(link, &albums))).collect();
     let album_names = |image| {
@@ -207,12 +208,15 @@ pub async fn revoke_views(
     let session = &gallery.session;
     let links = share_links(&gallery).await?;
     if let Some(link) = links.iter().find(|link| link.id == recipient && link.rights.len() == 1) {
-        session.cluster.revoke_share_link(session.signer(), link.number).await.map_err(api_error)?;
+        session.withdraw_share_link(link).await.map_err(api_error)?;
         return Ok(Json(()));
     }
-    let header = gallery.load_header(image).await?;
     let revoke = ImageRightsAction::Revoke { user: recipient };
-    session.act(&header, revoke, new_request_id()).await.map(|_| Json(())).map_err(api_error)
+    let result = match gallery.load_header(image).await {
+        Ok(header) => session.act(&header, revoke, new_request_id()).await,
+        Err(_) => session.act_by_id(image, revoke, new_request_id(), &gallery.limits).await,
+    };
+    result.map(|_| Json(())).map_err(api_error)
 }
 
 /// Grants a recipient one more view.

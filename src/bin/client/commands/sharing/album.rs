@@ -2,13 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::slice;
 use std::time::Duration;
 
+use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::id::ImageId;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::sharing::albums::{Album, AlbumEdit};
-use image_cloud_client::sharing::{ImageSource, LinkRecipient, ShareError, UserSession, parse_display_name};
+use image_cloud_client::sharing::names::fold_name;
+use image_cloud_client::sharing::{
+    ImageSource, LinkRecipient, ShareError, ShareWarning, UserSession, parse_display_name,
+};
 use image_cloud_image::PreviewKind;
 
 use crate::commands::sharing::share::PreviewSharpnessArgument;
@@ -18,7 +23,7 @@ use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::input_directories::RecursiveArgument;
 use crate::support::input_files::is_pipe;
 use crate::support::output::{OutputFormat, json_line, new_table, print_line, print_table};
-use crate::support::report::{Reporter, notify};
+use crate::support::report::{Reporter, notify, warn};
 use crate::support::seal::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::user_identity::UserIdentityArguments;
 use crate::support::wildcards;
@@ -61,6 +66,9 @@ pub struct AlbumArguments {
     /// Revoke all access and delete the album, but not its image files
     #[arg(long, requires = "name", conflicts_with_all = ["images", "to", "link", "remove", "preview"])]
     pub delete: bool,
+    /// Make the cluster match the album, e.g. after a restore; every other edit also does this
+    #[arg(long, requires = "name")]
+    pub repair: bool,
     /// Show a small preview in share links, and to users for images added from now on: blurred, or unblurred with =sharp
     #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", requires = "name")]
     pub preview: Option<PreviewSharpnessArgument>,
@@ -76,7 +84,7 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let AlbumArguments { name, images, directories, to, link, expires, remove, delete, preview, user, output } =
+    let AlbumArguments { name, images, directories, to, link, expires, remove, delete, repair, preview, user, output } =
         arguments;
     let images = wildcards::expand(&images);
     if let Some(missing) = images.iter().find(|path| !path.exists()) {
@@ -91,7 +99,7 @@ pub async fn run(
         let message = "cannot add a pipe to an album; hint: specify regular files";
         return Err(CommandError::new(CliExitCode::Usage, message));
     }
-    let is_edit = delete || preview.is_some() || images.len() + to.len() + link.len() + remove.len() > 0;
+    let is_edit = delete || repair || preview.is_some() || images.len() + to.len() + link.len() + remove.len() > 0;
 
     let mut edit = AlbumEdit::default();
     edit.add = images.into_iter().map(ImageSource::file).collect();
@@ -104,21 +112,50 @@ pub async fn run(
     edit.limits = target.limits();
 
     let session = user.open(target).await?;
-    let albums = session.identity.albums()?;
-    let Some(name) = name else { return print_albums(&albums, &session, output, target) };
-    let existing = albums.into_iter().find(|album| album.name.to_lowercase() == name.to_lowercase());
+    let albums = session.identity.readable_albums();
+    let Some(name) = name else {
+        if albums.error.is_none() || !albums.readable.is_empty() {
+            print_albums(&albums.readable, &session, output, target)?;
+        }
+        return albums.all().map(drop).map_err(CommandError::from);
+    };
+    let namesakes = albums.readable.into_iter().filter(|album| fold_name(&album.name) == fold_name(&name));
+    let existing = namesakes.min_by_key(|album| album.name != name);
     if !is_edit {
-        return print_albums(&[existing.ok_or(ShareError::NoSuchAlbum { album: name })?], &session, output, target);
+        return show_album(&name, existing, &session, output, target).await;
     }
     let name = existing.map_or(name, |album| album.name);
     let printer = SharePrinter::new(reporter, session.identity.name(), Some(&name));
     let outcome = session.edit_album(&name, &edit, &|event| printer.print(event)).await?;
     let is_silent = outcome.images.is_empty() && outcome.links.is_empty() && outcome.removals.is_empty();
+    let is_incomplete = outcome.warnings.iter().any(|warning| matches!(warning, ShareWarning::AlbumIncomplete { .. }));
     printer.finish(outcome, edit.add.len())?;
-    if is_silent && !reporter.is_json {
+    if is_silent && !is_incomplete && !reporter.is_json {
         notify(format!("album {name} is up to date"));
     }
     Ok(())
+}
+
+/// Prints an album, and where the cluster differs from it. A restore can also reopen an album that was deleted.
+async fn show_album(
+    name: &str,
+    album: Option<Album>,
+    session: &UserSession,
+    output: OutputFormat,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
+    if let Some(album) = &album {
+        print_albums(slice::from_ref(album), session, output, target)?;
+    }
+    let status = session.album_status(name, &target.limits()).await?;
+    let with_user = |text: &str| with_user_flag(text, target.user.as_deref());
+    status.revocations.iter().for_each(|revocation| notify(with_user(revocation)));
+    status.differences.iter().for_each(|difference| warn(difference.clone()));
+    if !status.differences.is_empty() {
+        let (quoted, edit) = (ShellSyntax::NATIVE.quote(name), if album.is_some() { "--repair" } else { "--delete" });
+        warn(with_user(&format!("the cluster differs from album {name}; hint: run `client album {quoted} {edit}`")));
+    }
+    album.map(drop).ok_or_else(|| ShareError::NoSuchAlbum { album: name.to_owned() }.into())
 }
 
 fn print_albums(
@@ -135,8 +172,13 @@ fn print_albums(
         notify(with_user_flag(text, target.user.as_deref()));
         return Ok(());
     }
-    let names: BTreeMap<ImageId, String> =
-        session.identity.catalog_entries()?.into_iter().map(|entry| (entry.image, entry.name)).collect();
+    let names: BTreeMap<ImageId, String> = session
+        .identity
+        .readable_catalog_entries()
+        .readable
+        .into_iter()
+        .map(|entry| (entry.image, entry.name))
+        .collect();
     let is_single = albums.len() == 1;
     let table = |_| {
         let mut table = new_table();
@@ -147,9 +189,9 @@ fn print_albums(
                 .iter()
                 .map(|(recipient, views)| format!("{recipient}: {}", pluralize(*views, "view", "views")));
             let mut images: Vec<_> =
-                album.pictures.iter().filter_map(|image| Some((names.get(image)?, image))).collect();
+                album.pictures.iter().map(|image| (names.get(image).map_or("?", String::as_str), image)).collect();
             images.sort();
-            let describe = |(name, image): (&String, &ImageId)| {
+            let describe = |(name, image): (&str, &ImageId)| {
                 format!("{}  {}", &image.to_string()[..ID_PREFIX_DIGITS], name.replace(char::is_control, "?"))
             };
             let image_names: Vec<String> = images.into_iter().map(describe).collect();

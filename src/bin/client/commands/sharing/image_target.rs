@@ -10,6 +10,7 @@ use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
 use image_cloud_client::{ClientError, SealedImageFile};
+use image_cloud_image::ImageSizeLimits;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
@@ -18,7 +19,7 @@ use crate::support::user_identity::KeyUnlockArguments;
 
 pub enum ImageTarget {
     Header(Box<SealedImageFile>),
-    /// An image that the user sealed on another machine.
+    /// An image that the user sealed on another machine, or whose local record is damaged.
     Id(ImageId),
 }
 
@@ -31,7 +32,9 @@ impl ImageTarget {
     ) -> Result<ImageTarget, CommandError> {
         let (prefix, error) = match (sealed_files::find(path_or_id, keys, target), sealed_files::id_prefix(path_or_id))
         {
-            (Err(error), Some(prefix)) if error.exit == CliExitCode::NotFound => (prefix, error),
+            (Err(error), Some(prefix)) if matches!(error.exit, CliExitCode::NotFound | CliExitCode::Corrupt) => {
+                (prefix, error)
+            }
             (result, _) => return result.map(|file| ImageTarget::Header(Box::new(file))),
         };
         let (cluster, signer) = (&session.cluster, session.signer());
@@ -63,7 +66,7 @@ impl ImageTarget {
     ) -> Result<ImageRightsActionResponse, ClientError> {
         match self {
             ImageTarget::Header(file) => session.act(file, action, id).await,
-            ImageTarget::Id(image) => session.cluster.apply_owner_action(session.signer(), id, *image, action).await,
+            ImageTarget::Id(image) => session.act_by_id(*image, action, id, &ImageSizeLimits::default()).await,
         }
     }
 }

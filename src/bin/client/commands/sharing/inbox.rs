@@ -6,7 +6,7 @@ use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState
 use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::integer_parser;
-use image_cloud_client::sharing::{DecryptedInboxItem, SharingError};
+use image_cloud_client::sharing::DecryptedInboxItem;
 
 use crate::commands::sharing::inbox_selection::{InboxItemsArgument, describe_item, image_name};
 use crate::commands::sharing::lost_images::warn_about_lost_images;
@@ -187,14 +187,11 @@ async fn close(
     let links = if is_withdrawal && session.about.keeps_pictures { session.share_links().await? } else { Vec::new() };
     let numbers = numbers.resolve(&session, present_verb, is_eligible, &links).await?;
     let close = async |number: u64| {
-        let InboxItem { from, matter: kind, .. } = match session.inbox_item(number).await {
-            // Share links use the same number space as inbox items.
-            Err(SharingError::NoSuchLetter { .. }) if links.iter().any(|link| link.number == number) => {
-                let response = session.cluster.revoke_share_link(session.signer(), number).await?;
-                return Ok((response, format!("share link {number} was revoked")));
-            }
-            item => item?.letter,
-        };
+        // Share links use the same number space as inbox items.
+        if let Some(link) = links.iter().find(|link| link.number == number) {
+            return Ok((session.withdraw_share_link(link).await?, format!("share link {number} was revoked")));
+        }
+        let InboxItem { from, matter: kind, .. } = session.inbox_item(number).await?.letter;
         // Check the direction, so that a mistyped number does not permanently close the wrong item.
         if is_withdrawal != (from.id == user_id) {
             let message = match is_withdrawal {

@@ -6,6 +6,7 @@ use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_client::SealedImageFile;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::{CatalogEntry, OriginalImageHash};
+use image_cloud_client::sharing::names::{fold_name, normalize_name};
 use image_cloud_client::sharing::{DecryptedShareLink, SharingError, UserSession};
 
 use crate::commands::sharing::image_target::ImageTarget;
@@ -17,6 +18,14 @@ use crate::support::user_identity::KeyUnlockArguments;
 /// Length of the ID prefix that replaces the path of an original.
 const ID_PREFIX_DIGITS: usize = 12;
 
+/// Fails if an image record is unreadable, because an original may then have a copy that the command did not find.
+pub fn check_catalog(paths: &[PathBuf], session: &UserSession) -> Result<(), CommandError> {
+    if paths.iter().any(|path| input_files::is_original(path)) {
+        session.identity.catalog_entries()?;
+    }
+    Ok(())
+}
+
 /// Pairs each original with the images sealed from it on this machine. Other paths get an empty list.
 fn match_originals(
     paths: Vec<PathBuf>,
@@ -26,7 +35,7 @@ fn match_originals(
     if !paths.iter().any(|path| input_files::is_original(path)) {
         return Ok(paths.into_iter().map(|path| (path, Vec::new())).collect());
     }
-    let catalog = session.identity.catalog_entries()?;
+    let catalog = session.identity.readable_catalog_entries().readable;
     let find = |path: PathBuf| {
         if !input_files::is_original(&path) {
             return Ok((path, Vec::new()));
@@ -51,7 +60,8 @@ fn prefer(entries: &mut Vec<CatalogEntry>, is_preferred: impl Fn(&CatalogEntry) 
 
 /// A link's copy of an image may have another extension.
 fn has_same_stem(entry: &CatalogEntry, original: &Path) -> bool {
-    Path::new(&entry.name).file_stem() == original.file_stem()
+    let stem = |path: &Path| path.file_stem().map(|stem| normalize_name(&stem.to_string_lossy()));
+    stem(Path::new(&entry.name)) == stem(original)
 }
 
 /// Replaces each original with all images sealed from it on this machine.
@@ -60,6 +70,7 @@ pub fn expand_originals(
     session: &UserSession,
     target: &ClusterConnectionArguments,
 ) -> Result<Vec<PathBuf>, CommandError> {
+    check_catalog(&paths, session)?;
     let matches = match_originals(paths, session, target)?.into_iter();
     // Keep a path that has no sealed image, so that the command reports the error.
     Ok(matches
@@ -80,6 +91,9 @@ pub async fn resolve_grantee(
     keys: &KeyUnlockArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(Vec<PathBuf>, UserId), CommandError> {
+    if adds_views {
+        check_catalog(&images, session)?;
+    }
     let user = if adds_views { session.resolve_recipient(grantee).await } else { session.resolve_user(grantee).await };
     match user {
         Ok(user) => Ok((resolve_user_images(images, user, adds_views, session, target).await?, user)),
@@ -110,7 +124,14 @@ async fn resolve_user_images(
                     .cluster
                     .query_rights(session.signer(), new_request_id(), &file.rights_query(u64::MAX))
                     .await;
-                let right = info.ok().and_then(|info| info.owned?.rights.get(&user).copied());
+                let info = match info {
+                    // Skipping this copy would leave it open after a revocation that reports success.
+                    Err(error) if error.problem_code().is_none_or(|code| code.is_retryable()) => {
+                        return Err(error.into());
+                    }
+                    info => info.ok(),
+                };
+                let right = info.and_then(|info| info.owned?.rights.get(&user).copied());
                 if right.is_some_and(|right| !(adds_views && right.is_revoked)) {
                     granted.push(entry.clone());
                 }
@@ -139,7 +160,7 @@ async fn resolve_link_images(
 ) -> Result<(Vec<PathBuf>, UserId), CommandError> {
     let links = if session.about.keeps_pictures { session.share_links().await.unwrap_or_default() } else { Vec::new() };
     let matches_name = |link: &&DecryptedShareLink| {
-        link.name.as_ref().is_some_and(|name| name.to_lowercase() == grantee.to_lowercase())
+        link.name.as_ref().is_some_and(|name| fold_name(name) == fold_name(grantee))
             || link.number.to_string() == grantee
     };
     let links: Vec<&DecryptedShareLink> = links.iter().filter(matches_name).collect();

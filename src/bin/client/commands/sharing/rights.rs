@@ -15,7 +15,7 @@ use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
 
 use crate::commands::sharing::image_target::ImageTarget;
-use crate::commands::sharing::resolve_grantee::{expand_originals, resolve_grantee};
+use crate::commands::sharing::resolve_grantee::{check_catalog, expand_originals, resolve_grantee};
 use crate::commands::sharing::view::format_views_left;
 use crate::commands::sharing::view_history::ImageQueryArguments;
 use crate::support::batch::{run_and_print, run_per_image};
@@ -176,9 +176,14 @@ pub async fn quota(arguments: &ViewQuotaArguments, target: &ClusterConnectionArg
 pub async fn revoke(arguments: &RevokeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let RevokeArguments { images, action } = arguments;
     let ((images, grantee), session) = (images.parts()?, action.user.open(target).await?);
-    let (images, user) = resolve_grantee(images, &grantee, false, &session, &action.user.keys, target).await?;
+    // The copies that can be found are revoked even if the record of another one is damaged.
+    let catalog = check_catalog(&images, &session);
+    let (images, user) = match resolve_grantee(images, &grantee, false, &session, &action.user.keys, target).await {
+        Ok(resolved) => resolved,
+        Err(error) => return catalog.and(Err(error)),
+    };
     let message = format!("revoked {grantee}'s access");
-    apply_action(&session, &images, ImageRightsAction::Revoke { user }, action, target, &message).await
+    catalog.and(apply_action(&session, &images, ImageRightsAction::Revoke { user }, action, target, &message).await)
 }
 
 pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {

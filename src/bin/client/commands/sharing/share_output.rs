@@ -133,6 +133,12 @@ impl<'a> SharePrinter<'a> {
                     .field("images", images)
                     .message(format!("updated the share link for {recipient}: added {added}"))
             }
+            LinkChange::Renewed => Report::new("link_reset", fields)
+                .message(format!(
+                    "the share link for {recipient} now expires {}; its views are unchanged:",
+                    date(*until)
+                ))
+                .output(url),
             _ => {
                 let album = self.album.unwrap_or_default();
                 Report::new("link_reset", fields)

@@ -1,41 +1,32 @@
-//! Executes an album plan. Removals come first, and any failure among them stops the edit. After that, each image
-//! fails alone.
+//! Executes the part of a plan that gives access: grants, offers and links. Each image fails alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::inbox::{InboxItemKind, InboxItemState, InboxRequest};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::ImageRightsAction;
+use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_base::protocol::inbox::InboxRequest;
+use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::user::User;
 use parking_lot::Mutex;
 
-use super::plan::{Changes, LinkUpdate, Plan};
-use super::record::{Access, AlbumRecord};
+use super::add::AddedImage;
+use super::observe::AlbumContext;
+use super::permission::Allowance;
+use super::plan::{Changes, Holder, LinkUpdate, Plan};
+use super::record::AlbumRecord;
 use crate::api::new_request_id;
-use crate::keystore::CatalogEntry;
 use crate::sharing::share::{LinkDraft, SealedImage, Sharer};
 use crate::sharing::{
-    AlbumRemoval, DecryptedShareLink, ImageSource, LinkChange, PreviewMetadata, SealedImageFile, ShareError,
-    ShareFailure, ShareLinkImageCopy, ShareWarning, SharedImage, SharedLink, SharingError,
+    DecryptedShareLink, LinkChange, PreviewMetadata, SealedImageFile, ShareError, ShareFailure, ShareLinkImageCopy,
+    ShareWarning, SharedImage, SharedLink, SharingError,
 };
 
 /// The number of offered images between two saves of the album. An interruption repeats at most this many offers.
 const CHECKPOINT_INTERVAL: usize = 100;
 
-/// An image that this edit sealed or found.
-pub struct AddedImage<'a> {
-    pub shared: SharedImage,
-    /// The input, if it is the original. Reading it is cheaper than unsealing the image.
-    pub original: Option<&'a ImageSource>,
-}
-
-pub struct AlbumExecutor<'a> {
+pub struct AlbumDelivery<'a> {
+    pub context: &'a AlbumContext<'a>,
     pub sharer: &'a Sharer<'a>,
-    pub album: &'a str,
-    pub catalog: BTreeMap<ImageId, CatalogEntry>,
-    pub users: BTreeMap<String, User>,
     pub added: BTreeMap<ImageId, AddedImage<'a>>,
     pub changes: Changes,
 }
@@ -49,25 +40,20 @@ struct LinkUpload<'a> {
     copies: Mutex<BTreeMap<ImageId, (ImageId, Vec<ShareWarning>)>>,
 }
 
-impl AlbumExecutor<'_> {
-    pub async fn apply(
-        &self,
-        plan: &Plan,
-        links: &[DecryptedShareLink],
-        removals: Vec<AlbumRemoval>,
-    ) -> Result<(), ShareError> {
-        let mut record = plan.album.clone();
-        self.save(&record)?;
-        self.remove_from_links(plan, links, &mut record).await?;
-        self.revoke(&plan.revoke).await?;
-        record.finish_removals();
-        self.save(&record)?;
-        for (user, images) in &plan.kept {
-            self.sharer.warn(ShareWarning::DirectShareKept { user: user.clone(), images: *images });
+impl AlbumDelivery<'_> {
+    pub async fn deliver(&self, plan: &Plan) -> Result<(), ShareError> {
+        let mut record = self.context.record.clone();
+        for link in plan.prune_links.iter().filter_map(|id| self.context.link(*id)) {
+            if let Err(error) = self.prune(link, &record).await {
+                self.sharer.warn(ShareWarning::LinkListNotUpdated { link: link.number, reason: error.to_string() });
+            }
         }
-        removals.into_iter().for_each(|removal| self.sharer.report_removal(removal));
-        self.deliver(plan, &mut record).await?;
+        self.grant_and_offer(plan, &mut record).await?;
         self.update_links(&plan.update_links, &mut record).await
+    }
+
+    fn album(&self) -> &str {
+        &self.context.record.album.name
     }
 
     fn save(&self, record: &AlbumRecord) -> Result<(), ShareError> {
@@ -77,102 +63,52 @@ impl AlbumExecutor<'_> {
     /// Reports a failure, or a warning if only an earlier edit asked for the work.
     fn fail(&self, image: Option<ImageId>, error: ShareError, is_requested: bool) {
         let is_requested = is_requested || image.is_some_and(|image| self.changes.add_images.contains(&image));
-        let image = image.map(|image| self.name(image));
+        let image = image.map(|image| self.context.image_name(image));
         if is_requested {
             return self.sharer.fail(image, error);
         }
         self.sharer.warn(ShareWarning::AlbumIncomplete { reason: ShareFailure { image, error }.to_string() });
     }
 
-    fn name(&self, image: ImageId) -> String {
-        self.catalog.get(&image).map_or_else(|| image.to_string(), |entry| entry.name.clone())
-    }
-
-    async fn remove_from_links(
-        &self,
-        plan: &Plan,
-        links: &[DecryptedShareLink],
-        record: &mut AlbumRecord,
-    ) -> Result<(), ShareError> {
-        let session = self.sharer.session;
-        for link in links {
-            if plan.close_links.contains(&link.id) {
-                session.cluster.revoke_share_link(session.signer(), link.number).await?;
-                record.album.links.remove(&link.number);
-            } else if let Some((_, retained)) = plan.prune_links.iter().find(|(id, _)| *id == link.id) {
-                let views = record.state.links.get(&link.id).and_then(|state| state.views);
-                let mut editor = session.edit_share_link(link, views).await?;
-                editor.retain(|copy| retained.contains(&copy));
-                if editor.commit().await?.is_list_outdated {
-                    self.sharer.warn(ShareWarning::LinkListOutdated { link: link.number });
-                }
-            }
+    /// Removes the copies that are already revoked from a link's image list, which frees their storage.
+    async fn prune(&self, link: &DecryptedShareLink, record: &AlbumRecord) -> Result<(), SharingError> {
+        let Some(state) = record.state.links.get(&link.id) else { return Ok(()) };
+        let retained: BTreeSet<&ImageId> = state.copies.values().collect();
+        let mut editor = self.sharer.session.edit_share_link(link, state.views).await?;
+        editor.retain(|copy| retained.contains(&copy));
+        if editor.commit().await?.is_list_outdated {
+            self.sharer.warn(ShareWarning::LinkListOutdated { link: link.number });
         }
         Ok(())
     }
 
-    /// Revokes views and withdraws the offers.
-    async fn revoke(&self, revoked: &[Access]) -> Result<(), ShareError> {
-        let session = self.sharer.session;
-        let revoked = revoked.iter().filter_map(|(name, image)| Some((self.users.get(name)?.id, *image)));
-        let mut work: BTreeMap<_, Vec<u64>> = revoked.map(|access| (access, Vec::new())).collect();
-        if work.is_empty() {
-            return Ok(());
-        }
-        for item in session.cluster.list_inbox(session.signer()).await? {
-            let is_open_offer = matches!(item.matter, InboxItemKind::Offer { .. })
-                && matches!(item.state, InboxItemState::Open | InboxItemState::Fetched);
-            if let Some(offers) = item.to.filter(|_| is_open_offer).and_then(|to| work.get_mut(&(to.id, item.image))) {
-                offers.push(item.number);
-            }
-        }
-        let work: Vec<_> = work.into_iter().collect();
-        let results = self.sharer.for_each(&work, async |((user, image), offers)| {
-            match self.act(*image, ImageRightsAction::Revoke { user: *user }).await {
-                // The user has no views, or nobody can open the image any more.
-                Err(error) if error.problem_code().is_some_and(means_no_access) => {}
-                result => result?,
-            }
-            for number in offers {
-                session.send_inbox_request(&InboxRequest::Close { number: *number }).await?;
-            }
-            Ok(())
-        });
-        results.await?.into_iter().collect()
-    }
-
-    async fn act(&self, image: ImageId, action: ImageRightsAction) -> Result<(), SharingError> {
-        let (session, limits) = (self.sharer.session, &self.sharer.request.limits);
-        match self.catalog.get(&image).and_then(|entry| SealedImageFile::from_catalog_entry(entry, limits.clone())) {
-            Some(file) => session.act(&file, action, new_request_id()).await?,
-            None => session.cluster.apply_owner_action(session.signer(), new_request_id(), image, action).await?,
-        };
+    async fn set_quota(&self, image: ImageId, user: UserId, left: u64) -> Result<(), ShareError> {
+        let (action, limits) = (ImageRightsAction::SetQuota { user, left }, &self.sharer.request.limits);
+        self.sharer.session.act_by_id(image, action, new_request_id(), limits).await?;
         Ok(())
     }
 
     fn user(&self, name: &str) -> Result<&User, ShareError> {
-        let user = self.users.get(name).filter(|user| !user.is_expelled);
-        user.ok_or_else(|| ShareError::RecipientGone { user: name.to_owned(), album: self.album.to_owned() })
+        let user = self.context.users.get(name).filter(|user| !user.is_expelled);
+        user.ok_or_else(|| ShareError::RecipientGone { user: name.to_owned(), album: self.album().to_owned() })
     }
 
-    /// Grants views and offers the images.
-    async fn deliver(&self, plan: &Plan, record: &mut AlbumRecord) -> Result<(), ShareError> {
+    async fn grant_and_offer(&self, plan: &Plan, record: &mut AlbumRecord) -> Result<(), ShareError> {
         let is_named = |recipient: &String| self.changes.set_recipients.contains_key(recipient);
-        let results = self.sharer.for_each(&plan.grant, async |((recipient, image), left)| {
-            Ok(self.act(*image, ImageRightsAction::SetQuota { user: self.user(recipient)?.id, left: *left }).await?)
+        let results = self.sharer.for_each(&plan.grant, async |((holder, image), left)| match holder {
+            Holder::User(name) => self.set_quota(*image, self.user(name)?.id, *left).await,
+            Holder::Link(id) => self.set_quota(*image, *id, *left).await,
         });
         let mut ungranted = BTreeSet::new();
-        for ((access, _), result) in plan.grant.iter().zip(results.await?) {
-            match result {
-                Ok(()) => record.finish_grant(access),
-                Err(error) => {
-                    self.fail(Some(access.1), error, is_named(&access.0));
-                    ungranted.insert(access.clone());
-                }
+        for ((key, _), result) in plan.grant.iter().zip(results.await?) {
+            if let Err(error) = result {
+                self.fail(Some(key.1), error, matches!(&key.0, Holder::User(name) if is_named(name)));
+                ungranted.insert(key);
             }
         }
         let granted = |(image, recipients): (&ImageId, &Vec<String>)| {
-            let granted = recipients.iter().filter(|name| !ungranted.contains(&(name.to_string(), *image)));
+            let granted =
+                recipients.iter().filter(|name| !ungranted.contains(&(Holder::User(name.to_string()), *image)));
             let granted: Vec<String> = granted.cloned().collect();
             (granted.is_empty() == recipients.is_empty()).then_some((*image, granted))
         };
@@ -204,8 +140,12 @@ impl AlbumExecutor<'_> {
         let (file, path) = self.read_sealed(image).await?;
         let cached = self.sharer.session.identity.preview_metadata(image);
         let preview =
-            cached.filter(|cached| cached.album.as_deref() == Some(self.album)).and_then(|cached| cached.preview);
-        let metadata = PreviewMetadata { name: Some(self.name(image)), album: Some(self.album.to_owned()), preview };
+            cached.filter(|cached| cached.album.as_deref() == Some(self.album())).and_then(|cached| cached.preview);
+        let metadata = PreviewMetadata {
+            name: Some(self.context.image_name(image)),
+            album: Some(self.album().to_owned()),
+            preview,
+        };
         let shared = match added {
             Some(shared) => shared,
             None => {
@@ -216,17 +156,26 @@ impl AlbumExecutor<'_> {
         };
         let mut sealed = SealedImage { file, shared, metadata };
         self.sharer.offer(&mut sealed, &recipients).await?;
+        for offer in &sealed.shared.offers {
+            // An offer that was already fetched is not renewed, but replaced.
+            let lost = self.context.lost_offers.get(&(offer.user.clone(), image)).into_iter().flatten();
+            for number in lost.filter(|number| Some(**number) != offer.number) {
+                self.sharer.session.send_inbox_request(&InboxRequest::Close { number: *number }).await?;
+            }
+        }
         self.sharer.report_image(sealed.shared);
         Ok(())
     }
 
     async fn read_sealed(&self, image: ImageId) -> Result<(SealedImageFile, PathBuf), ShareError> {
-        let path = self.catalog.get(&image).and_then(|entry| entry.file.clone()).unwrap_or_default();
+        let path = self.context.catalog.get(&image).and_then(|entry| entry.file.clone()).unwrap_or_default();
         match self.sharer.read_sealed(&path).await.filter(|file| file.image == image) {
             Some(file) => Ok((file, path)),
-            None => {
-                Err(ShareError::EncryptedFileMissing { image: self.name(image), path, album: self.album.to_owned() })
-            }
+            None => Err(ShareError::EncryptedFileMissing {
+                image: self.context.image_name(image),
+                path,
+                album: self.album().to_owned(),
+            }),
         }
     }
 
@@ -259,18 +208,13 @@ impl AlbumExecutor<'_> {
         updates: &'u [LinkUpdate],
         record: &AlbumRecord,
     ) -> Result<Vec<LinkUpload<'u>>, ShareError> {
-        // Removals have changed the links since the plan was made.
-        let has_existing = updates.iter().any(|update| update.id.is_some());
-        let links = if has_existing { self.sharer.session.share_links().await? } else { Vec::new() };
         let mut uploads = Vec::new();
         for update in updates {
             let is_requested = update.is_named
                 || self.changes.preview.is_some()
                 || update.add.iter().any(|image| self.changes.add_images.contains(image));
-            let draft = match links.iter().find(|link| Some(link.id) == update.id) {
-                Some(link) => self.sharer.draft_link_change(link, &update.recipient, update.is_named).await,
-                // The link has just expired.
-                None if update.id.is_some() && !update.is_named => continue,
+            let draft = match update.id.and_then(|id| self.context.link(id)) {
+                Some(link) => self.draft_link_change(link, update).await,
                 None => self.sharer.draft_link(&update.recipient).await,
             };
             let mut draft = match draft {
@@ -292,30 +236,61 @@ impl AlbumExecutor<'_> {
         Ok(uploads)
     }
 
+    async fn draft_link_change(
+        &self,
+        link: &DecryptedShareLink,
+        update: &LinkUpdate,
+    ) -> Result<LinkDraft<'_>, ShareError> {
+        let (session, views) = (self.sharer.session, update.recipient.views);
+        let mut editor = session.open_share_link(link, views, update.replaces_list).await?;
+        if update.resets_views {
+            editor.set_views(views)?;
+        }
+        let until = update.until.unwrap_or(link.until);
+        editor.set_expiry(until)?;
+        Ok(self.sharer.draft(editor, &update.recipient, until))
+    }
+
     async fn link_copy(&self, image: ImageId) -> Result<ShareLinkImageCopy, ShareError> {
         let original = match self.added.get(&image).and_then(|added| added.original) {
             Some(source) => source.read(&self.sharer.request.limits).await?,
             None => self.sharer.session.open_as_owner(&self.read_sealed(image).await?.0).await?.into(),
         };
-        self.sharer.link_copy_of_original(&self.name(image), original).await
+        self.sharer.link_copy_of_original(&self.context.image_name(image), original).await
     }
 
     async fn commit_link(&self, upload: LinkUpload<'_>, record: &mut AlbumRecord) -> Result<(), ShareError> {
-        let LinkUpload { update, draft, copies, .. } = upload;
+        let LinkUpload { update, mut draft, copies, .. } = upload;
         let (id, copies) = (draft.editor.id(), copies.into_inner());
         let is_new = update.id != Some(id);
-        if is_new && copies.is_empty() && !update.add.is_empty() {
-            // The failures that were reported explain why there is no link.
+        if (is_new || update.replaces_list) && copies.is_empty() && !update.add.is_empty() {
+            // The failures that were reported explain why there is no link, or no new list.
             return Ok(());
         }
         // Record the link and its copies first, so that the next edit finds them even if this one is interrupted.
         let state = record.state.links.entry(id).or_default();
         state.views = update.recipient.views;
-        state.copies.extend(copies.iter().map(|(image, (copy, _))| (*image, *copy)));
+        state.until = Some(draft.until);
+        state.copies.retain(|_, _| !update.replaces_list);
+        let (full, mut limited) = (ViewBalance::with_views(state.views.unwrap_or(MAX_VIEWS)), Vec::new());
+        for (image, (copy, _)) in &copies {
+            if let Some(lost) = state.copies.insert(*image, *copy) {
+                draft.editor.remove(lost);
+            }
+            // A link gives all new copies the same views, so a replacement gets those of its predecessor afterwards.
+            if let Some(allowance) = state.allowances.get(image).filter(|allowance| **allowance != Allowance::of(full))
+            {
+                self.sharer.session.identity.note_permission(*copy, id, allowance.applied_to(full))?;
+                limited.push((*copy, allowance.views()));
+            }
+        }
         self.save(record)?;
         let images: Vec<ImageId> = copies.keys().copied().collect();
         let warnings = copies.into_values().flat_map(|(_, warnings)| warnings).collect();
         let link = self.sharer.commit_link(draft, warnings).await?;
+        for (copy, left) in limited {
+            self.set_quota(copy, id, left).await?;
+        }
         self.sharer.session.identity.save_album_link_id(&record.album, link.number, id)?;
         record.list_link(link.number, id);
         self.save(record)?;
@@ -327,7 +302,8 @@ impl AlbumExecutor<'_> {
             self.sharer.fail(None, error.into());
         }
         if update.is_named {
-            let change = if is_new { LinkChange::Created } else { LinkChange::Reset };
+            let changed = if update.resets_views { LinkChange::Reset } else { LinkChange::Renewed };
+            let change = if is_new { LinkChange::Created } else { changed };
             self.sharer.report_link(SharedLink { change, ..link.clone() });
         }
         if !is_new && !images.is_empty() {
@@ -335,8 +311,4 @@ impl AlbumExecutor<'_> {
         }
         Ok(())
     }
-}
-
-fn means_no_access(code: ProblemCode) -> bool {
-    matches!(code, ProblemCode::NotFound | ProblemCode::Denied | ProblemCode::BadImage | ProblemCode::WrongCluster)
 }

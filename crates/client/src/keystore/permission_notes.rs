@@ -1,0 +1,56 @@
+//! The owner's notes of the permissions that they revoked or changed. A cluster that is restored from a backup forgets
+//! such changes, and albums use the notes to repeat them.
+//!
+//! Each note is a file of its own that is replaced as a whole, so writing one needs no lock and no other record.
+
+use image_cloud_base::config::secrets::SecretsError;
+use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_base::protocol::rights::ViewBalance;
+
+use super::UserIdentity;
+use super::records::{Records, read_record};
+
+/// Holds `IMAGE-HOLDER` for each permission, and `LINK` for each withdrawn share link.
+const NOTES_DIRECTORY: &str = "permissions";
+
+impl UserIdentity {
+    /// Durably notes the counters that a user or a share link has after the owner's latest change.
+    pub(crate) fn note_permission(
+        &self,
+        image: ImageId,
+        holder: UserId,
+        balance: ViewBalance,
+    ) -> Result<(), SecretsError> {
+        let json = serde_json::to_string(&balance).expect("view counters should serialize to JSON");
+        self.directory.child(NOTES_DIRECTORY)?.write(&format!("{image}-{holder}"), &json)
+    }
+
+    pub(crate) fn permission_note(&self, image: ImageId, holder: UserId) -> Result<Option<ViewBalance>, SecretsError> {
+        let path = self.directory.path(NOTES_DIRECTORY).join(format!("{image}-{holder}"));
+        read_record(&path, "permission record", |json| serde_json::from_str(json).ok())
+    }
+
+    /// Returns the notes about the images that `is_wanted` selects.
+    pub(crate) fn permission_notes(
+        &self,
+        is_wanted: impl Fn(ImageId) -> bool,
+    ) -> Records<(ImageId, UserId, ViewBalance)> {
+        let parse = |name: &String| {
+            let (image, holder) = name.split_once('-')?;
+            Some((image.parse().ok().filter(|image| is_wanted(*image))?, holder.parse().ok()?))
+        };
+        let read = |(image, holder)| Ok(self.permission_note(image, holder)?.map(|balance| (image, holder, balance)));
+        match self.record_names(NOTES_DIRECTORY) {
+            Ok(names) => names.iter().filter_map(parse).map(read).collect(),
+            Err(error) => Records::from_iter([Err(error)]),
+        }
+    }
+
+    pub(crate) fn note_withdrawn_link(&self, link: UserId) -> Result<(), SecretsError> {
+        self.directory.child(NOTES_DIRECTORY)?.write(&link.to_string(), "")
+    }
+
+    pub(crate) fn has_withdrawn_link(&self, link: UserId) -> bool {
+        self.directory.path(NOTES_DIRECTORY).join(link.to_string()).exists()
+    }
+}

@@ -1,0 +1,109 @@
+//! Describes where the cluster differs from an album.
+
+use std::collections::BTreeSet;
+
+use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_base::time::format_local;
+use image_cloud_base::units::format::{format_list, pluralize};
+use image_cloud_image::ImageSizeLimits;
+
+use super::observe::AlbumContext;
+use super::plan::{Changes, Difference, Holder, Plan, plan};
+use crate::sharing::share::{Sharer, quote};
+use crate::sharing::{ShareError, ShareRequest, UserSession};
+
+/// The number of images that one description names.
+const MAX_NAMED_IMAGES: usize = 5;
+
+/// An album's state in the cluster, as text for its owner.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct AlbumStatus {
+    /// What the next edit repairs.
+    pub differences: Vec<String>,
+    /// The images that the owner revoked from single recipients and links.
+    pub revocations: Vec<String>,
+}
+
+impl UserSession {
+    /// Compares an album, which may have been deleted, with the cluster's permissions. Changes neither.
+    #[doc(hidden)]
+    pub async fn album_status(&self, name: &str, limits: &ImageSizeLimits) -> Result<AlbumStatus, ShareError> {
+        let request = &ShareRequest { limits: limits.clone(), ..ShareRequest::default() };
+        let sharer = Sharer::new(self, request, &|_| ());
+        let mut context = AlbumContext::load(&sharer, self.identity.find_album(name)?).await?;
+        if let Some(error) = context.damage.take() {
+            return Err(error.into());
+        }
+        let plan = plan(&context.record, &context.current, &Changes::default());
+        Ok(AlbumStatus {
+            differences: context
+                .describe_differences(&plan, &[Difference::Excess, Difference::Missing, Difference::Lost]),
+            revocations: context.describe_revocations(&plan, |_| true),
+        })
+    }
+}
+
+impl AlbumContext<'_> {
+    /// Describes the differences of these kinds, and those of whole links. `plan` must be that of an empty edit.
+    pub fn describe_differences(&self, plan: &Plan, kinds: &[Difference]) -> Vec<String> {
+        let mut lines = Vec::new();
+        for id in &plan.close_links {
+            lines.push(format!("{} was closed, but is open in the cluster", self.link_name(*id)));
+        }
+        for ((kind, holder), images) in plan.differences.iter().filter(|((kind, _), _)| kinds.contains(kind)) {
+            let (holder, images) = (self.holder_name(holder), self.image_names(images));
+            lines.push(match kind {
+                Difference::Excess => format!("{holder} has access to {images} that you took away"),
+                Difference::Lost => format!("the cluster has lost {images} for {holder}"),
+                Difference::Missing | Difference::Revoked => {
+                    format!("{holder} is missing {images}, or views that you granted")
+                }
+            });
+        }
+        for (id, until) in plan.update_links.iter().filter_map(|update| update.id.zip(update.until)) {
+            lines.push(format!("{} should expire on {}", self.link_name(id), format_local(until.0)));
+        }
+        for number in &plan.vanished_links {
+            lines.push(format!("share link {number} has expired, was withdrawn or was lost in a restore"));
+        }
+        lines
+    }
+
+    /// Describes the revoked images of the selected holders, and how to share them again.
+    pub fn describe_revocations(&self, plan: &Plan, is_selected: impl Fn(&Holder) -> bool) -> Vec<String> {
+        let revoked =
+            plan.differences.iter().filter(|((kind, holder), _)| *kind == Difference::Revoked && is_selected(holder));
+        let describe = |((_, holder), images): (&(Difference, Holder), &BTreeSet<ImageId>)| {
+            let hint = match holder {
+                Holder::User(name) => format!("run `client grant IMAGE {} --views N`", quote(name)),
+                Holder::Link(_) => "remove the image from the album and add it again".to_owned(),
+            };
+            let (holder, images) = (self.holder_name(holder), self.image_names(images));
+            format!("{holder} cannot open {images}, which you revoked; hint: to undo that, {hint}")
+        };
+        revoked.map(describe).collect()
+    }
+
+    fn holder_name(&self, holder: &Holder) -> String {
+        match holder {
+            Holder::User(name) => name.clone(),
+            Holder::Link(id) => self.link_name(*id),
+        }
+    }
+
+    fn link_name(&self, id: UserId) -> String {
+        let link = &self.current.links[&id];
+        format!("share link {} for {}", link.number, link.name.replace(char::is_control, "?"))
+    }
+
+    fn image_names(&self, images: &BTreeSet<ImageId>) -> String {
+        let named = images.iter().take(MAX_NAMED_IMAGES);
+        let mut names: Vec<String> =
+            named.map(|image| self.image_name(*image).replace(char::is_control, "?")).collect();
+        names.sort();
+        let others = images.len() - names.len();
+        names.extend((others > 0).then(|| pluralize(others as u64, "other image", "other images")));
+        format_list(names.into_iter())
+    }
+}

@@ -1,0 +1,204 @@
+//! Stores albums in the user's key directory.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+
+use image_cloud_base::config::secrets::SecretsError;
+use image_cloud_base::id::{ImageId, UserId};
+use serde::Deserialize;
+
+use super::Album;
+use super::record::{Access, AlbumRecord, AlbumState};
+use crate::keystore::{Records, UserIdentity, is_hex_name, read_record};
+use crate::sharing::names::fold_name;
+
+/// The subdirectory of the user's key directory that holds albums.
+const ALBUMS_DIRECTORY: &str = "albums";
+/// The subdirectory that maps each album's share link numbers to link IDs.
+const LINK_IDS_DIRECTORY: &str = "album-links";
+/// The file in the albums directory that lists the album images that were also shared directly.
+const DIRECT_SHARES_FILE: &str = "direct-shares";
+/// Marks the record of a deleted album, which remains so that the deletion can be repeated after a restore.
+const DELETED_SUFFIX: &str = ".deleted";
+
+/// The record for a name, and the user's other albums.
+pub struct StoredAlbum {
+    /// If the album does not exist, an empty one that remembers what a deleted album of that name shared.
+    pub record: AlbumRecord,
+    pub exists: bool,
+    pub others: Records<AlbumRecord>,
+}
+
+impl UserIdentity {
+    /// Takes an exclusive file lock on the albums. Dropping the file releases it.
+    pub fn lock_albums(&self) -> Result<File, SecretsError> {
+        self.directory.child(ALBUMS_DIRECTORY)?.lock()
+    }
+
+    /// Returns the user's albums, sorted by name.
+    pub fn albums(&self) -> Result<Vec<Album>, SecretsError> {
+        self.readable_albums().all()
+    }
+
+    #[doc(hidden)]
+    pub fn readable_albums(&self) -> Records<Album> {
+        let Records { readable, error } = self.album_records();
+        Records { readable: readable.into_iter().map(|record| record.album).collect(), error }
+    }
+
+    fn album_records(&self) -> Records<AlbumRecord> {
+        let names = match self.record_names(ALBUMS_DIRECTORY) {
+            Ok(names) => names,
+            Err(error) => return Records::from_iter([Err(error)]),
+        };
+        let names = names.iter().filter(|name| is_hex_name(name, 2 * blake3::OUT_LEN));
+        let mut records: Records<AlbumRecord> = names.map(|name| self.read_album_record(name)).collect();
+        records.readable.sort_by_key(|record| fold_name(&record.album.name));
+        records
+    }
+
+    fn read_album_record(&self, file_name: &str) -> Result<Option<AlbumRecord>, SecretsError> {
+        let is_in_place = |record: &AlbumRecord| {
+            album_file_name(&record.album.name) == file_name || deleted_file_name(&record.album.name) == file_name
+        };
+        let path = self.directory.path(ALBUMS_DIRECTORY).join(file_name);
+        read_record(&path, "album record", |json| parse_album_record(json).filter(is_in_place))
+    }
+
+    /// Looks up an album by name. Fails if an unreadable record could be that album.
+    pub(super) fn find_album(&self, name: &str) -> Result<StoredAlbum, SecretsError> {
+        let mut others = self.album_records();
+        let mut names = others.readable.iter().map(|record| &record.album.name);
+        let exact = names.clone().position(|other| other == name);
+        if let Some(position) = exact.or_else(|| names.position(|other| fold_name(other) == fold_name(name))) {
+            return Ok(StoredAlbum { record: others.readable.remove(position), exists: true, others });
+        }
+        if let Some(error) = others.error {
+            return Err(error);
+        }
+        let state = self.read_album_record(&deleted_file_name(name))?.unwrap_or_default().state;
+        let record = AlbumRecord { album: Album { name: name.to_owned(), ..Album::default() }, state };
+        Ok(StoredAlbum { record, exists: false, others })
+    }
+
+    /// Deletes an album whose images, recipients and links are all removed.
+    pub(super) fn mark_album_deleted(&self, name: &str) -> Result<(), SecretsError> {
+        self.directory.child(ALBUMS_DIRECTORY)?.rename(&album_file_name(name), &deleted_file_name(name))
+    }
+
+    /// Durably saves an album.
+    pub fn save_album(&self, album: &Album) -> Result<(), SecretsError> {
+        let state = self.read_album_record(&album_file_name(&album.name))?.unwrap_or_default().state;
+        self.save_album_record(&AlbumRecord { album: album.clone(), state })
+    }
+
+    pub(super) fn save_album_record(&self, record: &AlbumRecord) -> Result<(), SecretsError> {
+        self.directory.child(ALBUMS_DIRECTORY)?.write(&album_file_name(&record.album.name), &album_record_json(record))
+    }
+
+    pub(super) fn direct_shares(&self) -> Result<BTreeSet<Access>, SecretsError> {
+        let path = self.directory.path(ALBUMS_DIRECTORY).join(DIRECT_SHARES_FILE);
+        Ok(read_record(&path, "list of direct shares", |json| serde_json::from_str(json).ok())?.unwrap_or_default())
+    }
+
+    pub(super) fn save_direct_shares(&self, shares: &BTreeSet<Access>) -> Result<(), SecretsError> {
+        let json = serde_json::to_string(shares).expect("direct shares should serialize to JSON");
+        self.directory.child(ALBUMS_DIRECTORY)?.write(DIRECT_SHARES_FILE, &json)
+    }
+
+    /// Records that images were shared outside any album, so that a removal from an album does not revoke them. For an
+    /// image that joins an album later, the planner finds this out from the recipient's views.
+    pub(in crate::sharing) fn record_direct_shares(
+        &self,
+        images: &[ImageId],
+        recipients: &[&str],
+    ) -> Result<(), SecretsError> {
+        if images.is_empty() {
+            return Ok(());
+        }
+        let albums = self.album_records();
+        let is_in_album =
+            |access: &Access| albums.error.is_some() || albums.readable.iter().any(|album| album.covers(access));
+        let shares = recipients.iter().flat_map(|name| images.iter().map(|image| ((*name).to_owned(), *image)));
+        let shares: BTreeSet<Access> = shares.filter(is_in_album).collect();
+        if shares.is_empty() {
+            return Ok(());
+        }
+        let _lock = self.lock_albums()?;
+        self.save_direct_shares(&(&self.direct_shares()? | &shares))
+    }
+
+    /// Records the ID of an album's share link. The number alone is ambiguous because a cluster restored from a backup
+    /// reuses numbers.
+    pub(super) fn save_album_link_id(&self, album: &Album, number: u64, id: UserId) -> Result<(), SecretsError> {
+        self.directory.child(LINK_IDS_DIRECTORY)?.write(&link_id_file(album, number), &id.to_string())
+    }
+
+    /// Whether the share link with this number and ID belongs to the album. Release 0.2.0 did not record IDs, so the
+    /// first ID seen is saved.
+    pub(super) fn is_album_link(&self, album: &Album, number: u64, id: UserId) -> Result<bool, SecretsError> {
+        if !album.links.contains_key(&number) {
+            return Ok(false);
+        }
+        let path = self.directory.path(LINK_IDS_DIRECTORY).join(link_id_file(album, number));
+        match read_record(&path, "album link record", |text| text.trim().parse::<UserId>().ok())? {
+            Some(recorded) => Ok(recorded == id),
+            None => self.save_album_link_id(album, number, id).map(|()| true),
+        }
+    }
+
+    /// Deletes an album without affecting its images or their rights.
+    pub fn delete_album(&self, name: &str) -> Result<(), SecretsError> {
+        self.directory.child(ALBUMS_DIRECTORY)?.remove(&album_file_name(name))
+    }
+}
+
+fn parse_album_record(json: &str) -> Option<AlbumRecord> {
+    #[derive(Deserialize)]
+    struct StateField {
+        #[serde(default)]
+        state: AlbumState,
+    }
+    // `#[serde(flatten)]` cannot parse the numeric keys of `Album::links`.
+    let StateField { state } = serde_json::from_str(json).ok()?;
+    Some(AlbumRecord { album: serde_json::from_str(json).ok()?, state })
+}
+
+fn album_record_json(AlbumRecord { album, state }: &AlbumRecord) -> String {
+    let mut json = serde_json::json!(album);
+    json["state"] = serde_json::json!(state);
+    json.to_string()
+}
+
+/// Hashes the album name, which may not be a valid file name.
+fn album_file_name(name: &str) -> String {
+    blake3::hash(name.as_bytes()).to_string()
+}
+
+fn deleted_file_name(name: &str) -> String {
+    album_file_name(&fold_name(name)) + DELETED_SUFFIX
+}
+
+fn link_id_file(album: &Album, number: u64) -> String {
+    format!("{}-{number}", album_file_name(&album.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn album_files_are_compatible_with_the_released_format() {
+        let image = ImageId([1; 32]);
+        let links = format!(r#"{{"7":{{"views":3,"pictures":["{image}"]}}}}"#);
+        let released = format!(r#"{{"name":"Trip","pictures":["{image}"],"readers":{{"bob":2}},"links":{links}}}"#);
+        let mut record = parse_album_record(&released).unwrap();
+        assert_eq!((record.album.links[&7].views, &record.state), (Some(3), &AlbumState::default()));
+
+        record.state.links.entry(UserId([2; 32])).or_default().copies.insert(image, ImageId([3; 32]));
+        record.state.pending_offers.insert(("bob".to_owned(), image));
+        let json = album_record_json(&record);
+        assert_eq!(serde_json::from_str::<Album>(&json).unwrap(), record.album);
+        assert_eq!(parse_album_record(&json), Some(record));
+    }
+}
