@@ -2,7 +2,7 @@
 //! makes the ledger match.
 //!
 //! The executor saves [`Plan::notes`] and [`Plan::album`] before it does anything else, so every later plan includes
-//! what an interruption, a failure or a restore left undone. `plan/tests.rs` checks these rules:
+//! what an interruption, a failure or a restore left undone. `plan/tests/rules.rs` checks these rules:
 //!
 //! 1. An album's link opens only images that are in the album.
 //! 2. Every recipient and link gets every image that is not revoked, or the edit reports which are missing.
@@ -259,7 +259,14 @@ impl Plan {
             let replaced = changes.replaced_by(*image).map(|old| (name.clone(), old)).filter(|old| before.shares(old));
             let inherited = replaced.filter_map(|old| current.intended(&old)).min();
             let inherited = inherited.filter(|inherited| !is_named || *inherited == Allowance::Revoked);
-            return inherited.unwrap_or(quota).max(intended.unwrap_or(Allowance::Revoked));
+            // Any other note is left over from an edit that was interrupted before it saved its album.
+            let existing = if current.other_albums.iter().any(|other| other.shares(access)) {
+                intended
+            } else {
+                let left = Allowance::Views(current.permission(&user_key(access)).left());
+                intended.min(Some(left)).filter(|_| self.direct_shares.contains(access))
+            };
+            return inherited.unwrap_or(quota).max(existing.unwrap_or(Allowance::Revoked));
         }
         let intended = intended.unwrap_or(quota);
         if !is_named || intended == Allowance::Revoked {
