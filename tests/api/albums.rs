@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};
 
@@ -168,8 +168,7 @@ async fn album_without_recorded_link_copies_keeps_its_link() {
     fixture.run_ok("quota @photo.png Grandma --views 2 --user alice").await;
     // The listing has the format in which release 0.2.0 stores an album.
     let listing: Value = serde_json::from_str(&fixture.run_client("album -o json --user alice").await.1).unwrap();
-    let path = find_file(&fixture.path(""), &blake3::hash(b"Trip").to_string()).unwrap();
-    fs::write(path, listing[0].to_string()).unwrap();
+    fs::write(album_file(&fixture, "Trip"), listing[0].to_string()).unwrap();
     fixture.run_ok("album Trip --remove private.png --user alice").await;
     assert_eq!(link_views(&link).await, [2]);
 }
@@ -177,4 +176,75 @@ async fn album_without_recorded_link_copies_keeps_its_link() {
 fn find_file(directory: &Path, name: &str) -> Option<PathBuf> {
     let mut paths = fs::read_dir(directory).ok()?.map(|entry| entry.unwrap().path());
     paths.find_map(|path| if path.ends_with(name) { Some(path) } else { find_file(&path, name) })
+}
+
+fn album_file(fixture: &SharingFixture, album: &str) -> PathBuf {
+    find_file(&fixture.path(""), &blake3::hash(album.as_bytes()).to_string()).unwrap()
+}
+
+async fn has_views(fixture: &SharingFixture, file: &str) -> bool {
+    !fixture.run_ok(&format!("rights @{file} --user bob -o json")).await.contains("\"left\":0")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revoked_image_stays_closed_through_renewals_and_new_versions() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    write_image(&fixture, "private.png", &test_png(1));
+    let url = fixture.run_client("album Trip @photo.png @private.png --link Grandma=3 --user alice").await.1;
+    let link = ShareLinkClient::new(&fixture, &url);
+    let open_views = async || link_views(&link).await.into_iter().filter(|left| *left > 0).collect::<Vec<_>>();
+    fixture.run_ok("revoke @private.png Grandma --user alice").await;
+    let output = fixture.run_ok("album Trip --link Grandma --expires 90d --to bob=1 --user alice").await;
+    assert!(output.contains("cannot open private.png, which you revoked"), "{output}");
+    assert_eq!(open_views().await, [3]);
+
+    fixture.run_ok("revoke @locked_private.png bob --user alice").await;
+    write_image(&fixture, "private.png", &test_png(2));
+    let output = fixture.run_ok("album Trip @private.png --link Grandma=5 --to bob=2 --user alice").await;
+    assert!(output.contains("removed the previous version") && output.contains("bob cannot open private"), "{output}");
+    assert_eq!(open_views().await, [5]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_image_list_does_not_block_a_removal() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    write_image(&fixture, "private.png", &test_png(1));
+    let url = fixture.run_client("album Trip @photo.png @private.png --link Grandma=3 --user alice").await.1;
+    let link = ShareLinkClient::new(&fixture, &url);
+    fixture.run_ok("album Trip --to bob=1 --user alice").await;
+    let list = link.status().await.unwrap().list.to_string();
+    fs::remove_file(find_file(&fixture.cluster.directory().join("data/kept"), &list).unwrap()).unwrap();
+    fixture.run_ok("album Trip --remove private.png --user alice").await;
+    assert!(!has_views(&fixture, "locked_private.png").await);
+    assert_eq!(link_views(&link).await.iter().sum::<u64>(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_records_are_reported_and_stay_on_disk() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("album Trip @photo.png --to bob=1 --user alice").await;
+    fixture.run_ok("share @photo.png --to bob=2 --user alice").await;
+    let album = album_file(&fixture, "Trip");
+    let (intact, direct_shares) = (fs::read(&album).unwrap(), album.with_file_name("direct-shares"));
+    for path in [&album, &direct_shares] {
+        fs::write(&album, &intact).unwrap();
+        fs::write(path, "{").unwrap();
+        let output = fixture.run_expecting(6, "album Trip @photo.png --user alice").await;
+        assert!(output.contains("is damaged"), "{output}");
+        assert_eq!(fs::read(path).unwrap(), b"{");
+    }
+    let output = fixture.run_expecting(6, "album Trip --remove bob --user alice").await;
+    assert!(output.contains("bob loses access to photo.png even if you also shared directly"), "{output}");
+    assert!(!has_views(&fixture, "locked_photo.png").await);
+    assert_eq!(fs::read(direct_shares).unwrap(), b"{");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_match_in_either_unicode_normalization() {
+    let fixture = SharingFixture::start(&["alice"]).await;
+    write_image(&fixture, "cafe\u{301}.png", &test_png(1));
+    fixture.run_ok("album Ko\u{308}ln @cafe\u{301}.png --link Rene\u{301} --user alice").await;
+    fixture.run_ok("album K\u{f6}ln --remove caf\u{e9}.png --remove Ren\u{e9} --user alice").await;
+    let albums: Value = serde_json::from_str(&fixture.run_client("album -o json --user alice").await.1).unwrap();
+    assert_eq!((&albums[0]["pictures"], &albums[0]["links"], &albums[1]), (&json!([]), &json!({}), &Value::Null));
 }

@@ -97,8 +97,11 @@ impl AlbumContext<'_> {
         format!("share link {} for {}", link.number, link.name.replace(char::is_control, "?"))
     }
 
-    fn image_names(&self, images: &BTreeSet<ImageId>) -> String {
-        let named = images.iter().take(MAX_NAMED_IMAGES);
+    pub fn image_names(&self, images: &BTreeSet<ImageId>) -> String {
+        // A link's copy may have another extension than the owner's file.
+        let copies = self.record.state.links.values().flat_map(|link| &link.copies);
+        let original = |image| copies.clone().find(|(_, copy)| *copy == image).map_or(image, |(original, _)| original);
+        let named = images.iter().take(MAX_NAMED_IMAGES).map(original);
         let mut names: Vec<String> =
             named.map(|image| self.image_name(*image).replace(char::is_control, "?")).collect();
         names.sort();

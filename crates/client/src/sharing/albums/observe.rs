@@ -29,13 +29,14 @@ pub struct AlbumContext<'a> {
     pub current: CurrentRights,
     /// The first local record that is unreadable. Until it is fixed, an edit only takes access away.
     pub damage: Option<SecretsError>,
+    /// Whether another album or the list of direct shares is unreadable, so a removal cannot spare what they share.
+    pub has_unknown_shares: bool,
 }
 
 impl<'a> AlbumContext<'a> {
     pub async fn load(sharer: &'a Sharer<'a>, stored: StoredAlbum) -> Result<AlbumContext<'a>, ShareError> {
         let identity = &sharer.session.identity;
         let (catalog, mut damage) = (identity.readable_catalog_entries(), stored.others.error);
-        damage = damage.or(catalog.error);
         let direct_shares = identity.direct_shares().unwrap_or_else(|error| {
             damage.get_or_insert(error);
             BTreeSet::new()
@@ -49,7 +50,8 @@ impl<'a> AlbumContext<'a> {
             links: Vec::new(),
             lost_offers: BTreeMap::new(),
             current: CurrentRights { now, other_albums, direct_shares, ..CurrentRights::default() },
-            damage,
+            has_unknown_shares: damage.is_some(),
+            damage: damage.or(catalog.error),
         };
         context.observe(&Changes::default(), &BTreeSet::new()).await?;
         Ok(context)

@@ -7,13 +7,16 @@ use image_cloud_base::protocol::rights::ImageRightsAction;
 
 use super::observe::AlbumContext;
 use super::permission::Allowance;
-use super::plan::{Holder, PermissionKey, Plan};
+use super::plan::{Difference, Holder, PermissionKey, Plan};
 use crate::api::new_request_id;
 use crate::sharing::{ShareError, ShareWarning};
 
 impl AlbumContext<'_> {
     /// Saves the plan, and revokes and lowers what it lists.
     pub async fn restrict(&mut self, plan: &Plan) -> Result<(), ShareError> {
+        if self.has_unknown_shares {
+            self.warn_about_unknown_shares(plan);
+        }
         // Access is taken away even if the disk is full.
         let mut results = vec![self.save_plan(plan)];
         for link in plan.close_links.iter().filter_map(|id| self.link(*id)) {
@@ -31,6 +34,15 @@ impl AlbumContext<'_> {
             self.sharer.warn(ShareWarning::DirectShareKept { user: user.clone(), images: *images });
         }
         Ok(())
+    }
+
+    fn warn_about_unknown_shares(&self, plan: &Plan) {
+        for ((difference, holder), images) in &plan.differences {
+            if let (Difference::Excess, Holder::User(user)) = (difference, holder) {
+                let (user, images) = (user.clone(), self.image_names(images));
+                self.sharer.warn(ShareWarning::OtherSharesRevoked { user, images });
+            }
+        }
     }
 
     fn save_plan(&mut self, plan: &Plan) -> Result<(), ShareError> {

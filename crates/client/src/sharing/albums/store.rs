@@ -201,4 +201,18 @@ mod tests {
         assert_eq!(serde_json::from_str::<Album>(&json).unwrap(), record.album);
         assert_eq!(parse_album_record(&json), Some(record));
     }
+
+    #[test]
+    fn state_of_the_previous_release_opens() {
+        let (image, link, copy) = (ImageId([1; 32]), UserId([2; 32]), ImageId([3; 32]));
+        let json = format!(
+            r#"{{"name":"Trip","pictures":["{image}"],"readers":{{"bob":2}},"links":{{}},"state":{{
+                "links":{{"{link}":{{"views":3,"copies":{{"{image}":"{copy}"}}}}}},
+                "removed_images":[],"removed_recipients":["bob"],
+                "pending_grants":{{"bob":{{"{image}":0}}}},"pending_offers":[["bob","{image}"]]}}}}"#
+        );
+        let state = parse_album_record(&json).unwrap().state;
+        assert_eq!((state.links[&link].views, state.links[&link].copies[&image]), (Some(3), copy));
+        assert_eq!((state.removed_recipients.len(), state.pending_offers.len()), (1, 1));
+    }
 }

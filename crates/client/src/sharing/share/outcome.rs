@@ -138,6 +138,8 @@ pub enum ShareWarning {
     LinkListOutdated { link: u64 },
     /// A recipient keeps the images that were also shared with them outside the album.
     DirectShareKept { user: String, images: usize },
+    /// A record is unreadable, so a removal could not spare direct shares and other albums. `images` lists names.
+    OtherSharesRevoked { user: String, images: String },
     /// Work left over from an earlier album edit failed again.
     AlbumIncomplete { reason: String },
     /// The cluster differed from the album before the edit, e.g. after a restore.
@@ -194,6 +196,11 @@ impl fmt::Display for ShareWarning {
                 "{user} can still view {} that you also shared directly; hint: run `client revoke IMAGE {user}` to \
                  revoke those views",
                 pluralize(*images as u64, "image", "images")
+            ),
+            ShareWarning::OtherSharesRevoked { user, images } => write!(
+                formatter,
+                "a record is unreadable, so {user} loses access to {images} even if you also shared directly or through \
+                 another album; hint: to restore such a share, run `client share IMAGE --to {user}=VIEWS`"
             ),
             ShareWarning::AlbumIncomplete { reason } => {
                 write!(formatter, "an earlier edit of this album is still incomplete: {reason}")
