@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use image_cloud_base::protocol::blobs::{BlobStatus, route};
 use testkit::share_link::{ShareLinkClient, remaining_views};
+use testkit::users::{TestUser, unique_request_id};
 use testkit::{SharingFixture, TestCluster, test_png, wait_for};
 
 fn list_blobs(directory: &Path) -> Vec<PathBuf> {
@@ -175,8 +176,9 @@ async fn unmounted_blob_disk_is_neither_refilled_nor_taken_for_loss() {
     fs::write(&config, format!("kept = {disk:?}\n{}", fs::read_to_string(&config).unwrap())).unwrap();
     cluster.spawn(1);
     let fixture = SharingFixture::with_cluster(cluster, &["alice", "bob"]).await;
+    wait_for_blob_status(&fixture, |_| true).await;
+    assert!(fs::read(disk.join("kept/cluster.id")).unwrap().is_empty(), "the disk is guarded before it is claimed");
     fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
-    wait_for_blob_status(&fixture, |status| status.stored == 1).await;
 
     fs::remove_dir_all(&disk).unwrap();
     let output = fixture.run_expecting(1, "share @photo.png --link Grandma --user alice").await;
@@ -243,22 +245,35 @@ async fn new_cluster_or_older_backup_does_not_delete_blobs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gc_deletes_and_logs_withdrawn_blobs() {
+async fn gc_deletes_and_logs_withdrawn_blobs_unless_they_were_uploaded_again() {
     let mut fixture = SharingFixture::start(&["alice", "bob"]).await;
     let directory = fixture.cluster.directory().join("data/kept");
     fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
-    let still_shared = list_blobs(&directory);
+    let mut retained = list_blobs(&directory);
     fs::write(fixture.path("oops.png"), test_png(9)).unwrap();
     fixture.run_ok("share @oops.png --to bob=1 --link Grandma --user alice").await;
     assert_eq!(list_blobs(&directory).len(), 4, "expected blobs for two offers, a share link and its image list");
     fixture.run_ok("withdraw 2 3 --user alice").await;
 
+    // One of them is uploaded again, to a node whose clock is behind.
+    let blob = list_blobs(&directory).into_iter().find(|blob| !retained.contains(blob)).unwrap();
+    let carol = TestUser::register(&fixture.cluster, "carol", 1).await;
+    let upload = carol.sign_request("PUT", route::BLOBS, fs::read(&blob).unwrap(), unique_request_id());
+    carol.send_for_bytes(&fixture.cluster.url(1), &upload).await.unwrap();
+    let file = fs::File::options().write(true).open(&blob).unwrap();
+    file.set_modified(file.metadata().unwrap().modified().unwrap() - Duration::from_secs(600)).unwrap();
+    retained.push(blob);
+
     // A node collects garbage shortly after it starts.
     fixture.cluster.stop(1).await;
     fixture.cluster.spawn(1);
     let deletion_count = || fixture.cluster.log(1).matches("(withdrawn)").count();
-    wait_for("three deletions are logged", async || (deletion_count() == 3).then_some(())).await;
-    assert_eq!(list_blobs(&directory), still_shared);
+    wait_for("two deletions are logged", async || (deletion_count() >= 2).then_some(())).await;
+    fixture.cluster.stop(1).await;
+    let mut remaining = list_blobs(&directory);
+    remaining.sort();
+    retained.sort();
+    assert_eq!(remaining, retained);
     assert!(!directory.join("quarantine").exists());
 }
 

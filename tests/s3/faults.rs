@@ -161,6 +161,7 @@ fn store_that_dies_mid_upload_or_corrupts_an_object_is_reported() {
         fixture.wait_for_warning("corrupt").await;
         assert_eq!(fixture.store.get(&first_blob).await, content);
         fixture.cloud_node(0, &format!("restore {backup} --images-only")).await;
+        assert!(!fixture.wait_until_ready().await.contains("lost"));
         fixture.assert_bob_opens(0..1).await;
     });
 }

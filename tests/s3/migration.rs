@@ -131,9 +131,15 @@ fn nodes_switch_one_at_a_time_and_delete_only_withdrawn_images() {
             fixture.sharing.cluster.stop(id).await;
             fixture.spawn(id);
             fixture.sharing.cluster.wait_until_stable().await;
+            let status = fixture.sharing.cluster.run_client("status").await.1;
+            let nodes = ["node 1 stores", "nodes 1, 2 store", "nodes 1, 2, 3 store"][usize::from(id) - 1];
+            assert!(status.contains(&format!("{nodes} images in {LOCATION}")), "{status}");
             fixture.share(image..image + 1).await;
             fixture.assert_bob_opens(0..image + 1).await;
         }
+        let status = fixture.sharing.cluster.run_client("status -o json").await.1;
+        let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+        assert!(status["buckets"][LOCATION] == serde_json::json!(NODES) && status["nodes"].is_array(), "{status}");
         fixture.wait_until_ready().await;
         remove_local_blobs(&fixture);
         assert_eq!(fixture.blob_keys().await.len(), 4);

@@ -200,10 +200,14 @@ async fn check_node(
 
 /// Marks the nodes that still count an image as lost although another node has recovered it.
 fn mark_recovering_nodes(states: &mut ReadinessByNode) {
-    let current = states.values().filter_map(NodeReadiness::blob_status).filter(|status| status.is_current);
-    let Some(max_lost) = current.map(|status| status.lost + status.missing).min() else { return };
+    let current = || states.values().filter_map(NodeReadiness::blob_status).filter(|status| status.is_current);
+    let Some(max_lost) = current().map(|status| status.lost + status.missing).min() else { return };
+    // Equal counts can hide that the nodes have recovered different images.
+    let checksums: BTreeSet<u32> =
+        current().filter(|status| status.lost == max_lost).filter_map(|status| status.lost_checksum).collect();
+    let is_recovering = |status: &&BlobStatus| status.lost > max_lost || checksums.len() > 1;
     for state in states.values_mut() {
-        if let Some(status) = state.blob_status().filter(|status| status.lost > max_lost).cloned() {
+        if let Some(status) = state.blob_status().filter(is_recovering).cloned() {
             *state = NodeReadiness::Copying(status);
         }
     }
@@ -248,17 +252,19 @@ mod tests {
 
     #[test]
     fn node_is_not_ready_until_it_has_the_images_that_another_recovered() {
-        let blocking = |lost: [u64; 2]| {
-            let ready = |lost| {
+        let blocking = |lost: [u32; 2]| {
+            // Each bit stands for one lost image.
+            let ready = |lost: u32| {
                 let mut status = BlobStatus::default();
-                (status.is_current, status.lost) = (true, lost);
+                (status.is_current, status.lost, status.lost_checksum) = (true, lost.count_ones().into(), Some(lost));
                 NodeReadiness::Ready(Some(status))
             };
             let mut states = ReadinessByNode::from([(NodeId(1), ready(lost[0])), (NodeId(2), ready(lost[1]))]);
             mark_recovering_nodes(&mut states);
             states.values().map(NodeReadiness::is_blocking).collect::<Vec<_>>()
         };
-        assert_eq!(blocking([2, 2]), [false, false]);
-        assert_eq!(blocking([0, 2]), [false, true]);
+        assert_eq!(blocking([0b11, 0b11]), [false, false]);
+        assert_eq!(blocking([0b01, 0b11]), [false, true]);
+        assert_eq!(blocking([0b01, 0b10]), [true, true]);
     }
 }

@@ -63,6 +63,10 @@ pub struct BlobStatus {
     pub missing_bytes: u64,
     /// Number of blobs of which every member confirmed that it has no intact copy.
     pub lost: u64,
+    /// Identifies the set of lost blobs. Nodes that report different values have recovered different blobs.
+    pub lost_checksum: Option<u32>,
+    /// The URL of the bucket in which the node stores blobs, unless it uses a directory.
+    pub bucket: Option<String>,
     /// Why the node cannot store blobs, and the remedy.
     pub problem: Option<String>,
 }

@@ -76,6 +76,12 @@ impl Cluster {
         self.query_blob_status(url).await.map_err(|source| ClientError::Exchange { address: url.to_owned(), source })
     }
 
+    /// Returns the bucket in which the node at `url` stores images, or `None` if it uses a directory or does not say.
+    pub async fn blob_bucket_at(&self, url: &str) -> Option<String> {
+        let request = self.unsigned_request(Method::GET, &format!("{url}{}?cached=true", route::STATUS));
+        self.query::<BlobStatus>(url, http::send_for_json(request)).await.ok()?.bucket
+    }
+
     async fn query_blob_status(&self, url: &str) -> Result<Option<BlobStatus>, NodeRequestError> {
         let request = self.unsigned_request(Method::GET, &format!("{url}{}", route::STATUS));
         match self.query(url, http::send_for_json(request)).await {

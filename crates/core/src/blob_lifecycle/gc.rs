@@ -5,12 +5,21 @@
 //! blob spends [`QUARANTINE_PERIOD`] in quarantine first, and is restored if the ledger references it again. The period
 //! counts the node's running time, so neither downtime nor a clock jump shortens it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::MonotonicTime;
 use serde::{Deserialize, Serialize};
+
+use super::{BlobCopy, CopyLocation};
+
+/// Interval between garbage collections.
+pub const COLLECTION_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Interval at which the quarantine timers advance and are saved. Uncounted time only lengthens the quarantine.
+pub const TIMER_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How long a new upload may stay unreferenced while its owner creates the offer or share link.
 pub const UPLOAD_GRACE_PERIOD: Duration = Duration::from_secs(3600);
@@ -35,6 +44,79 @@ pub enum BlobGcAction {
     Quarantine,
     DeleteWithdrawn,
     DeleteAfterQuarantine,
+}
+
+/// The copies that one collection considers.
+#[derive(Clone, Debug, Default)]
+pub struct BlobInventory {
+    pub copies: Vec<BlobCopy>,
+    /// The timers, if they are to advance. Then `copies` must include the whole quarantine.
+    pub timers: Option<BlobQuarantineTracker>,
+}
+
+/// What the ledger says about the blobs of an inventory.
+#[derive(Clone, Debug, Default)]
+pub struct BlobClaims {
+    pub referenced: BTreeSet<FileHash>,
+    /// The blobs with an upload reservation.
+    pub reserved: BTreeSet<FileHash>,
+    pub withdrawn: BTreeMap<FileHash, UnixMillis>,
+}
+
+impl BlobClaims {
+    /// A reservation overrides a withdrawal. Unlike a modification time, it does not depend on a clock, and also shows
+    /// an upload that is in progress.
+    fn withdrawal(&self, hash: FileHash) -> Option<UnixMillis> {
+        self.withdrawn.get(&hash).copied().filter(|_| !self.reserved.contains(&hash))
+    }
+
+    /// Whether an action that was planned from earlier claims is still valid.
+    pub fn permits(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> bool {
+        !self.referenced.contains(&blob.hash)
+            && (action != BlobGcAction::DeleteWithdrawn || self.withdrawal(blob.hash) == blob.withdrawn)
+    }
+}
+
+/// Plans the collections of a directory or a bucket, and measures the running time for its quarantine.
+#[derive(Clone, Debug, Default)]
+pub struct BlobCollector {
+    last_collection: Option<MonotonicTime>,
+    /// The running time since the timers last advanced.
+    uncounted: Duration,
+}
+
+impl BlobCollector {
+    /// Starts a collection. Returns whether the timers are due.
+    pub fn start(&mut self, now: MonotonicTime) -> bool {
+        // A longer gap means that the process was suspended or partitioned, which is not running time.
+        self.uncounted += now.since(self.last_collection.replace(now).unwrap_or(now)).min(2 * COLLECTION_INTERVAL);
+        self.uncounted >= TIMER_INTERVAL
+    }
+
+    /// Returns at most one action per hash, and advances the inventory's timers.
+    pub fn plan(
+        &mut self,
+        wall_time: UnixMillis,
+        inventory: &mut BlobInventory,
+        claims: &BlobClaims,
+    ) -> Vec<(UnreferencedBlob, BlobGcAction)> {
+        let mut candidates: BTreeMap<FileHash, UnreferencedBlob> = BTreeMap::new();
+        for copy in inventory.copies.iter().filter(|copy| !claims.referenced.contains(&copy.blob.hash)) {
+            let (hash, is_quarantined) = (copy.blob.hash, copy.location != CopyLocation::Live);
+            let blob =
+                UnreferencedBlob { hash, modified: copy.modified, withdrawn: claims.withdrawal(hash), is_quarantined };
+            // A live copy takes precedence, because quarantining it restarts the period. Then the newest one does.
+            let rank = |blob: &UnreferencedBlob| (!blob.is_quarantined, blob.modified);
+            if candidates.get(&hash).is_none_or(|other| rank(&blob) > rank(other)) {
+                candidates.insert(hash, blob);
+            }
+        }
+        let candidates: Vec<UnreferencedBlob> = candidates.into_values().collect();
+        match &mut inventory.timers {
+            Some(timers) => timers.step(wall_time, std::mem::take(&mut self.uncounted), &candidates),
+            None => BlobQuarantineTracker::default().step(wall_time, Duration::ZERO, &candidates),
+        }
+    }
 }
 
 /// One node's quarantine timers. The node persists them between runs.

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Every member stores every referenced blob. The node reports the ledger's references, the membership and what it
-//! finds on its disk, and executes the effects. `repair.rs` schedules the transfers, `scrub.rs` paces the search for
+//! finds on its disk, and executes the repairs. `repair.rs` schedules the transfers, `scrub.rs` paces the search for
 //! bit rot, and `gc.rs` handles unreferenced blobs. `tests/` checks the whole against random faults.
 
 mod gc;
@@ -27,17 +27,14 @@ use image_cloud_base::protocol::blobs::{BlobRef, BlobStatus, FileHash};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::MonotonicTime;
 
-pub use self::gc::{BlobGcAction, BlobQuarantineTracker, QUARANTINE_PERIOD, UPLOAD_GRACE_PERIOD, UnreferencedBlob};
+pub use self::gc::{
+    BlobClaims, BlobCollector, BlobGcAction, BlobInventory, BlobQuarantineTracker, COLLECTION_INTERVAL,
+    QUARANTINE_PERIOD, TIMER_INTERVAL, UPLOAD_GRACE_PERIOD, UnreferencedBlob,
+};
 pub use self::repair::RepairOutcome;
 use self::repair::RepairQueue;
 use self::scrub::ScrubSchedule;
 pub use self::scrub::{ScrubBatch, ScrubProgress};
-
-/// Interval between garbage collections.
-pub const COLLECTION_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Interval between saves of the quarantine timers. Unsaved time only lengthens the quarantine.
-const TIMER_SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A complete file in the blob directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,25 +66,15 @@ pub enum BlobInput {
     Scanned(Vec<BlobCopy>),
     /// The local copy is corrupt or unreadable.
     Damaged(BlobRef),
-    /// The result of one [`BlobEffect::Repair`].
+    /// The result of one [`RepairBatch`].
     Repaired(Vec<(BlobRef, RepairOutcome)>),
-    /// The quarantine timers that an earlier run saved.
-    TimersLoaded(BlobQuarantineTracker),
-    /// Collects garbage. Valid only if the references are current and the cluster owns the directory.
-    Collect { wall_time: UnixMillis, withdrawn: BTreeMap<FileHash, UnixMillis> },
     /// Starts the repairs that are due.
     Tick,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BlobEffect {
-    /// Obtain intact copies from this disk or from any member, and respond with [`BlobInput::Repaired`]. The batch is
-    /// either one blob, or small blobs that together fit in one chunk.
-    Repair(Vec<BlobRef>),
-    /// Quarantine or delete files, skipping those that were modified after the scan.
-    Collect(Vec<(UnreferencedBlob, BlobGcAction)>),
-    SaveTimers(BlobQuarantineTracker),
-}
+/// One blob, or small blobs that together fit in one chunk. The node obtains intact copies from its disk or from any
+/// member, and responds with [`BlobInput::Repaired`].
+pub type RepairBatch = Vec<BlobRef>;
 
 /// The state of one node's blobs.
 #[derive(Clone, Debug, Default)]
@@ -100,9 +87,6 @@ pub struct BlobLifecycle {
     scrub: ScrubSchedule,
     /// The files that had no reference during the last scan.
     unreferenced: Vec<BlobCopy>,
-    timers: BlobQuarantineTracker,
-    last_collection: Option<MonotonicTime>,
-    unsaved_time: Duration,
 }
 
 impl BlobLifecycle {
@@ -116,13 +100,11 @@ impl BlobLifecycle {
         self.repairs.lost_retry_delay = Some(delay);
     }
 
-    /// Handles one input. Only `Tick`, `Repaired` and `Collect` have effects.
-    pub fn step(&mut self, now: MonotonicTime, input: BlobInput) -> Vec<BlobEffect> {
-        let repair = |batches: Vec<Vec<BlobRef>>| batches.into_iter().map(BlobEffect::Repair).collect();
+    /// Handles one input. Only `Tick` and `Repaired` start repairs.
+    pub fn step(&mut self, now: MonotonicTime, input: BlobInput) -> Vec<RepairBatch> {
         match input {
-            BlobInput::Tick => return repair(self.repairs.tick(now)),
-            BlobInput::Repaired(outcomes) => return repair(self.repairs.finish(now, outcomes, &self.members)),
-            BlobInput::Collect { wall_time, withdrawn } => return self.collect(now, wall_time, &withdrawn),
+            BlobInput::Tick => return self.repairs.tick(now),
+            BlobInput::Repaired(outcomes) => return self.repairs.finish(now, outcomes, &self.members),
             BlobInput::Members(members) => {
                 if members != self.members {
                     self.repairs.restart(!members.is_subset(&self.members));
@@ -143,7 +125,6 @@ impl BlobLifecycle {
                     self.repairs.record_damaged(blob);
                 }
             }
-            BlobInput::TimersLoaded(timers) => self.timers = timers,
         }
         Vec::new()
     }
@@ -161,6 +142,7 @@ impl BlobLifecycle {
         (status.referenced, status.referenced_bytes) = (self.referenced.len() as u64, self.referenced_bytes);
         (status.missing, status.missing_bytes) = self.repairs.missing();
         status.lost = self.repairs.lost().len() as u64;
+        status.lost_checksum = Some(self.repairs.lost_checksum);
         status.stored = status.referenced - status.missing - status.lost;
         status
     }
@@ -174,7 +156,7 @@ impl BlobLifecycle {
         self.referenced.contains_key(&blob) && !self.repairs.contains(blob)
     }
 
-    pub fn is_referenced(&self, hash: FileHash) -> bool {
+    fn is_referenced(&self, hash: FileHash) -> bool {
         self.referenced.range(BlobRef { hash, bytes: 0 }..=BlobRef { hash, bytes: u64::MAX }).next().is_some()
     }
 
@@ -186,8 +168,8 @@ impl BlobLifecycle {
     }
 
     /// The candidates for garbage collection.
-    pub fn unreferenced(&self) -> impl Iterator<Item = FileHash> {
-        self.unreferenced.iter().map(|copy| copy.blob.hash)
+    pub fn unreferenced(&self) -> Vec<BlobCopy> {
+        self.unreferenced.iter().copied().filter(|copy| !self.is_referenced(copy.blob.hash)).collect()
     }
 
     fn add_reference(&mut self, blob: BlobRef) {
@@ -232,32 +214,5 @@ impl BlobLifecycle {
                 self.repairs.record_absent(blob);
             }
         }
-    }
-
-    fn collect(
-        &mut self,
-        now: MonotonicTime,
-        wall_time: UnixMillis,
-        withdrawn: &BTreeMap<FileHash, UnixMillis>,
-    ) -> Vec<BlobEffect> {
-        // A longer gap means that the process was suspended or partitioned, which is not running time.
-        let elapsed = now.since(self.last_collection.replace(now).unwrap_or(now)).min(2 * COLLECTION_INTERVAL);
-        let candidate = |copy: &BlobCopy| UnreferencedBlob {
-            hash: copy.blob.hash,
-            modified: copy.modified,
-            withdrawn: withdrawn.get(&copy.blob.hash).copied(),
-            is_quarantined: copy.location != CopyLocation::Live,
-        };
-        let candidates: Vec<UnreferencedBlob> =
-            self.unreferenced.iter().filter(|copy| !self.is_referenced(copy.blob.hash)).map(candidate).collect();
-        let mut effects = vec![BlobEffect::Collect(self.timers.step(wall_time, elapsed, &candidates))];
-        if candidates.iter().any(|blob| blob.is_quarantined) {
-            self.unsaved_time += elapsed;
-        }
-        if self.unsaved_time >= TIMER_SAVE_INTERVAL {
-            self.unsaved_time = Duration::ZERO;
-            effects.push(BlobEffect::SaveTimers(self.timers.clone()));
-        }
-        effects
     }
 }

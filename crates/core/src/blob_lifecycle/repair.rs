@@ -59,11 +59,18 @@ pub(super) struct RepairQueue {
     /// The repairs that are not in progress.
     waiting: BTreeSet<(Stage, MonotonicTime, BlobRef)>,
     lost: BTreeSet<BlobRef>,
+    /// The exclusive or of the [`checksum`] of each lost blob.
+    pub lost_checksum: u32,
     missing_bytes: u64,
     running: usize,
     next_retry: MonotonicTime,
     /// Overrides [`LOST_RETRY_DELAY`].
     pub lost_retry_delay: Option<Duration>,
+}
+
+fn checksum(blob: BlobRef) -> u32 {
+    let [a, b, c, d, ..] = blob.hash.0;
+    u32::from_le_bytes([a, b, c, d])
 }
 
 impl RepairQueue {
@@ -112,7 +119,9 @@ impl RepairQueue {
     pub fn remove(&mut self, blob: BlobRef) {
         let Some(repair) = self.repairs.remove(&blob) else { return };
         self.waiting.remove(&(repair.stage, repair.due, blob));
-        if !self.lost.remove(&blob) {
+        if self.lost.remove(&blob) {
+            self.lost_checksum ^= checksum(blob);
+        } else {
             self.missing_bytes = self.missing_bytes.wrapping_sub(blob.bytes);
         }
     }
@@ -123,6 +132,7 @@ impl RepairQueue {
         self.waiting.insert((repair.stage, repair.due, blob));
         if repair.stage == Stage::Lost {
             self.lost.insert(blob);
+            self.lost_checksum ^= checksum(blob);
         } else {
             self.missing_bytes = self.missing_bytes.wrapping_add(blob.bytes);
         }

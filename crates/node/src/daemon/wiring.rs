@@ -210,7 +210,7 @@ fn start_node(
     );
     // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
     let guard = BlobDiskGuard { data: config.data.clone(), marker: process.directory.raft().join("kept.path") };
-    let blobs = Arc::new(blobs.with_disk_guard(guard).with_bucket(process.bucket.clone()));
+    let blobs = Arc::new(blobs.with_storage(guard, process.bucket.clone()));
     Ok(Node {
         membership: MembershipService {
             node: actor.clone(),

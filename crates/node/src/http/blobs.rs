@@ -130,9 +130,11 @@ pub(super) fn download_response(
 /// The node first catches up with the ledger and checks its disk. If that takes more than two seconds, `is_current` is
 /// false.
 #[utoipa::path(get, path = route::STATUS, operation_id = "kept_status", tag = "node",
+    params(("cached" = Option<bool>, Query, description = "Return the last known values immediately")),
     responses((status = 200, description = "The counts for this node", body = BlobStatus), CommonErrors))]
-pub async fn status(node: web::Data<Node>) -> HttpResponse {
-    HttpResponse::Ok().json(node.kept.status().await)
+pub async fn status(node: web::Data<Node>, request: HttpRequest) -> HttpResponse {
+    let is_cached = request.query_string().split('&').any(|parameter| parameter == "cached=true");
+    HttpResponse::Ok().json(if is_cached { node.kept.cached_status() } else { node.kept.status().await })
 }
 
 /// List the caller's offers and share links whose stored images are lost

@@ -37,18 +37,13 @@ fn node_with(blobs: &[BlobRef]) -> BlobLifecycle {
     core
 }
 
-fn batches(effects: Vec<BlobEffect>) -> Vec<Vec<BlobRef>> {
-    let batch = |effect| if let BlobEffect::Repair(blobs) = effect { Some(blobs) } else { None };
-    effects.into_iter().filter_map(batch).collect()
-}
-
 /// Ticks, and finishes every repair that starts. Returns the number of batches.
 fn run_repairs(core: &mut BlobLifecycle, second: u64, outcome: impl Fn(BlobRef) -> RepairOutcome) -> usize {
-    let (mut running, mut count) = (batches(core.step(seconds(second), BlobInput::Tick)), 0);
+    let (mut running, mut count) = (core.step(seconds(second), BlobInput::Tick), 0);
     while let Some(batch) = running.pop() {
         count += 1;
         let outcomes = batch.into_iter().map(|blob| (blob, outcome(blob))).collect();
-        running.extend(batches(core.step(seconds(second), BlobInput::Repaired(outcomes))));
+        running.extend(core.step(seconds(second), BlobInput::Repaired(outcomes)));
         assert!(running.len() <= MAX_REPAIRS);
     }
     count
@@ -66,7 +61,7 @@ fn missing_and_lost(core: &BlobLifecycle) -> (u64, u64) {
 fn repairs_run_concurrently_and_small_blobs_are_batched() {
     for (bytes, batch_length) in [(10, MAX_BATCH_BLOBS), (CHUNK_BYTES / 4, 4), (CHUNK_BYTES + 1, 1)] {
         let blobs: Vec<BlobRef> = (0..2000).map(|number| blob(number, bytes)).collect();
-        let started = batches(node_without(&blobs).step(seconds(0), BlobInput::Tick));
+        let started = node_without(&blobs).step(seconds(0), BlobInput::Tick);
         assert_eq!(started.iter().map(Vec::len).collect::<Vec<_>>(), [batch_length; MAX_REPAIRS]);
     }
 }
@@ -157,22 +152,55 @@ fn blob_is_referenced_until_its_last_owner_releases_it() {
 }
 
 #[test]
-fn quarantine_counts_running_time_and_its_timers_are_saved_hourly() {
+fn checksum_tells_different_sets_of_lost_blobs_apart() {
+    let blobs = [blob(1, 10), blob(2, 10)];
+    let checksum_after_finding = |found: &[BlobRef]| {
+        let mut core = node_without(&blobs);
+        run_repairs(&mut core, 0, absent_on(&[1, 2, 3]));
+        core.step(seconds(0), BlobInput::Found(found.to_vec()));
+        core.status().lost_checksum
+    };
+    assert_ne!(checksum_after_finding(&blobs[..1]), checksum_after_finding(&blobs[1..]));
+    assert_eq!(checksum_after_finding(&blobs), node_with(&[]).status().lost_checksum);
+}
+
+#[test]
+fn quarantine_counts_running_time_and_its_timers_advance_hourly() {
     let copy = BlobCopy { blob: blob(1, 10), modified: UnixMillis(0), location: CopyLocation::Quarantined };
-    let mut core = node_with(&[]);
-    core.step(seconds(0), BlobInput::Scanned(vec![copy]));
+    let (mut collector, mut saved) = (BlobCollector::default(), BlobQuarantineTracker::default());
     let (mut saves, mut collections) = (0, 0);
     loop {
         // Each gap of a day counts as two minutes.
-        let input = BlobInput::Collect { wall_time: UnixMillis(u64::MAX), withdrawn: BTreeMap::new() };
-        let effects = core.step(seconds(collections * 24 * 3600), input);
-        saves += effects.len() - 1;
-        if effects[0] != BlobEffect::Collect(Vec::new()) {
+        let is_due = collector.start(seconds(collections * 24 * 3600));
+        let mut inventory = BlobInventory { copies: vec![copy], timers: is_due.then(|| saved.clone()) };
+        if !collector.plan(UnixMillis(u64::MAX), &mut inventory, &BlobClaims::default()).is_empty() {
             break;
         }
-        collections += 1;
+        saved = inventory.timers.unwrap_or(saved);
+        (saves, collections) = (saves + u64::from(is_due), collections + 1);
     }
-    assert_eq!((collections, saves), (7 * 24 * 30, 7 * 24));
+    assert_eq!((collections, saves), ((7 * 24 + 1) * 30, 7 * 24));
+}
+
+#[test]
+fn reservation_reference_or_newer_copy_protects_a_withdrawn_blob() {
+    let old = BlobCopy { blob: blob(1, 10), modified: UnixMillis(1), location: CopyLocation::Quarantined };
+    let live = BlobCopy { location: CopyLocation::Live, ..old };
+    let plan = |copies: &[BlobCopy], claims: &BlobClaims| {
+        let mut inventory = BlobInventory { copies: copies.to_vec(), timers: None };
+        BlobCollector::default().plan(UnixMillis(3), &mut inventory, claims)
+    };
+    let withdrawn = BlobClaims { withdrawn: [(old.blob.hash, UnixMillis(2))].into(), ..BlobClaims::default() };
+    let [(planned, action)] = plan(&[live, old], &withdrawn)[..] else { panic!("expected one action") };
+    assert!(action == BlobGcAction::DeleteWithdrawn && !planned.is_quarantined && withdrawn.permits(&planned, action));
+    assert_eq!(plan(&[BlobCopy { modified: UnixMillis(3), ..live }, live, old], &withdrawn), []);
+
+    let hashes = BTreeSet::from([old.blob.hash]);
+    for claims in
+        [BlobClaims { reserved: hashes.clone(), ..withdrawn.clone() }, BlobClaims { referenced: hashes, ..withdrawn }]
+    {
+        assert!(plan(&[live], &claims).is_empty() && !claims.permits(&planned, action), "{claims:?}");
+    }
 }
 
 /// Gives each node a turn every second for a minute. Returns the verified blobs.

@@ -37,6 +37,7 @@ struct SimulatedNode {
     scrub: ScrubProgress,
     finished_passes: usize,
     core: BlobLifecycle,
+    collector: BlobCollector,
     known_references: BTreeSet<BlobRef>,
     running: Vec<Vec<BlobRef>>,
     skips_scans: bool,
@@ -64,7 +65,7 @@ impl SimulatedNode {
 
     fn restart(&mut self, wall_time: UnixMillis) {
         (self.core, self.known_references, self.running) = (BlobLifecycle::new(wall_time), BTreeSet::new(), Vec::new());
-        self.core.step(seconds(0), BlobInput::TimersLoaded(self.saved_timers.clone()));
+        self.collector = BlobCollector::default();
     }
 }
 
@@ -241,6 +242,7 @@ impl Simulation {
         let members: BTreeSet<MemberId> = self.nodes.keys().copied().collect();
         for &member in &members {
             self.survey(member, &members);
+            self.collect(member);
             self.scrub(member);
             for batch in std::mem::take(&mut self.nodes.get_mut(&member).unwrap().running) {
                 if self.random.random() {
@@ -264,7 +266,6 @@ impl Simulation {
             Some(BlobInput::Members(members.clone())),
             Some(BlobInput::References { added, removed }),
             (!node.skips_scans).then_some(scan),
-            Some(BlobInput::Collect { wall_time: self.wall_time, withdrawn: self.ledger.withdrawn.clone() }),
             Some(BlobInput::Tick),
         ];
         inputs.into_iter().flatten().for_each(|input| self.step(member, input));
@@ -301,20 +302,23 @@ impl Simulation {
 
     fn step(&mut self, member: MemberId, input: BlobInput) {
         let node = self.nodes.get_mut(&member).unwrap();
-        for effect in node.core.step(self.now, input) {
-            match effect {
-                BlobEffect::Repair(batch) => node.running.push(batch),
-                BlobEffect::SaveTimers(timers) => node.saved_timers = timers,
-                BlobEffect::Collect(actions) => {
-                    for (UnreferencedBlob { hash, .. }, action) in actions {
-                        if action == BlobGcAction::Quarantine && self.bug != Some(Bug::QuarantineDeletes) {
-                            node.disk.entry(hash).and_modify(|file| file.copy.location = CopyLocation::Quarantined);
-                        } else {
-                            node.disk.remove(&hash);
-                        }
-                    }
-                }
+        node.running.extend(node.core.step(self.now, input));
+    }
+
+    fn collect(&mut self, member: MemberId) {
+        let node = self.nodes.get_mut(&member).unwrap();
+        let timers = node.collector.start(self.now).then(|| node.saved_timers.clone());
+        let mut inventory = BlobInventory { copies: node.core.unreferenced(), timers };
+        let claims = BlobClaims { withdrawn: self.ledger.withdrawn.clone(), ..BlobClaims::default() };
+        for (UnreferencedBlob { hash, .. }, action) in node.collector.plan(self.wall_time, &mut inventory, &claims) {
+            if action == BlobGcAction::Quarantine && self.bug != Some(Bug::QuarantineDeletes) {
+                node.disk.entry(hash).and_modify(|file| file.copy.location = CopyLocation::Quarantined);
+            } else {
+                node.disk.remove(&hash);
             }
+        }
+        if let Some(timers) = inventory.timers {
+            node.saved_timers = timers;
         }
     }
 

@@ -1,13 +1,14 @@
 //! Detects a blob disk that is not mounted, so that the node does not refill the directory below its mount point.
 //!
-//! Once a blob directory on a separate disk has its `cluster.id`, the node records the directory's path in a marker
-//! file on its data disk. If `cluster.id` later disappears, the disk is presumed to be absent. The operator accepts a
-//! new disk by creating an empty `cluster.id`.
+//! Before a node first uses a blob directory on a separate disk, it ensures that the directory has a `cluster.id`, and
+//! records the directory's path in a marker file on its data disk. If `cluster.id` later disappears, the disk is
+//! presumed to be absent. The operator accepts a new disk by creating an empty `cluster.id`.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
 use image_cloud_base::platform::fs::{file_id, os_string_from_bytes};
 
 use super::directory::{OWNER_FILE, ignore_not_found, write_atomically};
@@ -22,33 +23,62 @@ pub(crate) struct BlobDiskGuard {
 }
 
 impl BlobDiskGuard {
-    /// Fails if the directory has been in use and is now gone.
+    /// Fails if the directory has been in use and is now gone. Otherwise, records that it is in use.
     pub(super) fn check(&self, root: &BlobStore) -> Result<(), BlobStoreError> {
-        let has_owner = fs::exists(root.directory.join(OWNER_FILE)).map_err(|error| root.disk_error(error))?;
-        if !has_owner && self.is_armed(&root.directory).map_err(|error| root.disk_error(error))? {
+        if self.is_unmounted(&root.directory).map_err(|error| root.disk_error(error))? {
             return Err(BlobStoreError::Unmounted { path: root.directory.clone() });
+        }
+        // A full or read-only disk must still serve its blobs. The next use tries again.
+        if let Err(error) = self.arm(&root.directory) {
+            verbose!("cannot record the use of {} in {}: {error}", root.directory.display(), self.marker.display());
         }
         Ok(())
     }
 
-    /// Records that the directory is in use, unless it is the default one on the data disk, which cannot be unmounted.
-    pub(super) fn arm(&self, root: &Path) -> io::Result<()> {
-        let Some(owner_file) = ignore_not_found(file_id(&root.join(OWNER_FILE)))? else { return Ok(()) };
-        let is_default = root.parent() == Some(&self.data) && owner_file.device == file_id(&self.data)?.device;
-        if is_default || self.is_armed(root)? {
+    fn is_unmounted(&self, root: &Path) -> io::Result<bool> {
+        let has_owner = || fs::exists(root.join(OWNER_FILE));
+        // Another node may create `cluster.id` and its marker between the first two checks.
+        Ok(!has_owner()? && (is_armed(&self.marker, root)? || self.is_armed_by_neighbor(root)) && !has_owner()?)
+    }
+
+    /// Whether another node of this machine uses the directory. A new node must not recreate `cluster.id` below the
+    /// mount point, which would disarm them all.
+    fn is_armed_by_neighbor(&self, root: &Path) -> bool {
+        let marker: PathBuf = self.marker.strip_prefix(&self.data).into_iter().flat_map(Path::iter).skip(1).collect();
+        let nodes = fs::read_dir(&self.data).into_iter().flatten().flatten().map(|entry| entry.path());
+        // The directories that `cloud-node rescue` leaves behind have an extension.
+        nodes.filter(|node| node.extension().is_none()).any(|node| is_armed(&node.join(&marker), root).unwrap_or(false))
+    }
+
+    /// Does nothing for the default directory on the data disk, which cannot be unmounted.
+    fn arm(&self, root: &Path) -> io::Result<()> {
+        let data_device = file_id(&self.data)?.device;
+        let is_default = root.parent() == Some(&self.data)
+            && ignore_not_found(file_id(root))?.is_none_or(|root| root.device == data_device);
+        if is_default || is_armed(&self.marker, root)? {
             return Ok(());
+        }
+        let owner_file = root.join(OWNER_FILE);
+        if !fs::exists(&owner_file)? {
+            create_private_directory(root)?;
+            File::options().append(true).create(true).open(&owner_file)?;
+            sync_parent_directory(&owner_file)?;
         }
         write_atomically(&self.marker, root.as_os_str().as_encoded_bytes())
     }
 
-    fn is_armed(&self, root: &Path) -> io::Result<bool> {
-        Ok(self.armed_directory()?.is_some_and(|path| path.as_os_str() == root))
-    }
-
     /// The last separate directory that was in use.
     pub(super) fn armed_directory(&self) -> io::Result<Option<PathBuf>> {
-        Ok(ignore_not_found(fs::read(&self.marker))?.map(|path| os_string_from_bytes(path).into()))
+        read_marker(&self.marker)
     }
+}
+
+fn read_marker(marker: &Path) -> io::Result<Option<PathBuf>> {
+    Ok(ignore_not_found(fs::read(marker))?.map(|path| os_string_from_bytes(path).into()))
+}
+
+fn is_armed(marker: &Path, root: &Path) -> io::Result<bool> {
+    Ok(read_marker(marker)?.is_some_and(|path| path.as_os_str() == root))
 }
 
 #[cfg(test)]
@@ -56,22 +86,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_separate_directory_that_was_in_use_must_not_disappear() {
+    fn separate_directory_must_not_disappear_after_its_first_use_by_any_local_node() {
         let temporary = tempfile::tempdir().unwrap();
-        let guard = BlobDiskGuard { data: temporary.path().to_owned(), marker: temporary.path().join("kept.path") };
+        let [guard, new_node] = ["node-1", "node-2"].map(|node| {
+            fs::create_dir(temporary.path().join(node)).unwrap();
+            BlobDiskGuard { data: temporary.path().to_owned(), marker: temporary.path().join(node).join("kept.path") }
+        });
         for (name, is_guarded) in [("kept", false), ("photos/kept", true), ("moved/kept", true)] {
             let root = BlobStore { directory: temporary.path().join(name), reserved: 0 };
-            let initialize = || {
-                fs::create_dir_all(&root.directory).unwrap();
-                fs::write(root.directory.join(OWNER_FILE), "").unwrap();
-            };
-            guard.arm(&root.directory).unwrap();
             assert!(guard.check(&root).is_ok(), "{name} has never been used");
-            initialize();
-            guard.arm(&root.directory).unwrap();
-            fs::remove_dir_all(&root.directory).unwrap();
-            assert_eq!(guard.check(&root).is_err(), is_guarded, "{name}");
-            initialize();
+            assert_eq!(fs::remove_dir_all(&root.directory).is_ok(), is_guarded, "{name}");
+            assert_eq!([&new_node, &guard].map(|guard| guard.check(&root).is_err()), [is_guarded; 2], "{name}");
+            assert!(!root.directory.exists(), "{name}");
+
+            fs::create_dir_all(&root.directory).unwrap();
+            fs::write(root.directory.join(OWNER_FILE), "").unwrap();
             assert!(guard.check(&root).is_ok(), "{name} was accepted");
         }
     }

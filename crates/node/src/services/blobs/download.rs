@@ -6,8 +6,8 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryFutureExt};
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use super::bucket::BucketObject;
 use super::peers::{BlobSource, FetchError};
 use super::verify::verify_stream;
-use super::{BlobBackend, BlobService, BlobTransferPermit, store_problem};
+use super::{BlobService, BlobTransferPermit, store_problem};
 
 /// Maximum number of concurrent downloads per share link. Further requests wait.
 const MAX_TRANSFERS_PER_LINK: usize = 4;
@@ -31,7 +31,7 @@ pub(crate) struct BlobDownload {
     permit: BlobTransferPermit,
 }
 
-enum Origin {
+pub(super) enum Origin {
     /// A file that has just been verified.
     Local(File),
     /// A peer, and the first chunk of its copy.
@@ -104,17 +104,11 @@ impl BlobService {
     }
 
     async fn open_download(&self, permit: BlobTransferPermit, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
-        let mut error = unavailable();
-        if let Some(bucket) = &self.bucket {
-            match self.check_bucket(bucket).and_then(|()| bucket.open(blob)).await {
-                Ok(Some(object)) => return Ok(BlobDownload { blob, origin: Origin::Bucket(object), permit }),
-                Ok(None) => {}
-                Err(source) => error = store_problem(bucket.error(source)),
-            }
-        }
-        if let Some(file) = self.open_local(blob).await {
-            return Ok(BlobDownload { blob, origin: Origin::Local(file), permit });
-        }
+        let error = match self.backend.open(blob).await {
+            Ok(Some(origin)) => return Ok(BlobDownload { blob, origin, permit }),
+            Ok(None) => unavailable(),
+            Err(error) => store_problem(error),
+        };
         for source in self.sources(blob) {
             if let Some(BlobChunk::Data(first_chunk)) = source.request_chunks(vec![(blob, 0)]).await.pop() {
                 return Ok(BlobDownload { blob, origin: Origin::Peer(source, first_chunk), permit });
@@ -123,34 +117,20 @@ impl BlobService {
         Err(error)
     }
 
-    async fn open_local(&self, blob: BlobRef) -> Option<File> {
-        if self.bucket.is_some() {
-            return self.read_former(blob, true, Ok).await.ok()?;
-        }
-        self.with_directory(move |monitor, directory| monitor.open(directory, blob).ok()).await.ok()?
-    }
-
     /// Converts a download to a local file, storing the blob first if necessary.
     pub(crate) async fn download_to_file(
         &self,
         download: BlobDownload,
     ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
-        let BlobDownload { blob, origin, permit } = download;
-        let file = match origin {
-            Origin::Local(file) => file,
-            Origin::Bucket(_) => {
-                return Err(ProblemDetails::new(
-                    ProblemCode::Internal,
-                    "the image is in a bucket, not in a local file",
-                ));
+        let BlobDownload { blob, mut origin, permit } = download;
+        if let Origin::Peer(source, first_chunk) = origin {
+            if let Err(FetchError::Store(error)) = source.fetch(&*self.backend, blob, Some(first_chunk)).await {
+                return Err(store_problem(error));
             }
-            Origin::Peer(source, first_chunk) => {
-                let backend = BlobBackend::Directory(self.directory().await.map_err(store_problem)?);
-                if let Err(FetchError::Store(error)) = source.fetch(&backend, blob, Some(first_chunk)).await {
-                    return Err(store_problem(error));
-                }
-                self.open_local(blob).await.ok_or_else(unavailable)?
-            }
+            origin = self.backend.open(blob).await.map_err(store_problem)?.ok_or_else(unavailable)?;
+        }
+        let Origin::Local(file) = origin else {
+            return Err(ProblemDetails::new(ProblemCode::Internal, "the image is in a bucket, not in a local file"));
         };
         Ok((file, blob, permit))
     }

@@ -18,7 +18,7 @@ impl BlobService {
         self.catch_up().await;
         let (monitor, (_, ledger)) = (self.monitor.clone(), self.ledger.raft.ledger());
         let list = move || Ok(find_lost_shares(&ledger, owner, monitor.core.lock().lost()));
-        self.run_blocking(list).await.map_err(store_problem)
+        self.store.run_blocking(list).await.map_err(store_problem)
     }
 }
 

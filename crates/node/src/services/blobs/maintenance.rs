@@ -1,42 +1,39 @@
-//! The background work on blobs: runs the survey, the repairs and the scrub, and publishes the node's blob status.
+//! The background work on blobs: runs the surveys, repairs, scrub and collector, and publishes the node's blob status.
+//!
+//! A survey tells the core what has changed in the ledger and in the backend. It runs every second and for each status
+//! request.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
 use image_cloud_base::protocol::blobs::BlobStatus;
 use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::time::{MonotonicTime, now, unix_millis};
-use image_cloud_core::blob_lifecycle::{BlobEffect, BlobInput, COLLECTION_INTERVAL};
-use parking_lot::Mutex;
+use image_cloud_base::time::{now, unix_millis};
+use image_cloud_core::blob_lifecycle::{BlobInput, RepairBatch};
+use image_cloud_core::ledger::Ledger;
 use tokio::time::{sleep, timeout};
 
+use super::BlobService;
+use super::backend::{SurveyRequest, SurveyResult};
 use super::monitor::{BlobCounters, BlobReport};
-use super::store::BlobStoreError;
-use super::survey::BlobSurvey;
 use super::warnings::{BlobHealth, BlobWarnings};
-use super::{BlobService, Bucket};
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay before the first survey is attempted again, while the node has no quorum.
 const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Delay before garbage collection is attempted again, while the node has no quorum.
-const COLLECTION_RETRY_DELAY: Duration = Duration::from_secs(5);
-
 /// Timeout for catching up with the ledger and the disk.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that lasts from one survey to the next.
+#[derive(Default)]
 struct SurveyLoop {
-    survey: Arc<Mutex<BlobSurvey>>,
+    /// The ledger that the core was last told about.
+    ledger: Option<Ledger>,
     warnings: BlobWarnings,
-    next_collection: MonotonicTime,
-    has_reported_subdirectory: bool,
-    is_first: bool,
 }
 
 impl BlobService {
@@ -46,17 +43,29 @@ impl BlobService {
         while self.ledger.read_barrier().await.is_err() {
             sleep(STARTUP_RETRY_DELAY).await;
         }
-        match &self.bucket {
-            Some(bucket) => tokio::join!(self.run_surveys_and_repairs(), self.run_bucket_gc(bucket)),
-            None => tokio::join!(self.run_surveys_and_repairs(), self.run_scrub()),
-        };
+        tokio::join!(self.run_surveys_and_repairs(), self.backend.run_scrub(), self.run_collector());
     }
 
-    /// Returns the node's blob status, which is current unless the node cannot catch up promptly.
+    /// Returns the node's blob status, which is current unless the node cannot catch up promptly. Only a thorough survey
+    /// can show that no blob is missing.
     pub(crate) async fn status(&self) -> BlobStatus {
-        let is_current = self.catch_up().await;
+        let (mut since, demand) = (None, &self.monitor.demand);
+        let survey = async {
+            self.ledger.read_barrier().await.ok()?;
+            let since = *since.insert(demand.lock().request(now()));
+            self.wait_for_survey(|report| report.status.missing > 0 || report.verified >= since).await
+        };
+        let status = timeout(CATCH_UP_TIMEOUT, survey).await.ok().flatten();
+        if since.is_some() {
+            demand.lock().finish(now(), status.is_none());
+        }
+        status.unwrap_or_else(|| self.cached_status())
+    }
+
+    /// Returns the last known blob status.
+    pub(crate) fn cached_status(&self) -> BlobStatus {
         let mut status = self.monitor.report.borrow().status.clone();
-        status.is_current &= is_current;
+        (status.is_current, status.bucket) = (false, self.backend.profile().bucket);
         status
     }
 
@@ -73,124 +82,99 @@ impl BlobService {
     pub(super) async fn catch_up(&self) -> bool {
         let catch_up = async {
             self.ledger.read_barrier().await.ok()?;
-            let (requested, mut reports) = (now(), self.monitor.report.subscribe());
-            self.monitor.wake.notify_one();
-            reports.wait_for(|report| report.started >= requested).await.ok().map(drop)
+            self.wait_for_survey(|_| true).await
         };
-        matches!(timeout(CATCH_UP_TIMEOUT, catch_up).await, Ok(Some(())))
+        matches!(timeout(CATCH_UP_TIMEOUT, catch_up).await, Ok(Some(_)))
+    }
+
+    /// Starts a survey, and waits for the first one from now on whose report satisfies `condition`.
+    async fn wait_for_survey(&self, condition: impl Fn(&BlobReport) -> bool) -> Option<BlobStatus> {
+        let (requested, mut reports) = (now(), self.monitor.report.subscribe());
+        self.monitor.wake.notify_one();
+        let report = reports.wait_for(|report| report.started >= requested && condition(report)).await;
+        report.ok().map(|report| report.status.clone())
     }
 
     async fn run_surveys_and_repairs(&self) {
-        let state = SurveyLoop {
-            survey: Arc::new(Mutex::new(BlobSurvey::new(self.ledger.shared.node(), self.monitor.clone()))),
-            warnings: BlobWarnings::default(),
-            next_collection: now(),
-            has_reported_subdirectory: false,
-            is_first: true,
-        };
         self.monitor.wake.notify_one();
-        let mut surveys = pin!(stream::unfold(state, |mut state| async move {
+        let mut surveys = pin!(stream::unfold(SurveyLoop::default(), |mut state| async move {
             let _ = timeout(SURVEY_INTERVAL, self.monitor.wake.notified()).await;
-            Some((self.survey_and_report(&mut state).await, state))
+            Some((self.survey(&mut state).await.unwrap_or_default(), state))
         }));
         let mut repairs = FuturesUnordered::new();
         loop {
-            let effects = tokio::select! {
-                Some(effects) = surveys.next() => effects,
-                Some(effects) = repairs.next() => effects,
+            let batches = tokio::select! {
+                Some(batches) = surveys.next() => batches,
+                Some(batches) = repairs.next() => batches,
             };
-            for effect in effects {
-                let BlobEffect::Repair(blobs) = effect else { continue };
+            for blobs in batches {
                 repairs.push(async move {
                     let (outcomes, monitor) = (self.repair(blobs).await, self.monitor.clone());
-                    self.run_blocking(move || Ok(monitor.step(BlobInput::Repaired(outcomes)))).await.unwrap_or_default()
+                    let finish = move || Ok(monitor.step(BlobInput::Repaired(outcomes)));
+                    self.store.run_blocking(finish).await.unwrap_or_default()
                 });
             }
         }
     }
 
-    /// Returns the repairs to start.
-    async fn survey_and_report(&self, state: &mut SurveyLoop) -> Vec<BlobEffect> {
-        let mut should_collect = false;
-        if self.bucket.is_none() && now() >= state.next_collection {
-            // A partitioned node may have stale references, so it must not delete any blobs.
-            should_collect = matches!(timeout(CATCH_UP_TIMEOUT, self.ledger.read_barrier()).await, Ok(Ok(())));
-            state.next_collection = now() + if should_collect { COLLECTION_INTERVAL } else { COLLECTION_RETRY_DELAY };
-        }
-        let started = now();
-        let result = self.survey(state, should_collect).await;
-        let (survey, monitor, root) = (state.survey.clone(), self.monitor.clone(), self.store.clone());
-        let (has_failed, has_bucket) = (result.is_err(), self.bucket.is_some());
-        let measure = move || {
-            if has_failed {
-                survey.lock().forget_disk();
-            }
-            let status = monitor.core.lock().status();
-            Ok((status, if has_failed || has_bucket { None } else { root.free_bytes().ok() }))
+    /// Publishes a report, and returns the repairs to start.
+    async fn survey(&self, state: &mut SurveyLoop) -> Option<Vec<RepairBatch>> {
+        let (started, verified) = (now(), self.monitor.report.borrow().verified);
+        let is_demanded = self.monitor.demand.lock().since > verified;
+        let (monitor, ledger, members) = (self.monitor.clone(), self.ledger.raft.ledger().1, self.members());
+        let previous = state.ledger.replace(ledger.clone());
+        let follow_ledger = move || {
+            // While blobs are missing, the answer is known, and scans would only slow down the repair.
+            let is_thorough = is_demanded && monitor.core.lock().status().missing == 0;
+            let (is_first, previous) = (previous.is_none(), previous.unwrap_or_default());
+            let (added, removed) = (ledger.blob_references_not_in(&previous), previous.blob_references_not_in(&ledger));
+            let request =
+                SurveyRequest { added: added.clone(), has_removals: !removed.is_empty(), is_first, is_thorough };
+            monitor.step(BlobInput::Members(members));
+            monitor.step(BlobInput::References { added, removed });
+            Ok(request)
         };
-        if let Ok((mut status, disk_free_bytes)) = self.run_blocking(measure).await {
-            if status.missing == 0 {
-                *self.monitor.store_error.lock() = None;
-            }
-            // The counts of an unreachable bucket are the last known ones.
-            status.is_current = !(has_bucket && has_failed);
-            let collection_error = self.bucket.as_ref().and_then(Bucket::collection_error);
-            let store_error = self.monitor.store_error.lock().clone().or(collection_error);
-            status.problem = result.as_ref().err().map(ToString::to_string).or(store_error);
-            let health = BlobHealth {
-                node: self.ledger.shared.node(),
-                status: &status,
-                corrupt: self.counters().corrupt,
-                free_bytes: disk_free_bytes.filter(|_| self.is_enabled()),
-                store: &self.store,
-                has_bucket,
-                max_blob_bytes: self.most_bytes,
-            };
-            for text in state.warnings.update(now(), unix_millis(), &health) {
-                self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
-            }
-            let warnings = state.warnings.active();
-            self.monitor.report.send_replace(BlobReport { started, status, disk_free_bytes, warnings });
-        }
-        result.unwrap_or_default()
-    }
+        let request = self.store.run_blocking(follow_ledger).await.ok()?;
+        let is_thorough = request.is_thorough;
+        let SurveyResult { error, is_current, free_bytes } = self.backend.survey(request).await;
+        let (monitor, can_repair) = (self.monitor.clone(), error.is_none());
+        let tick = move || {
+            let batches = if can_repair { monitor.step(BlobInput::Tick) } else { Vec::new() };
+            Ok((batches, monitor.core.lock().status()))
+        };
+        let (batches, mut status) = self.store.run_blocking(tick).await.ok()?;
 
-    async fn survey(&self, state: &mut SurveyLoop, should_collect: bool) -> Result<Vec<BlobEffect>, BlobStoreError> {
-        let (survey, monitor, ledger, members) =
-            (state.survey.clone(), self.monitor.clone(), self.ledger.raft.ledger().1, self.members());
-        if let Some(bucket) = &self.bucket {
-            let follow_ledger = move || {
-                let mut survey = survey.lock();
-                survey.follow_ledger(ledger, members);
-                Ok(survey.take_unchecked())
-            };
-            let (new, is_first) = (self.run_blocking(follow_ledger).await?, std::mem::take(&mut state.is_first));
-            return self.survey_bucket(bucket, new, is_first).await.map_err(|error| bucket.error(error));
-        }
-        let (root, guard) = (self.store.clone(), self.disk_guard.clone());
-        let follow_ledger = move || -> Result<bool, BlobStoreError> {
-            survey.lock().follow_ledger(ledger, members);
-            if let Some(guard) = guard {
-                guard.check(&root)?;
-                if let Err(error) = guard.arm(&root.directory) {
-                    verbose!("cannot write {}: {error}", guard.marker.display());
-                }
+        if status.missing == 0 {
+            *self.monitor.store_error.lock() = None;
+            if is_demanded && !is_thorough {
+                self.monitor.wake.notify_one();
             }
-            let is_unreferenced = monitor.core.lock().status().referenced == 0;
-            Ok(is_unreferenced && !root.exists())
+        }
+        let profile = self.backend.profile();
+        let store_error = self.monitor.store_error.lock().clone();
+        let collection_error = self.monitor.collection_error.lock().clone();
+        status.problem = error.map(|error| error.to_string()).or(store_error).or(collection_error);
+        (status.is_current, status.bucket) = (is_current, profile.bucket.clone());
+        let health = BlobHealth {
+            node: self.ledger.shared.node(),
+            status: &status,
+            corrupt: self.counters().corrupt,
+            free_bytes: free_bytes.filter(|_| self.is_enabled()),
+            store: &self.store,
+            profile: &profile,
+            max_blob_bytes: self.most_bytes,
         };
-        // A cluster that has never stored a blob gets no directory.
-        if self.run_blocking(move || Ok(follow_ledger())).await?? {
-            return Ok(Vec::new());
+        for text in state.warnings.update(now(), unix_millis(), &health) {
+            self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
         }
-        let directory = self.directory().await?;
-        if directory.store.directory != directory.root && !std::mem::replace(&mut state.has_reported_subdirectory, true)
-        {
-            let (node, root) = (self.ledger.shared.node(), directory.root.display());
-            let subdirectory = directory.store.directory.display();
-            log::warn!("node {node}: {root} belongs to another cluster; storing blobs in {subdirectory}");
-        }
-        let survey = state.survey.clone();
-        self.run_blocking(move || survey.lock().check_disk(&directory, should_collect)).await
+        let (verified, warnings) = (if is_thorough { started } else { verified }, state.warnings.active());
+        self.monitor.report.send_replace(BlobReport {
+            started,
+            verified,
+            status,
+            disk_free_bytes: free_bytes,
+            warnings,
+        });
+        Some(batches)
     }
 }

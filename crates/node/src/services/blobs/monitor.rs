@@ -1,26 +1,55 @@
 //! The state that reads, the survey, repairs and the scrub share: the core, and what the node reports about its blobs.
 
 use std::fs::File;
+use std::time::Duration;
 
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, BlobStatus};
 use image_cloud_base::protocol::status::NodeHealthWarning;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
-use image_cloud_core::blob_lifecycle::{BlobEffect, BlobInput, BlobLifecycle};
+use image_cloud_core::blob_lifecycle::{BlobInput, BlobLifecycle, RepairBatch};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::directory::BlobDirectory;
 use super::store::{CopyError, read_chunk_at};
 
+/// A status request that follows a timed-out one within this time is its retry.
+const RETRY_WINDOW: Duration = Duration::from_secs(5);
+
 /// The result of the latest survey.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BlobReport {
     /// When the survey started. It reflects every earlier change.
     pub started: MonotonicTime,
+    /// When the latest thorough survey started.
+    pub verified: MonotonicTime,
     pub status: BlobStatus,
     pub disk_free_bytes: Option<u64>,
     pub warnings: Vec<NodeHealthWarning>,
+}
+
+/// The demand of status requests for a thorough survey. That of a large directory can outlast a request, so a retry
+/// accepts the survey that was started for its predecessor.
+#[derive(Default)]
+pub(super) struct SurveyDemand {
+    /// A thorough survey must start at or after this time.
+    pub since: MonotonicTime,
+    retry_deadline: MonotonicTime,
+}
+
+impl SurveyDemand {
+    /// Returns the earliest start of a survey that satisfies the request.
+    pub fn request(&mut self, now: MonotonicTime) -> MonotonicTime {
+        if now >= self.retry_deadline {
+            self.since = now;
+        }
+        self.since
+    }
+
+    pub fn finish(&mut self, now: MonotonicTime, has_timed_out: bool) {
+        self.retry_deadline = if has_timed_out { now + RETRY_WINDOW } else { now };
+    }
 }
 
 /// Totals since the node started.
@@ -38,6 +67,9 @@ pub(super) struct BlobMonitor {
     pub counters: Mutex<BlobCounters>,
     /// Why the last attempt to store a repaired blob failed.
     pub store_error: Mutex<Option<String>>,
+    /// Why the last garbage collection failed.
+    pub collection_error: Mutex<Option<String>>,
+    pub demand: Mutex<SurveyDemand>,
     pub report: watch::Sender<BlobReport>,
     /// Starts a survey immediately.
     pub wake: Notify,
@@ -49,12 +81,14 @@ impl BlobMonitor {
             core: Mutex::new(BlobLifecycle::new(UnixMillis(unix_millis()))),
             counters: Mutex::default(),
             store_error: Mutex::default(),
+            collection_error: Mutex::default(),
+            demand: Mutex::default(),
             report: watch::Sender::default(),
             wake: Notify::new(),
         }
     }
 
-    pub fn step(&self, input: BlobInput) -> Vec<BlobEffect> {
+    pub fn step(&self, input: BlobInput) -> Vec<RepairBatch> {
         self.core.lock().step(now(), input)
     }
 
@@ -104,6 +138,16 @@ mod tests {
 
     use super::*;
     use crate::services::BlobStore;
+
+    #[test]
+    fn only_a_retry_accepts_an_earlier_survey() {
+        let (mut demand, at) = (SurveyDemand::default(), |seconds: u64| MonotonicTime::from_millis(seconds * 1000));
+        for (second, since, has_timed_out) in [(1, 1, true), (4, 1, true), (7, 1, false), (9, 9, true), (20, 20, false)]
+        {
+            assert_eq!(demand.request(at(second)), at(since));
+            demand.finish(at(second + 2), has_timed_out);
+        }
+    }
 
     #[test]
     fn lost_blob_is_not_set_aside_while_it_is_copied_into_place() {

@@ -13,8 +13,9 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::task::spawn_blocking;
 use tokio::sync::Semaphore;
 
+use super::BlobService;
+use super::backend::BlobBackend;
 use super::store::BlobStoreError;
-use super::{BlobBackend, BlobService};
 use crate::transport::{PeerPool, RpcError};
 
 /// Timeout for fetching one chunk from a peer.
@@ -90,7 +91,7 @@ impl BlobSource {
     /// Downloads a blob into `backend`.
     pub async fn fetch(
         &self,
-        backend: &BlobBackend,
+        backend: &dyn BlobBackend,
         blob: BlobRef,
         first_chunk: Option<Bytes>,
     ) -> Result<(), FetchError> {
@@ -143,7 +144,7 @@ impl BlobService {
     pub async fn handle_request(&self, caller: MemberId, request: BlobRequest) -> BlobResponse {
         match request {
             BlobRequest::Take(file) if file.bytes > self.most_bytes => BlobResponse::Full,
-            BlobRequest::Take(file) if self.touch(file).await.unwrap_or(false) => BlobResponse::Taken,
+            BlobRequest::Take(file) if self.backend.touch(file).await.unwrap_or(false) => BlobResponse::Taken,
             BlobRequest::Take(file) => match self.take(caller, file).await {
                 Ok(()) => BlobResponse::Taken,
                 Err(FetchError::Store(BlobStoreError::Full { .. })) => BlobResponse::Full,
@@ -176,22 +177,15 @@ impl BlobService {
         }
         self.arriving.lock().insert(blob);
         let _arrival = Arrival(self, blob);
-        let backend = self.backend().await?;
-        self.source(caller).fetch(&backend, blob, None).await
+        self.source(caller).fetch(&*self.backend, blob, None).await
     }
 
-    /// Returns nothing if the directory is unavailable or the batch exceeds its limits.
+    /// Returns nothing if the backend is unavailable or the batch exceeds its limits.
     async fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
         let chunk_bytes = |(blob, offset): &(BlobRef, u64)| blob.bytes.saturating_sub(*offset).min(CHUNK_BYTES);
         if requests.len() > MAX_BATCH_BLOBS || requests.iter().map(chunk_bytes).sum::<u64>() > CHUNK_BYTES {
             return Vec::new();
         }
-        if let Some(bucket) = &self.bucket {
-            return self.read_bucket_chunks(bucket, requests).await;
-        }
-        let chunks = self.with_directory(move |monitor, directory| {
-            requests.into_iter().map(|(blob, offset)| monitor.read_chunk(directory, blob, offset)).collect::<Vec<_>>()
-        });
-        chunks.await.unwrap_or_default()
+        self.backend.read_chunks(requests).await.unwrap_or_default()
     }
 }

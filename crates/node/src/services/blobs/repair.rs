@@ -1,17 +1,15 @@
 //! Executes one repair: looks for intact copies on this disk, and then asks each member.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, CHUNK_BYTES};
 use image_cloud_core::blob_lifecycle::RepairOutcome;
 
-use super::directory::BlobDirectory;
+use super::BlobService;
+use super::backend::Outcomes;
 use super::peers::{BlobSource, FetchError};
-use super::store::{BlobStoreError, CopyError};
-use super::{BlobBackend, BlobService};
-
-type Outcomes = BTreeMap<BlobRef, RepairOutcome>;
+use super::store::BlobStoreError;
 
 impl BlobService {
     pub(super) async fn repair(&self, blobs: Vec<BlobRef>) -> Vec<(BlobRef, RepairOutcome)> {
@@ -38,13 +36,7 @@ impl BlobService {
         let blobs: Vec<BlobRef> =
             outcomes.keys().copied().filter(|blob| !self.arriving.lock().contains(blob)).collect();
         let Some(first) = blobs.first().copied() else { return Ok(()) };
-        let backend = self.backend().await?;
-        let (local, mut space) = match &backend {
-            BlobBackend::Directory(directory) => self.inspect_directory(directory.clone(), blobs).await?,
-            BlobBackend::Bucket(bucket) => {
-                (self.inspect_bucket(bucket, blobs).await.map_err(|error| bucket.error(error))?, Ok(()))
-            }
-        };
+        let (local, mut space) = self.backend.inspect(blobs).await?;
         let mut wanted: Vec<BlobRef> = local.keys().copied().collect();
         outcomes.extend(local);
         for mut source in self.sources(first) {
@@ -70,7 +62,7 @@ impl BlobService {
                 }
             }
             if space.is_ok() && !found.is_empty() {
-                space = self.store_copies(&backend, &source, found).await.map(|stored| {
+                space = self.store_copies(&source, found).await.map(|stored| {
                     self.monitor.counters.lock().repaired += stored.len() as u64;
                     *self.monitor.store_error.lock() = None;
                     outcomes.extend(stored.into_iter().map(|blob| (blob, RepairOutcome::Stored)));
@@ -80,52 +72,21 @@ impl BlobService {
         space
     }
 
-    /// Looks for intact copies in the directory. Also returns whether the blobs would fit.
-    async fn inspect_directory(
-        &self,
-        directory: BlobDirectory,
-        blobs: Vec<BlobRef>,
-    ) -> Result<(Outcomes, Result<(), BlobStoreError>), BlobStoreError> {
-        let (member, monitor) = (self.ledger.shared.member, self.monitor.clone());
-        self.run_blocking(move || {
-            let inspect = |blob: BlobRef| match monitor.open(&directory, blob) {
-                Ok(_) => {
-                    directory.store.discard_corrupt(blob.hash);
-                    RepairOutcome::Stored
-                }
-                Err(CopyError::Unreadable(_)) => RepairOutcome::AbsentOn(BTreeSet::new()),
-                Err(CopyError::Absent | CopyError::Corrupt { .. }) => RepairOutcome::AbsentOn([member].into()),
-            };
-            let local: Outcomes = blobs.iter().map(|blob| (*blob, inspect(*blob))).collect();
-            Ok((local, directory.store.check_space(blobs.iter().map(|blob| blob.bytes).sum())))
-        })
-        .await
-    }
-
     /// Stores blobs, given their first chunks. Returns those that arrived intact.
     async fn store_copies(
         &self,
-        backend: &BlobBackend,
         source: &BlobSource,
         found: Vec<(BlobRef, Bytes)>,
     ) -> Result<Vec<BlobRef>, BlobStoreError> {
-        let is_batched = |blob: &BlobRef| blob.bytes <= CHUNK_BYTES && matches!(backend, BlobBackend::Directory(_));
-        let (small, large): (Vec<_>, Vec<_>) = found.into_iter().partition(|(blob, _)| is_batched(blob));
-        let mut stored = Vec::new();
+        let (small, large): (Vec<_>, Vec<_>) = found.into_iter().partition(|(blob, _)| blob.bytes <= CHUNK_BYTES);
+        let mut stored = if small.is_empty() { Vec::new() } else { self.backend.write_batch(small).await? };
         for (blob, first_chunk) in large {
-            match source.fetch(backend, blob, Some(first_chunk)).await {
+            match source.fetch(&*self.backend, blob, Some(first_chunk)).await {
                 Ok(()) => stored.push(blob),
                 Err(FetchError::Peer) => {}
                 Err(FetchError::Store(error)) => return Err(error),
             }
         }
-        let BlobBackend::Directory(directory) = backend else { return Ok(stored) };
-        let store = directory.store.clone();
-        self.run_blocking(move || {
-            stored.extend(store.write_batch(&small)?);
-            stored.iter().for_each(|blob| store.discard_corrupt(blob.hash));
-            Ok(stored)
-        })
-        .await
+        Ok(stored)
     }
 }

@@ -76,10 +76,6 @@ impl BlobStore {
         self.quarantine_dir().join(format!("{hash}.{CORRUPT_EXTENSION}"))
     }
 
-    pub(super) fn exists(&self) -> bool {
-        self.directory.exists()
-    }
-
     /// Whether the blob exists with the expected size.
     pub fn has(&self, file: BlobRef) -> bool {
         self.path(file.hash).metadata().is_ok_and(|metadata| metadata.len() == file.bytes)
@@ -152,7 +148,7 @@ impl BlobStore {
             if content.len() as u64 != blob.bytes || blake3::hash(content) != blob.hash.0 {
                 continue;
             }
-            if written.is_empty() && !self.exists() {
+            if written.is_empty() && !self.directory.exists() {
                 create_private_directory(&self.directory)?;
             }
             let temp_path = TempFileGuard(self.temp_path(blob.hash));
@@ -167,7 +163,18 @@ impl BlobStore {
         if let Some((_, temp_path)) = written.first() {
             sync_parent_directory(&temp_path.0)?;
         }
+        written.iter().for_each(|(blob, _)| self.discard_corrupt(blob.hash));
         Ok(written.iter().map(|(blob, _)| *blob).collect())
+    }
+
+    /// Consumes the guard, because dropping it also blocks on the directory.
+    fn commit(&self, file: File, temp_path: TempFileGuard, hash: FileHash) -> io::Result<()> {
+        sync_file(&file)?;
+        drop(file);
+        rename(&temp_path.0, &self.path(hash))?;
+        sync_parent_directory(&temp_path.0)?;
+        self.discard_corrupt(hash);
+        Ok(())
     }
 
     fn temp_path(&self, hash: FileHash) -> PathBuf {
@@ -197,6 +204,15 @@ impl BlobStore {
         // Preallocate, so that concurrent uploads see this space as used.
         preallocate(&temp_file, file.bytes);
         Ok((path, temp_file))
+    }
+
+    /// Calls `work` on a blocking thread, because the caller's thread also runs Raft.
+    pub(super) async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, BlobStoreError> {
+        let result = spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        result.map_err(|error| self.disk_error(error))
     }
 
     pub(super) fn disk_error(&self, source: io::Error) -> BlobStoreError {
@@ -253,24 +269,11 @@ impl FileWriter {
         if self.written != self.expected.bytes || self.hasher.finalize() != self.expected.hash.0 {
             return Err(BlobStoreError::OtherFile);
         }
-        let target = self.store.path(self.expected.hash);
-        let FileWriter { temp_path, mut file, store, .. } = self;
-        let commit = async move {
-            file.flush().await?;
-            let file = file.into_std().await;
-            let result = spawn_blocking(move || sync_and_rename(file, temp_path, &target)).await;
-            result.map_err(io::Error::other)?
-        };
-        commit.await.map_err(|source| store.disk_error(source))
+        let FileWriter { temp_path, mut file, store, expected, .. } = self;
+        file.flush().await.map_err(|source| store.disk_error(source))?;
+        let (file, target) = (file.into_std().await, store.clone());
+        store.run_blocking(move || target.commit(file, temp_path, expected.hash)).await
     }
-}
-
-/// Consumes the guard, because dropping it also blocks on the directory.
-fn sync_and_rename(file: File, temp_path: TempFileGuard, target: &Path) -> io::Result<()> {
-    sync_file(&file)?;
-    drop(file);
-    rename(&temp_path.0, target)?;
-    sync_parent_directory(target)
 }
 
 #[cfg(test)]

@@ -53,12 +53,10 @@ impl BlobService {
     ) -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> {
         self.check_uploadable(file)?;
         let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
-        // In a bucket, only writing the object again restarts its grace period.
-        if self.bucket.is_none() && self.touch(file).await.unwrap_or(false) {
+        if self.backend.renew(file).await.unwrap_or(false) {
             return Ok((None, permit));
         }
-        let backend = self.backend().await.map_err(store_problem)?;
-        Ok((Some(backend.start_write(file).await.map_err(store_problem)?), permit))
+        Ok((Some(self.backend.start_write(file).await.map_err(store_problem)?), permit))
     }
 
     /// Stores a received upload on a quorum.

@@ -9,6 +9,7 @@ use image_cloud_base::protocol::status::{NodeHealthWarning, ResourceWarningKind}
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_base::units::format::{format_size, pluralize};
 
+use super::backend::BackendProfile;
 use super::store::BlobStore;
 
 /// A new upload reaches the last node a moment after the majority, which is no cause for a warning.
@@ -28,7 +29,7 @@ pub(super) struct BlobHealth<'a> {
     pub corrupt: u64,
     pub free_bytes: Option<u64>,
     pub store: &'a BlobStore,
-    pub has_bucket: bool,
+    pub profile: &'a BackendProfile,
     pub max_blob_bytes: u64,
 }
 
@@ -83,22 +84,21 @@ impl BlobWarnings {
     }
 
     fn describe(&mut self, now: MonotonicTime, health: &BlobHealth<'_>) -> [(Topic, Option<String>); 4] {
-        let BlobHealth { node, status, corrupt, free_bytes, store, has_bucket, max_blob_bytes } = *health;
+        let BlobHealth { node, status, corrupt, free_bytes, store, profile, max_blob_bytes } = *health;
         let images = |count| pluralize(count, "stored image", "stored images");
         // An unreachable bucket has its own warning, and is not known to lack anything.
-        let is_missing = status.missing > 0 && (status.is_current || !has_bucket);
+        let is_missing = status.missing > 0 && status.is_current;
         self.missing_since = is_missing.then(|| self.missing_since.unwrap_or(now));
         if corrupt != self.corrupt.0 {
             self.corrupt = (corrupt, now);
         }
         // The text is the same on all nodes, so that `client status` lists them on one line.
         let lost = (status.lost > 0).then(|| {
-            let former =
-                if has_bucket { "mount the former `kept` directory if it has unmigrated images, " } else { "" };
             format!(
-                "the cluster has lost {}: no node has an intact copy; hint: {former}run `cloud-node restore BACKUP \
+                "the cluster has lost {}: no node has an intact copy; hint: {}run `cloud-node restore BACKUP \
                  --images-only` on a node's machine, or ask the owners to share the images again",
-                images(status.lost)
+                images(status.lost),
+                profile.recovery_hint
             )
         });
         let missing = self.missing_since.filter(|since| now.since(*since) >= MISSING_WARNING_DELAY).map(|_| {
@@ -111,14 +111,11 @@ impl BlobWarnings {
             )
         });
         let corrupt = (corrupt > 0 && now.since(self.corrupt.1) < CORRUPTION_WARNING_TTL).then(|| {
-            let suspect = match has_bucket {
-                true => "the store that holds the bucket".to_owned(),
-                false => format!("the disk of {} with `smartctl` and `dmesg`", store.directory.display()),
-            };
             format!(
                 "node {node} found {} corrupt or unreadable, and replaces such copies from other nodes; hint: check \
-                 {suspect}",
-                images(corrupt)
+                 {}",
+                images(corrupt),
+                profile.medium
             )
         });
         let full = free_bytes.filter(|free| *free < store.reserved.saturating_add(max_blob_bytes)).map(|free| {
@@ -142,10 +139,11 @@ mod tests {
     #[test]
     fn warnings_are_delayed_recorded_once_and_cleared() {
         let store = BlobStore { directory: "kept".into(), reserved: 100 };
+        let profile = BackendProfile { bucket: None, medium: String::new(), recovery_hint: "", actions_per_read: 1 };
         let mut warnings = BlobWarnings::default();
         let mut update = |second: u64, missing, corrupt, free_bytes| {
             let mut status = BlobStatus::default();
-            status.missing = missing;
+            (status.is_current, status.missing) = (true, missing);
             let free_bytes = Some(free_bytes);
             let health = BlobHealth {
                 node: NodeId(1),
@@ -153,7 +151,7 @@ mod tests {
                 corrupt,
                 free_bytes,
                 store: &store,
-                has_bucket: false,
+                profile: &profile,
                 max_blob_bytes: 10,
             };
             let events = warnings.update(MonotonicTime::from_millis(second * 1000), 0, &health);

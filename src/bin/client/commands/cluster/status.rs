@@ -1,5 +1,7 @@
 //! `client status`: shows the state of all nodes, including unreachable ones.
 
+mod buckets;
+
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
@@ -40,6 +42,14 @@ pub struct StatusArguments {
     pub every: Duration,
 }
 
+#[derive(serde::Serialize)]
+struct StatusOutput<'a> {
+    #[serde(flatten)]
+    overview: &'a ClusterOverview,
+    #[serde(skip_serializing_if = "buckets::NodesByBucket::is_empty")]
+    buckets: &'a buckets::NodesByBucket,
+}
+
 pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     loop {
@@ -54,13 +64,14 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
         {
             return Err(rejection.into());
         }
+        let buckets = buckets::query(&cluster, &overview).await;
         let should_clear = arguments.watch && arguments.output == OutputFormat::Table && io::stdout().is_terminal();
         let text = match arguments.output {
             OutputFormat::Json => {
                 overview.remove_former_members();
-                json_line(&overview)?
+                json_line(&StatusOutput { overview: &overview, buckets: &buckets })?
             }
-            OutputFormat::Table => render(&overview, terminal_width()),
+            OutputFormat::Table => render(&overview, terminal_width()) + buckets::describe(&buckets).as_str(),
         };
         print_line(&format!("{}{text}", if should_clear { CLEAR_SCREEN } else { "" }))?;
         if !arguments.watch {

@@ -1,4 +1,4 @@
-//! Executes the core's garbage collection decisions (`blob_lifecycle/gc.rs`) on a bucket.
+//! Finds, quarantines and deletes objects for the garbage collector.
 //!
 //! A bucket has the only copy, and S3 cannot delete on the condition that an object is unused. So only the leader
 //! collects, with a linearizable read before each action, and every blob passes through the quarantine. If an upload or
@@ -7,7 +7,7 @@
 //! Withdrawn blobs are looked up by name. All others are found by an hourly listing, which successive leaders
 //! coordinate through `gc.json`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -16,15 +16,14 @@ use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_core::blob_lifecycle::{
-    BlobCopy, BlobGcAction, BlobInput, BlobQuarantineTracker, COLLECTION_INTERVAL, CopyLocation, UPLOAD_GRACE_PERIOD,
+    BlobCopy, BlobGcAction, BlobInput, BlobInventory, BlobQuarantineTracker, CopyLocation, TIMER_INTERVAL,
     UnreferencedBlob,
 };
 use image_cloud_core::ledger::Ledger;
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
 
-use super::{Bucket, LISTING_INTERVAL, quarantine_key, scaled};
-use crate::services::blobs::BlobService;
+use super::{Bucket, BucketBackend, quarantine_key};
+use crate::services::blobs::backend::{GcActions, scaled};
 
 const LISTING_FILE: &str = "gc.json";
 
@@ -40,147 +39,104 @@ struct Listing {
 
 /// What the leader remembers. Losing it only delays deletions.
 #[derive(Default)]
-struct Collector {
+pub(super) struct LeaderMemory {
     last_listing: UnixMillis,
-    /// The time of the latest withdrawal that has been handled.
+    /// The time of the latest withdrawal that a completed collection has handled.
     last_withdrawal: Option<UnixMillis>,
-    /// When withdrawn blobs were quarantined, and when they had been uploaded, which the move overwrites.
-    withdrawn: BTreeMap<FileHash, (MonotonicTime, UnixMillis)>,
+    /// The same for the collection in progress.
+    next_withdrawal: Option<UnixMillis>,
+    /// When the collection in progress started.
+    started: MonotonicTime,
+    /// Why one of its actions failed.
+    error: Option<io::Error>,
+    /// When withdrawn blobs were quarantined, and their copies with the time of the upload, which the move overwrites.
+    withdrawn: BTreeMap<FileHash, (MonotonicTime, BlobCopy)>,
 }
 
-impl BlobService {
-    pub(in crate::services::blobs) async fn run_bucket_gc(&self, bucket: &Bucket) {
-        log::info!("node {}: storing images in {}", self.ledger.shared.node(), bucket.url);
-        let mut collector = Collector::default();
-        loop {
-            let result = self.collect_bucket(bucket, &mut collector).await;
-            bucket.state.lock().collection_error = result.err().map(|error| bucket.error(error).to_string());
-            sleep(scaled(COLLECTION_INTERVAL)).await;
-        }
+impl LeaderMemory {
+    /// Hides the quarantined copies of withdrawn blobs until they may be deleted, and adds them afterwards.
+    fn correct(&self, copies: &mut Vec<BlobCopy>) {
+        copies.retain(|copy| copy.location == CopyLocation::Live || !self.withdrawn.contains_key(&copy.blob.hash));
+        let expired = self.withdrawn.values().filter(|(moved, _)| self.started.since(*moved) >= scaled(WITHDRAWN_TTL));
+        copies.extend(expired.map(|(_, copy)| *copy));
     }
+}
 
-    /// Returns the current ledger if this node is the leader.
-    async fn read_as_leader(&self) -> Option<Ledger> {
-        let raft = &self.ledger.raft;
-        (raft.is_leader() && self.ledger.read_barrier().await.is_ok() && raft.is_leader()).then(|| raft.ledger().1)
-    }
-
-    async fn collect_bucket(&self, bucket: &Bucket, collector: &mut Collector) -> io::Result<()> {
-        let Some(ledger) = self.read_as_leader().await else {
-            if !self.ledger.raft.is_leader() {
-                *collector = Collector::default();
-            }
-            return Ok(());
-        };
+impl BucketBackend {
+    pub(super) async fn find_garbage(&self, ledger: Ledger) -> io::Result<Option<BlobInventory>> {
         // The survey reports this failure.
-        if self.check_bucket_now(bucket).await.is_err() {
-            return Ok(());
+        if self.check_now().await.is_err() {
+            return Ok(None);
         }
         // A new leader also handles the withdrawals that its predecessor may have missed.
         let recent = UnixMillis(ledger.date().0.saturating_sub(WITHDRAWN_TTL.as_millis() as u64));
-        let withdrawals: Vec<_> =
-            ledger.withdrawals().after(*collector.last_withdrawal.get_or_insert(recent)).collect();
-        let mut listing = bucket.load_due_listing(&mut collector.last_listing).await?;
-        let copies = match listing {
-            Some(_) => bucket.list().await?,
-            None => bucket.find_live(withdrawals.iter().map(|(_, hash)| *hash).collect()).await?,
-        };
-        let (monitor, planned, withdrawn, started) =
-            (self.monitor.clone(), ledger.clone(), collector.withdrawn.clone(), now());
-        let plan_and_serialize = move || {
-            let mut no_timers = BlobQuarantineTracker::default();
-            let timers = listing.as_mut().map_or(&mut no_timers, |listing| &mut listing.timers);
-            let actions = plan(find_unreferenced(&planned, &copies, &withdrawn, started), timers);
-            if listing.is_some() {
+        let since = *self.memory.lock().last_withdrawal.get_or_insert(recent);
+        let (times, hashes): (Vec<UnixMillis>, Vec<FileHash>) = ledger.withdrawals().after(since).unzip();
+        let timers = self.load_due_timers().await?;
+        let mut copies = if timers.is_some() {
+            let (monitor, copies) = (self.monitor.clone(), self.bucket.list().await?);
+            let filter = move || {
                 monitor.step(BlobInput::Scanned(copies));
-            }
-            (
-                actions,
-                listing.map(|listing| serde_json::to_vec(&Listing { time: UnixMillis(unix_millis()), ..listing })),
-            )
+                monitor.core.lock().unreferenced()
+            };
+            spawn_blocking(filter).await?
+        } else {
+            self.bucket.find_live(hashes).await?
         };
-        let (actions, listing) = spawn_blocking(plan_and_serialize).await?;
-        if let Some(json) = listing {
-            collector.last_listing = UnixMillis(unix_millis());
-            bucket.write(LISTING_FILE, json?.into()).await?;
+        let mut memory = self.memory.lock();
+        (memory.started, memory.next_withdrawal, memory.error) = (now(), times.last().copied(), None);
+        memory.correct(&mut copies);
+        Ok(Some(BlobInventory { copies, timers }))
+    }
+
+    /// Returns the timers of the last listing by any leader, if the next one is due.
+    async fn load_due_timers(&self) -> io::Result<Option<BlobQuarantineTracker>> {
+        let is_due = |last: UnixMillis| Duration::from_millis(unix_millis().abs_diff(last.0)) >= scaled(TIMER_INTERVAL);
+        if !is_due(self.memory.lock().last_listing) {
+            return Ok(None);
         }
-        let mut result = Ok(());
+        let json = self.bucket.read(LISTING_FILE).await?.unwrap_or_default();
+        let listing = spawn_blocking(move || serde_json::from_slice::<Listing>(&json).unwrap_or_default()).await?;
+        self.memory.lock().last_listing = listing.time;
+        Ok(is_due(listing.time).then_some(listing.timers))
+    }
+
+    pub(super) async fn apply_all(&self, actions: GcActions) -> io::Result<()> {
         for (blob, action) in actions {
-            let (Some(current), planned) = (self.read_as_leader().await, ledger.clone()) else { return Ok(()) };
-            let is_referenced =
-                move || current.blob_references_not_in(&planned).iter().any(|new| new.hash == blob.hash);
-            if spawn_blocking(is_referenced).await? {
-                continue;
-            }
-            match bucket.apply(&blob, action).await {
-                Ok(true) if action == BlobGcAction::DeleteWithdrawn => {
-                    collector.withdrawn.insert(blob.hash, (now(), blob.modified));
+            match self.bucket.apply(&blob, action).await {
+                Ok(Some(moved)) if action == BlobGcAction::DeleteWithdrawn => {
+                    self.memory.lock().withdrawn.insert(blob.hash, (now(), moved));
                 }
                 Ok(_) => {}
                 // One locked or archived object must not block the others. The next listing finds it again.
                 Err(error) => {
-                    log::warn!("cannot collect blob {} in {}: {error}", blob.hash, bucket.url);
-                    self.check_bucket_now(bucket).await?;
-                    result = Err(error);
+                    log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.bucket.url);
+                    self.check_now().await?;
+                    self.memory.lock().error = Some(error);
                 }
             }
         }
-        collector.withdrawn.retain(|_, (moved, _)| started.since(*moved) < scaled(WITHDRAWN_TTL));
-        collector.last_withdrawal = withdrawals.last().map(|(time, _)| *time).or(collector.last_withdrawal);
-        result
+        Ok(())
     }
-}
 
-/// Returns one candidate per hash. A live copy takes precedence, because quarantining it restarts the period.
-fn find_unreferenced(
-    ledger: &Ledger,
-    copies: &[BlobCopy],
-    withdrawn: &BTreeMap<FileHash, (MonotonicTime, UnixMillis)>,
-    now: MonotonicTime,
-) -> Vec<UnreferencedBlob> {
-    let (live, quarantined): (Vec<&BlobCopy>, Vec<_>) =
-        copies.iter().partition(|copy| copy.location == CopyLocation::Live);
-    let mut found: BTreeMap<_, _> = quarantined.iter().map(|copy| (copy.blob.hash, (copy.modified, true))).collect();
-    for (&hash, &(moved, uploaded)) in withdrawn {
-        match now.since(moved) >= scaled(WITHDRAWN_TTL) {
-            true => found.insert(hash, (uploaded, true)),
-            false => found.remove(&hash),
+    pub(super) async fn record_collection(&self, timers: Option<BlobQuarantineTracker>) -> io::Result<()> {
+        let error = {
+            let memory = &mut *self.memory.lock();
+            memory.withdrawn.retain(|_, (moved, _)| memory.started.since(*moved) < scaled(WITHDRAWN_TTL));
+            memory.last_withdrawal = memory.next_withdrawal.or(memory.last_withdrawal);
+            memory.error.take()
         };
+        if let Some(timers) = timers {
+            let time = UnixMillis(unix_millis());
+            self.memory.lock().last_listing = time;
+            let json = spawn_blocking(move || serde_json::to_vec(&Listing { time, timers })).await??;
+            self.bucket.write(LISTING_FILE, json.into()).await?;
+        }
+        error.map_or(Ok(()), Err)
     }
-    found.extend(live.iter().map(|copy| (copy.blob.hash, (copy.modified, false))));
-    if found.is_empty() {
-        return Vec::new();
-    }
-    ledger.referenced_blobs().iter().for_each(|blob| _ = found.remove(&blob.hash));
-    // Unlike the store's timestamps, a reservation also shows an upload that is in progress or within the same second.
-    let reserved: BTreeSet<FileHash> = ledger.reserved_uploads().map(|blob| blob.hash).collect();
-    let candidate = |(hash, (modified, is_quarantined)): (FileHash, (UnixMillis, bool))| {
-        let withdrawn = ledger.withdrawals().withdrawn_at(hash).filter(|_| !reserved.contains(&hash));
-        UnreferencedBlob { hash, modified, withdrawn, is_quarantined }
-    };
-    found.into_iter().map(candidate).collect()
-}
-
-/// Each listing counts as one interval, so neither downtime nor a clock jump shortens the quarantine by more than that.
-fn plan(blobs: Vec<UnreferencedBlob>, timers: &mut BlobQuarantineTracker) -> Vec<(UnreferencedBlob, BlobGcAction)> {
-    let skipped = UPLOAD_GRACE_PERIOD.saturating_sub(scaled(UPLOAD_GRACE_PERIOD));
-    timers.step(UnixMillis(unix_millis() + skipped.as_millis() as u64), LISTING_INTERVAL, &blobs)
 }
 
 impl Bucket {
-    /// Returns the last listing of any leader, if the next one is due.
-    async fn load_due_listing(&self, last_listing: &mut UnixMillis) -> io::Result<Option<Listing>> {
-        let is_due =
-            |last: UnixMillis| Duration::from_millis(unix_millis().abs_diff(last.0)) >= scaled(LISTING_INTERVAL);
-        if !is_due(*last_listing) {
-            return Ok(None);
-        }
-        let json = self.read(LISTING_FILE).await?.unwrap_or_default();
-        let listing = spawn_blocking(move || serde_json::from_slice::<Listing>(&json).unwrap_or_default()).await?;
-        *last_listing = listing.time;
-        Ok(is_due(listing.time).then_some(listing))
-    }
-
     async fn find_live(&self, hashes: Vec<FileHash>) -> io::Result<Vec<BlobCopy>> {
         let mut copies = Vec::new();
         for hash in hashes {
@@ -191,18 +147,18 @@ impl Bucket {
         Ok(copies)
     }
 
-    /// Deletes a quarantined copy, or quarantines a live one unless it has been uploaded again. Returns whether it moved
-    /// the blob.
-    async fn apply(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<bool> {
+    /// Deletes a quarantined copy, or quarantines a live one unless it has been uploaded again. Returns the copy that it
+    /// moved.
+    async fn apply(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<Option<BlobCopy>> {
         let (live, quarantined) = (blob.hash.to_string(), quarantine_key(blob.hash));
         if blob.is_quarantined {
             self.client.delete(&quarantined).await?;
             let reason = if action == BlobGcAction::DeleteWithdrawn { "withdrawn" } else { "quarantine expired" };
             log::info!("deleted blob {}/{quarantined} ({reason})", self.url);
-            return Ok(false);
+            return Ok(None);
         }
         let Some(info) = self.head(&live).await?.filter(|info| info.modified == blob.modified) else {
-            return Ok(false);
+            return Ok(None);
         };
         self.client.copy(&live, &quarantined).await?;
         // S3 can report a failed copy in the body of a successful response.
@@ -211,7 +167,8 @@ impl Bucket {
         }
         self.client.delete(&live).await?;
         log::info!("moved unreferenced blob {live} to {}/{quarantined}", self.url);
-        Ok(true)
+        let moved = BlobRef { hash: blob.hash, bytes: info.bytes };
+        Ok(Some(BlobCopy { blob: moved, modified: info.modified, location: CopyLocation::Quarantined }))
     }
 }
 
@@ -220,18 +177,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quarantined_copy_is_no_candidate_while_it_is_new_or_has_a_live_copy() {
+    fn withdrawn_blob_stays_in_quarantine_for_a_while() {
         let blob = BlobRef { hash: FileHash([1; 32]), bytes: 1 };
-        let live = BlobCopy { blob, modified: UnixMillis(3), location: CopyLocation::Live };
-        let quarantined = BlobCopy { modified: UnixMillis(2), location: CopyLocation::Quarantined, ..live };
-        let moved = MonotonicTime::from_millis(0);
-        let find = |copies: &[BlobCopy], age: Duration| {
-            let withdrawn = [(blob.hash, (moved, UnixMillis(1)))].into();
-            let found = find_unreferenced(&Ledger::default(), copies, &withdrawn, moved + age);
-            found.iter().map(|blob| (blob.modified.0, blob.is_quarantined)).collect::<Vec<_>>()
+        let uploaded = BlobCopy { blob, modified: UnixMillis(1), location: CopyLocation::Quarantined };
+        let listed = BlobCopy { modified: UnixMillis(2), ..uploaded };
+        let live = BlobCopy { location: CopyLocation::Live, ..listed };
+        let correct = |mut copies: Vec<BlobCopy>, age: Duration| {
+            let moved = MonotonicTime::from_millis(0);
+            let withdrawn = [(blob.hash, (moved, uploaded))].into();
+            LeaderMemory { started: moved + age, withdrawn, ..LeaderMemory::default() }.correct(&mut copies);
+            copies
         };
-        assert!(find(&[quarantined], Duration::ZERO).is_empty());
-        assert_eq!(find(&[quarantined], WITHDRAWN_TTL), [(1, true)]);
-        assert_eq!(find(&[live, quarantined], WITHDRAWN_TTL), [(3, false)]);
+        assert_eq!(correct(vec![listed], Duration::ZERO), []);
+        assert_eq!(correct(vec![live, listed], WITHDRAWN_TTL), [live, uploaded]);
     }
 }

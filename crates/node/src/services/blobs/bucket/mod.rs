@@ -11,17 +11,16 @@
 //! cluster. The store is responsible for redundancy and scrubbing. Requests, signing and hashing run on separate
 //! threads, never on the one that runs Raft.
 
+mod backend;
 mod gc;
 #[cfg_attr(not(feature = "s3"), path = "unsupported.rs")]
 mod s3;
-mod service;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
@@ -32,19 +31,19 @@ use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{MonotonicTime, now};
-use image_cloud_core::blob_lifecycle::{BlobCopy, CopyLocation};
+use image_cloud_core::blob_lifecycle::{BlobCopy, CopyLocation, TIMER_INTERVAL};
 use parking_lot::Mutex;
 use tokio::runtime::{self, Handle, Runtime};
 
+pub(super) use self::backend::BucketBackend;
 pub(crate) use self::writer::BucketWriter;
+use super::backend::scaled;
 use super::directory::{OWNER_FILE, ignore_not_found};
 use super::store::{BlobStoreError, QUARANTINE_DIR};
 use super::verify::verify_stream;
 
 /// Number of blobs that decide whether a prefix without an owner is adopted: one page of a listing.
 const MAX_ADOPTION_SAMPLE: usize = 1000;
-
-const LISTING_INTERVAL: Duration = Duration::from_secs(3600);
 
 static RUNTIME: LazyLock<io::Result<Runtime>> =
     LazyLock::new(|| runtime::Builder::new_multi_thread().worker_threads(2).thread_name("bucket").enable_all().build());
@@ -59,7 +58,7 @@ trait ObjectClient: Send + Sync {
     fn get(&self, key: &str, range: Option<Range<u64>>) -> Response<(ObjectInfo, Chunks)>;
     /// Replaces the object, unless `parts` fails. Without `is_multipart`, there is exactly one part.
     fn put(&self, key: &str, parts: Chunks, is_multipart: bool) -> Response<()>;
-    /// Does nothing if the object exists.
+    /// Does nothing if the object exists. Not every store checks that atomically.
     fn create(&self, key: &str, content: Bytes) -> Response<()>;
     fn copy(&self, from: &str, to: &str) -> Response<()>;
     fn delete(&self, key: &str) -> Response<()>;
@@ -92,8 +91,6 @@ struct BucketState {
     /// The time and result of the last check of the owner.
     last_check: Option<(MonotonicTime, Result<(), String>)>,
     sample: Option<(MonotonicTime, Vec<BlobCopy>)>,
-    /// Why the last garbage collection failed.
-    collection_error: Option<String>,
 }
 
 /// An object whose content is about to be read.
@@ -122,13 +119,6 @@ impl BucketObject {
 
 fn quarantine_key(hash: FileHash) -> String {
     format!("{QUARANTINE_DIR}/{hash}")
-}
-
-/// Shortens an interval by the factor `CLOUD_S3_SPEEDUP` in debug builds, so that tests need not wait for hours.
-pub(super) fn scaled(interval: Duration) -> Duration {
-    let speedup = std::env::var("CLOUD_S3_SPEEDUP").ok().filter(|_| cfg!(debug_assertions));
-    let shortened = speedup.and_then(|speedup| interval.checked_div(speedup.parse().ok()?));
-    shortened.map_or(interval, |interval| interval.max(Duration::from_millis(200)))
 }
 
 /// Starts `work` on `runtime`. It continues if the result is dropped.
@@ -213,7 +203,7 @@ impl Bucket {
     /// Returns the first blobs. They are cached, because a node keeps trying to claim a prefix that it cannot use.
     async fn sample(&self) -> io::Result<Vec<BlobCopy>> {
         let cached = self.state.lock().sample.clone();
-        if let Some((_, sample)) = cached.filter(|(at, _)| now().since(*at) < scaled(LISTING_INTERVAL)) {
+        if let Some((_, sample)) = cached.filter(|(at, _)| now().since(*at) < scaled(TIMER_INTERVAL)) {
             return Ok(sample);
         }
         let sample: Vec<BlobCopy> = spawn(&self.runtime, self.copies().take(MAX_ADOPTION_SAMPLE).try_collect()).await?;

@@ -8,19 +8,18 @@ use image_cloud_base::time::{now, unix_millis};
 use image_cloud_core::blob_lifecycle::ScrubProgress;
 use tokio::time::sleep;
 
-use super::BlobService;
-use super::directory::{BlobDirectory, ScrubFile};
-use super::monitor::BlobMonitor;
+use super::{BlobDirectory, DirectoryBackend, ScrubFile};
+use crate::services::blobs::monitor::BlobMonitor;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl BlobService {
-    pub(super) async fn run_scrub(&self) {
+impl DirectoryBackend {
+    pub(super) async fn scrub_forever(&self) {
         let mut unsaved = None;
         loop {
             sleep(POLL_INTERVAL).await;
             if self.monitor.report.borrow().status.stored > 0 {
-                let turn = self.with_directory(move |monitor, directory| take_turn(monitor, directory, unsaved));
+                let turn = self.with_directory(move |monitor, directory| Ok(take_turn(monitor, directory, unsaved)));
                 unsaved = turn.await.unwrap_or(unsaved);
             }
         }

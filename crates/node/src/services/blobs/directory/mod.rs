@@ -13,6 +13,11 @@
 //! In a directory that it does not own, a cluster deletes only the blobs that its own users withdrew. A restored
 //! cluster has the id of the original, and so inherits its directory.
 
+mod backend;
+mod gc;
+mod scrub;
+mod survey;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind, Write};
@@ -27,6 +32,7 @@ use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_core::blob_lifecycle::{BlobCopy, CopyLocation, ScrubProgress, UPLOAD_GRACE_PERIOD};
 
+pub(super) use self::backend::DirectoryBackend;
 use super::store::{BlobStore, CORRUPT_EXTENSION, CopyError, QUARANTINE_DIR};
 
 pub const OWNER_FILE: &str = "cluster.id";
@@ -140,8 +146,19 @@ impl BlobDirectory {
 }
 
 impl BlobStore {
+    /// Whether the directory is absent, or has neither an owner nor any other file.
+    fn is_unused(&self) -> io::Result<bool> {
+        for entry in ignore_not_found(fs::read_dir(&self.directory))?.into_iter().flatten() {
+            let entry = entry?;
+            if entry.file_name() != OWNER_FILE || !fs::read(entry.path())?.is_empty() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Lists the complete files, and deletes abandoned transfers.
-    pub(super) fn scan(&self) -> io::Result<Vec<BlobCopy>> {
+    fn scan(&self) -> io::Result<Vec<BlobCopy>> {
         let cutoff = UnixMillis(unix_millis().saturating_sub(UPLOAD_GRACE_PERIOD.as_millis() as u64));
         self.list(|path, modified| {
             if modified < cutoff {

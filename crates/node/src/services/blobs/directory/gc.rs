@@ -1,0 +1,230 @@
+//! Quarantines and deletes files for the garbage collector, and logs every change.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use image_cloud_base::fs::create_private_directory;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::fs::{remove_file, rename};
+use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::unix_millis;
+use image_cloud_base::units::format::pluralize;
+use image_cloud_core::blob_lifecycle::{
+    BlobClaims, BlobCollector, BlobCopy, BlobGcAction, BlobInventory, BlobQuarantineTracker, QUARANTINE_PERIOD,
+    UnreferencedBlob,
+};
+use image_cloud_core::ledger::WithdrawnBlobTable;
+
+use super::{BlobDirectory, ignore_not_found, modified, write_atomically};
+use crate::services::blobs::BlobStore;
+use crate::services::blobs::backend::GcActions;
+
+const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
+
+impl BlobDirectory {
+    /// The root directory, unless this cluster owns it.
+    fn foreign_root(&self) -> Option<BlobStore> {
+        let is_foreign = !self.is_owned || self.store.directory != self.root;
+        is_foreign.then(|| BlobStore { directory: self.root.clone(), ..self.store.clone() })
+    }
+
+    /// The only copies that this cluster may delete from a root directory that it does not own.
+    pub(super) fn withdrawn_in_foreign_root(&self, withdrawals: &WithdrawnBlobTable) -> io::Result<Vec<BlobCopy>> {
+        let mut copies = self.foreign_root().map_or(Ok(Vec::new()), |root| root.list(|_, _| ()))?;
+        copies.retain(|copy| withdrawals.withdrawn_at(copy.blob.hash).is_some_and(|at| copy.modified <= at));
+        Ok(copies)
+    }
+
+    pub(super) fn apply_all(&self, actions: GcActions) {
+        if let Some(root) = self.foreign_root() {
+            root.apply_all(actions.iter().copied().filter(|(_, action)| *action == BlobGcAction::DeleteWithdrawn));
+        }
+        if self.is_owned {
+            self.store.apply_all(actions);
+        }
+    }
+}
+
+impl BlobStore {
+    /// Quarantines unreferenced blobs, and returns the referenced ones that are missing.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be read.
+    #[deprecated = "nodes collect garbage automatically"]
+    pub fn tidy(&self, referenced: &BTreeSet<BlobRef>) -> io::Result<BTreeSet<BlobRef>> {
+        let claims =
+            BlobClaims { referenced: referenced.iter().map(|file| file.hash).collect(), ..BlobClaims::default() };
+        let mut inventory = BlobInventory { copies: self.scan()?, timers: None };
+        self.apply_all(BlobCollector::default().plan(UnixMillis(unix_millis()), &mut inventory, &claims));
+        Ok(referenced.iter().copied().filter(|file| !self.has(*file)).collect())
+    }
+
+    /// Each node has its own timers: nodes that share a directory would otherwise count the same time several times.
+    fn timers_path(&self, node: NodeId) -> PathBuf {
+        self.quarantine_dir().join(format!("timers-{node}.json"))
+    }
+
+    /// Lost timers restart the quarantine period, which is safe.
+    pub(super) fn load_timers(&self, node: NodeId) -> BlobQuarantineTracker {
+        fs::read(self.timers_path(node)).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    }
+
+    pub(super) fn save_timers(&self, node: NodeId, timers: &BlobQuarantineTracker) {
+        let path = self.timers_path(node);
+        let json = serde_json::to_vec(timers).map_err(io::Error::from);
+        if let Err(error) = json.and_then(|json| write_atomically(&path, &json)) {
+            log::warn!("cannot save the quarantine timers to {}: {error}", path.display());
+        }
+    }
+
+    fn apply_all(&self, actions: impl IntoIterator<Item = (UnreferencedBlob, BlobGcAction)>) {
+        let mut quarantined = 0;
+        for (blob, action) in actions {
+            match ignore_not_found(self.apply(&blob, action)) {
+                Ok(Some(())) => quarantined += u64::from(action == BlobGcAction::Quarantine),
+                // The file was used after the scan, or another node that shares the directory got there first.
+                Ok(None) => {}
+                Err(error) => log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.directory.display()),
+            }
+        }
+        if quarantined > 0 {
+            log::warn!(
+                "moved {} to {}; quarantined blobs are deleted after {QUARANTINE_DAYS} days of uptime unless \
+                 referenced again",
+                pluralize(quarantined, "unreferenced blob", "unreferenced blobs"),
+                self.quarantine_dir().display()
+            );
+        }
+    }
+
+    fn apply(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<()> {
+        let (live, quarantined) = (self.path(blob.hash), self.quarantine_dir().join(blob.hash.to_string()));
+        let paths = match blob.is_quarantined {
+            true => vec![quarantined.clone(), self.corrupt_path(blob.hash)],
+            false => vec![live],
+        };
+        let is_unchanged =
+            |path: &PathBuf| path.metadata().and_then(|file| modified(&file)).is_ok_and(|at| at == blob.modified);
+        let path = paths.into_iter().find(is_unchanged).ok_or(io::ErrorKind::NotFound)?;
+        let reason = match action {
+            BlobGcAction::Quarantine => {
+                create_private_directory(&self.quarantine_dir())?;
+                return rename(&path, &quarantined);
+            }
+            BlobGcAction::DeleteWithdrawn => "withdrawn",
+            BlobGcAction::DeleteAfterQuarantine => "quarantine expired",
+        };
+        remove_file(&path)?;
+        log::info!("deleted blob {} ({reason})", path.display());
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use image_cloud_base::id::ClusterId;
+    use image_cloud_base::protocol::blobs::FileHash;
+    use image_cloud_core::blob_lifecycle::CopyLocation;
+
+    use super::*;
+
+    const OLD: ClusterId = ClusterId([1; 32]);
+    const NEW: ClusterId = ClusterId([2; 32]);
+    const DAY: Duration = Duration::from_secs(24 * 3600);
+
+    fn temp_store() -> (tempfile::TempDir, BlobStore) {
+        let temporary = tempfile::tempdir().unwrap();
+        let store = BlobStore { directory: temporary.path().join("kept"), reserved: 0 };
+        (temporary, store)
+    }
+
+    /// Stores a blob that was uploaded long ago.
+    fn put(store: &BlobStore, content: &str) -> BlobRef {
+        let hash = FileHash(*blake3::hash(content.as_bytes()).as_bytes());
+        fs::create_dir_all(&store.directory).unwrap();
+        fs::write(store.path(hash), content).unwrap();
+        File::options().write(true).open(store.path(hash)).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        BlobRef { hash, bytes: content.len() as u64 }
+    }
+
+    /// Runs one collection as node `node` of `cluster`.
+    fn collect(
+        root: &BlobStore,
+        cluster: ClusterId,
+        node: u16,
+        referenced: &[BlobRef],
+        elapsed: Duration,
+    ) -> BlobDirectory {
+        let referenced: BTreeSet<BlobRef> = referenced.iter().copied().collect();
+        let directory = BlobDirectory::resolve(root, cluster, || referenced.clone()).unwrap();
+        if directory.is_owned {
+            let (store, node) = (&directory.store, NodeId(node));
+            let unreferenced = store.scan().unwrap().into_iter().filter(|copy| !referenced.contains(&copy.blob));
+            let candidate = |BlobCopy { blob, modified, location }| {
+                let is_quarantined = location != CopyLocation::Live;
+                UnreferencedBlob { hash: blob.hash, modified, withdrawn: None, is_quarantined }
+            };
+            let (mut timers, candidates) = (store.load_timers(node), unreferenced.map(candidate).collect::<Vec<_>>());
+            store.apply_all(timers.step(UnixMillis(unix_millis()), elapsed, &candidates));
+            store.save_timers(node, &timers);
+        }
+        directory
+    }
+
+    #[test]
+    fn blobs_of_other_clusters_are_not_collected() {
+        let (_temporary, root) = temp_store();
+        assert!(collect(&root, OLD, 1, &[], DAY).is_owned, "an empty directory is adopted");
+        let blob = put(&root, "old");
+        let other = collect(&root, NEW, 1, &[], 30 * DAY);
+        assert!(root.has(blob) && other.store.directory != root.directory);
+
+        let other_blob = put(&other.store, "new");
+        collect(&root, OLD, 1, &[blob], 30 * DAY);
+        assert!(root.has(blob) && other.store.has(other_blob));
+        assert!(other.restore(blob).unwrap() && root.has(blob), "a referenced blob is linked, not moved");
+    }
+
+    #[test]
+    fn unowned_directory_is_adopted_only_if_its_blobs_are_referenced() {
+        let (_temporary, root) = temp_store();
+        let [known, unknown] = ["known", "unknown"].map(|content| put(&root, content));
+        assert!(!collect(&root, NEW, 1, &[], 30 * DAY).is_owned);
+        assert_eq!(fs::read_dir(&root.directory).unwrap().count(), 2);
+
+        assert!(collect(&root, OLD, 1, &[known], DAY).is_owned);
+        assert!(root.has(known) && !root.has(unknown));
+        assert_eq!(collect(&root, OLD, 1, &[], DAY).store.directory, root.directory, "the owner is recorded");
+    }
+
+    #[test]
+    fn blob_that_was_used_after_the_scan_is_not_collected() {
+        let (_temporary, root) = temp_store();
+        let blob = put(&root, "uploaded again");
+        let mut inventory = BlobInventory { copies: root.scan().unwrap(), timers: None };
+        let actions = BlobCollector::default().plan(UnixMillis(unix_millis()), &mut inventory, &BlobClaims::default());
+        assert!(actions.len() == 1 && root.renew(blob));
+        root.apply_all(actions);
+        assert!(root.has(blob));
+    }
+
+    #[test]
+    fn quarantine_lasts_seven_days_in_shared_directory() {
+        let (_temporary, root) = temp_store();
+        let directory = collect(&root, OLD, 1, &[], DAY);
+        let [wanted, garbage] = ["wanted", "garbage"].map(|content| put(&root, content));
+        let unrelated = root.directory.join("photo.png.part");
+        fs::write(&unrelated, "not a blob").unwrap();
+        let run_all = |elapsed| (1..=3).for_each(|node| _ = collect(&root, OLD, node, &[], elapsed));
+        [Duration::ZERO, Duration::ZERO, 3 * DAY, 3 * DAY].into_iter().for_each(run_all);
+        assert!(!root.has(wanted) && directory.restore(wanted).unwrap());
+
+        run_all(DAY);
+        assert!(!directory.restore(garbage).unwrap() && root.has(wanted) && unrelated.exists());
+    }
+}

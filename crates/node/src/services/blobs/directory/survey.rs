@@ -1,0 +1,145 @@
+//! Tells the core what has changed on the disk. A survey runs every second, so it normally costs two `stat` calls.
+//!
+//! The directory is listed only after it has changed, and for at most 1% of the time. Until a listing is affordable, a
+//! sample of the blobs is checked, which detects an emptied disk immediately. A thorough survey never relies on a sample.
+
+use std::io;
+use std::time::Duration;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
+use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_core::blob_lifecycle::BlobInput;
+
+use super::{BlobDirectory, DirectoryStamp};
+use crate::services::blobs::backend::SurveyRequest;
+use crate::services::blobs::monitor::BlobMonitor;
+
+/// The pause after a scan is this multiple of its duration.
+const SCAN_PAUSE_FACTOR: u32 = 99;
+
+/// Even an unchanged directory is scanned at this interval, to find truncated blobs and abandoned transfers.
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Number of stored blobs that are checked in place of a scan.
+const SAMPLE_BLOBS: usize = 64;
+/// Number of lost blobs that are looked up in place of a scan, because they may have been restored.
+const MAX_LOST_LOOKUPS: usize = 4096;
+
+/// The state that the core was last told about. All methods block.
+#[derive(Default)]
+pub(super) struct DirectorySurvey {
+    last_scan: Option<Scan>,
+    has_reported_subdirectory: bool,
+}
+
+struct Scan {
+    /// `None` if the scan is known to be outdated.
+    stamp: Option<DirectoryStamp>,
+    finished: MonotonicTime,
+    duration: Duration,
+}
+
+impl DirectorySurvey {
+    pub fn has_scanned(&self) -> bool {
+        self.last_scan.is_some()
+    }
+
+    /// Compares the directory with the references.
+    pub fn check_disk(
+        &mut self,
+        node: NodeId,
+        monitor: &BlobMonitor,
+        directory: &BlobDirectory,
+        request: SurveyRequest,
+    ) -> io::Result<()> {
+        if directory.store.directory != directory.root && !std::mem::replace(&mut self.has_reported_subdirectory, true)
+        {
+            let (root, subdirectory) = (directory.root.display(), directory.store.directory.display());
+            log::warn!("node {node}: {root} belongs to another cluster; storing blobs in {subdirectory}");
+        }
+        if let Some(scan) = self.last_scan.as_mut().filter(|_| request.has_removals) {
+            scan.stamp = None;
+        }
+        let stamp = directory.stamp()?;
+        if self.needs_scan(monitor, directory, stamp, request) {
+            let started = now();
+            monitor.step(BlobInput::Scanned(directory.store.scan()?));
+            let finished = now();
+            self.last_scan = Some(Scan { stamp, finished, duration: finished.since(started) });
+        }
+        Ok(())
+    }
+
+    /// Counts every blob as missing, because the directory cannot be read.
+    pub fn forget_disk(&mut self, monitor: &BlobMonitor) {
+        if self.last_scan.take().is_some() {
+            monitor.step(BlobInput::Scanned(Vec::new()));
+        }
+    }
+
+    /// Whether to list the directory. Otherwise, looks up the files of the new references and of lost blobs.
+    fn needs_scan(
+        &self,
+        monitor: &BlobMonitor,
+        directory: &BlobDirectory,
+        stamp: Option<DirectoryStamp>,
+        SurveyRequest { added: mut wanted, is_thorough, .. }: SurveyRequest,
+    ) -> bool {
+        let Some(scan) = &self.last_scan else { return true };
+        let (age, has_changed) = (now().since(scan.finished), stamp.is_none() || stamp != scan.stamp);
+        let is_affordable = age >= scan.duration.saturating_mul(SCAN_PAUSE_FACTOR);
+        if age >= MAX_SCAN_INTERVAL || (has_changed && (is_thorough || is_affordable)) {
+            return true;
+        }
+        if has_changed {
+            wanted.extend(monitor.core.lock().lost().iter().take(MAX_LOST_LOOKUPS));
+        }
+        wanted.retain(|blob| directory.store.has(*blob));
+        monitor.step(BlobInput::Found(wanted));
+        has_changed && {
+            let start = FileHash(rand::random());
+            let sample: Vec<BlobRef> = monitor.core.lock().sample_stored(start, SAMPLE_BLOBS).collect();
+            !sample.into_iter().all(|blob| directory.store.has(blob))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::fs;
+
+    use image_cloud_base::id::MemberId;
+    use image_cloud_core::blob_lifecycle::RepairOutcome;
+
+    use super::*;
+    use crate::services::BlobStore;
+
+    #[test]
+    fn thorough_survey_finds_every_change_although_a_scan_is_not_affordable() {
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = BlobDirectory::unowned(&BlobStore { directory: temporary.path().to_owned(), reserved: 0 });
+        let blob =
+            |number: usize| BlobRef { hash: FileHash(*blake3::hash(&number.to_be_bytes()).as_bytes()), bytes: 0 };
+        let blobs: Vec<BlobRef> = (0..MAX_LOST_LOOKUPS + 1).map(blob).collect::<BTreeSet<_>>().into_iter().collect();
+        let (monitor, members) = (BlobMonitor::new(), BTreeSet::from([MemberId::from(1_u64)]));
+        monitor.step(BlobInput::Members(members.clone()));
+        monitor.step(BlobInput::References { added: blobs.clone(), removed: Vec::new() });
+        let absent = |blob: &BlobRef| (*blob, RepairOutcome::AbsentOn(members.clone()));
+        monitor.step(BlobInput::Repaired(blobs.iter().map(absent).collect()));
+        let stored_after_survey = |is_thorough| {
+            let last_scan = Some(Scan { stamp: None, finished: now(), duration: Duration::from_secs(30) });
+            let request = SurveyRequest { added: Vec::new(), has_removals: false, is_first: false, is_thorough };
+            let mut survey = DirectorySurvey { last_scan, ..DirectorySurvey::default() };
+            survey.check_disk(NodeId(1), &monitor, &directory, request).unwrap();
+            monitor.core.lock().status().stored
+        };
+
+        let paths = [99, MAX_LOST_LOOKUPS].map(|index| directory.store.path(blobs[index].hash));
+        paths.iter().for_each(|path| fs::write(path, "").unwrap());
+        assert_eq!([false, true].map(stored_after_survey), [1, 2]);
+        fs::remove_file(&paths[0]).unwrap();
+        assert_eq!(stored_after_survey(true), 1);
+    }
+}
