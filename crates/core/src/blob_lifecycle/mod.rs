@@ -62,6 +62,8 @@ pub enum BlobInput {
     References { added: Vec<BlobRef>, removed: Vec<BlobRef> },
     /// These blobs are on disk.
     Found(Vec<BlobRef>),
+    /// These blobs are stored, and none is a copy that was found damaged.
+    Replaced(Vec<BlobRef>),
     /// The complete contents of the directory.
     Scanned(Vec<BlobCopy>),
     /// The local copy is corrupt or unreadable.
@@ -116,6 +118,7 @@ impl BlobLifecycle {
                 removed.into_iter().for_each(|blob| self.remove_reference(blob));
             }
             BlobInput::Found(blobs) => blobs.into_iter().for_each(|blob| self.repairs.record_found(blob)),
+            BlobInput::Replaced(blobs) => blobs.into_iter().for_each(|blob| self.repairs.remove(blob)),
             BlobInput::Scanned(copies) => self.record_scan(copies),
             BlobInput::Damaged(blob) => {
                 if self.referenced.contains_key(&blob) {

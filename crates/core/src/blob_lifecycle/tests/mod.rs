@@ -99,6 +99,8 @@ fn corrupt_file_that_stays_in_place_remains_lost() {
         core.step(seconds(second), BlobInput::Found(vec![lost]));
         assert_eq!(missing_and_lost(&core), (0, 1));
     }
+    core.step(seconds(20), BlobInput::Replaced(vec![lost]));
+    assert!(core.is_stored(lost));
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! The interface between the blob service and the place where a node stores blobs: a `directory/` or a `bucket/`.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
+use futures::stream::BoxStream;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_core::blob_lifecycle::{
     BlobGcAction, BlobInventory, BlobQuarantineTracker, RepairOutcome, UnreferencedBlob,
@@ -12,7 +15,6 @@ use image_cloud_core::blob_lifecycle::{
 use image_cloud_core::ledger::Ledger;
 
 use super::BlobWriter;
-use super::download::Origin;
 use super::store::BlobStoreError;
 
 pub(super) type Reply<'a, T> = BoxFuture<'a, Result<T, BlobStoreError>>;
@@ -34,7 +36,7 @@ pub(super) trait BlobBackend: Send + Sync {
     /// Stores those of the small blobs that match their hash, and returns them.
     fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>>;
     /// Returns `None` if there is no intact copy.
-    fn open(&self, blob: BlobRef) -> Reply<'_, Option<Origin>>;
+    fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>>;
     /// Reads one chunk of each blob for a peer, from the given offset.
     fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Reply<'_, Vec<BlobChunk>>;
 
@@ -59,6 +61,14 @@ pub(super) trait BlobBackend: Send + Sync {
     fn apply(&self, actions: GcActions) -> Reply<'_, ()>;
     /// Completes a collection, and saves the timers of its inventory.
     fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> Reply<'_, ()>;
+}
+
+/// A copy that is ready to be read.
+pub(super) enum StoredCopy {
+    /// A file that has just been verified.
+    File(File),
+    /// Streams the bytes from an offset. The stream completes only if the blob is intact.
+    Stream(Box<dyn FnOnce(u64) -> BoxStream<'static, io::Result<Bytes>> + Send>),
 }
 
 /// The fixed properties of a backend.

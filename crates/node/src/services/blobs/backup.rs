@@ -11,7 +11,7 @@ use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_core::blob_lifecycle::CopyLocation;
 
-use super::directory::{BlobDirectory, OWNER_FILE, ignore_not_found};
+use super::layout::{BlobDirectory, OWNER_FILE, ignore_not_found};
 use super::store::{BlobStore, QUARANTINE_DIR, open_if_intact};
 
 fn store_at(root: &Path) -> BlobStore {

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
 use image_cloud_base::platform::fs::{file_id, os_string_from_bytes};
 
-use super::directory::{OWNER_FILE, ignore_not_found, write_atomically};
+use super::layout::{OWNER_FILE, ignore_not_found, write_atomically};
 use super::store::{BlobStore, BlobStoreError};
 
 /// The files that tell whether the blob disk is mounted.

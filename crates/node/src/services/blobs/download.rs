@@ -13,7 +13,7 @@ use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use tokio::sync::Semaphore;
 
-use super::bucket::BucketObject;
+use super::backend::StoredCopy;
 use super::peers::{BlobSource, FetchError};
 use super::verify::verify_stream;
 use super::{BlobService, BlobTransferPermit, store_problem};
@@ -31,12 +31,10 @@ pub(crate) struct BlobDownload {
     permit: BlobTransferPermit,
 }
 
-pub(super) enum Origin {
-    /// A file that has just been verified.
-    Local(File),
+enum Origin {
+    Local(StoredCopy),
     /// A peer, and the first chunk of its copy.
     Peer(BlobSource, Bytes),
-    Bucket(BucketObject),
 }
 
 impl BlobDownload {
@@ -44,7 +42,7 @@ impl BlobDownload {
     pub fn into_stream(self, offset: u64) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
         let BlobDownload { blob, origin, permit } = self;
         let chunks = match origin {
-            Origin::Local(mut file) => {
+            Origin::Local(StoredCopy::File(mut file)) => {
                 file.seek(SeekFrom::Start(offset))?;
                 // The file is in the page cache, so reads do not block this thread.
                 let read = move || {
@@ -55,7 +53,7 @@ impl BlobDownload {
                 stream::iter(std::iter::from_fn(read)).boxed()
             }
             Origin::Peer(source, first_chunk) => verify_stream(source.stream(blob, Some(first_chunk)), blob, offset),
-            Origin::Bucket(object) => object.into_stream(offset),
+            Origin::Local(StoredCopy::Stream(start)) => start(offset),
         };
         // The closure owns the permit for as long as the stream lives.
         Ok(chunks.inspect(move |_| _ = &permit).boxed())
@@ -105,7 +103,7 @@ impl BlobService {
 
     async fn open_download(&self, permit: BlobTransferPermit, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
         let error = match self.backend.open(blob).await {
-            Ok(Some(origin)) => return Ok(BlobDownload { blob, origin, permit }),
+            Ok(Some(copy)) => return Ok(BlobDownload { blob, origin: Origin::Local(copy), permit }),
             Ok(None) => unavailable(),
             Err(error) => store_problem(error),
         };
@@ -127,9 +125,9 @@ impl BlobService {
             if let Err(FetchError::Store(error)) = source.fetch(&*self.backend, blob, Some(first_chunk)).await {
                 return Err(store_problem(error));
             }
-            origin = self.backend.open(blob).await.map_err(store_problem)?.ok_or_else(unavailable)?;
+            origin = Origin::Local(self.backend.open(blob).await.map_err(store_problem)?.ok_or_else(unavailable)?);
         }
-        let Origin::Local(file) = origin else {
+        let Origin::Local(StoredCopy::File(file)) = origin else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "the image is in a bucket, not in a local file"));
         };
         Ok((file, blob, permit))

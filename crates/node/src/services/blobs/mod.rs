@@ -24,6 +24,7 @@ mod directory;
 mod disk_guard;
 mod download;
 mod gc;
+mod layout;
 mod lost;
 mod maintenance;
 mod monitor;

@@ -11,7 +11,7 @@ use image_cloud_core::blob_lifecycle::{BlobInput, BlobLifecycle, RepairBatch};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::directory::BlobDirectory;
+use super::layout::BlobDirectory;
 use super::store::{CopyError, read_chunk_at};
 
 /// A status request that follows a timed-out one within this time is its retry.

@@ -23,10 +23,9 @@ use parking_lot::Mutex;
 use super::Bucket;
 use super::gc::LeaderMemory;
 use crate::services::blobs::backend::{
-    BackendProfile, BlobBackend, GcActions, Outcomes, Reply, SurveyRequest, SurveyResult, scaled,
+    BackendProfile, BlobBackend, GcActions, Outcomes, Reply, StoredCopy, SurveyRequest, SurveyResult, scaled,
 };
 use crate::services::blobs::backup::{blob_search_path, find_copy};
-use crate::services::blobs::download::Origin;
 use crate::services::blobs::monitor::BlobMonitor;
 use crate::services::blobs::store::read_chunk_at;
 use crate::services::blobs::{BlobDiskGuard, BlobStoreError, BlobWriter};
@@ -111,22 +110,21 @@ impl BucketBackend {
         // A restore writes to the bucket without telling the nodes.
         let (mut lost, monitor) = (Vec::new(), self.monitor.clone());
         if is_thorough {
-            let first_lost = move || monitor.core.lock().lost().iter().copied().take(MAX_SURVEY_LOOKUPS + 1).collect();
-            lost = spawn_blocking(first_lost).await?;
+            lost = spawn_blocking(move || monitor.core.lock().lost().iter().copied().collect()).await?;
         }
         let known = if lost.len() > MAX_SURVEY_LOOKUPS || (is_first && wanted.len() > MAX_STARTUP_LOOKUPS) {
+            // A listing does not show whether a corrupt object has been replaced.
+            lost.retain(|blob: &BlobRef| self.bucket.state.lock().corrupt.contains_key(&blob.hash));
             BlobInput::Scanned(self.bucket.list().await?)
         } else {
             wanted.truncate(MAX_SURVEY_LOOKUPS);
-            wanted.extend(lost);
-            let find = |blob| async move { self.bucket.restore(blob).await.map(|exists| exists.then_some(blob)) };
-            let found: Vec<_> =
-                stream::iter(wanted).map(find).buffer_unordered(MAX_BATCH_REQUESTS).try_collect().await?;
-            BlobInput::Found(found.into_iter().flatten().collect())
+            BlobInput::Found(self.find_usable(wanted).await?)
         };
+        let replaced = BlobInput::Replaced(self.find_usable(lost).await?);
         let (monitor, state) = (self.monitor.clone(), self.bucket.state.clone());
         let update = move || {
             monitor.step(known);
+            monitor.step(replaced);
             let damaged = std::mem::take(&mut state.lock().damaged);
             for blob in damaged {
                 if monitor.core.lock().is_stored(blob) {
@@ -137,6 +135,12 @@ impl BucketBackend {
             }
         };
         Ok(spawn_blocking(update).await?)
+    }
+
+    async fn find_usable(&self, blobs: Vec<BlobRef>) -> io::Result<Vec<BlobRef>> {
+        let find = |blob| async move { self.bucket.restore(blob).await.map(|exists| exists.then_some(blob)) };
+        let found: Vec<_> = stream::iter(blobs).map(find).buffer_unordered(MAX_BATCH_REQUESTS).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
     }
 
     /// Calls `read` on a blocking thread, if the default directory or the last configured one has the blob.
@@ -173,7 +177,7 @@ impl BlobBackend for BucketBackend {
     }
 
     fn start_write(&self, blob: BlobRef) -> Reply<'_, BlobWriter> {
-        self.reply(self.check_now().map_ok(move |()| BlobWriter::for_bucket(self.bucket.start_write(blob))))
+        self.reply(self.check_now().map_ok(move |()| BlobWriter(Box::new(self.bucket.start_write(blob)))))
     }
 
     fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>> {
@@ -196,15 +200,15 @@ impl BlobBackend for BucketBackend {
         })
     }
 
-    fn open(&self, blob: BlobRef) -> Reply<'_, Option<Origin>> {
+    fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>> {
         self.reply(async move {
             let object = self.check().and_then(|()| self.bucket.open(blob)).await;
             if !matches!(object, Ok(Some(_)))
                 && let Ok(Some(file)) = self.read_former(blob, true, Ok).await
             {
-                return Ok(Some(Origin::Local(file)));
+                return Ok(Some(StoredCopy::File(file)));
             }
-            Ok(object?.map(Origin::Bucket))
+            Ok(object?.map(|object| StoredCopy::Stream(Box::new(|offset| object.into_stream(offset)))))
         })
     }
 

@@ -36,9 +36,8 @@ use parking_lot::Mutex;
 use tokio::runtime::{self, Handle, Runtime};
 
 pub(super) use self::backend::BucketBackend;
-pub(crate) use self::writer::BucketWriter;
 use super::backend::scaled;
-use super::directory::{OWNER_FILE, ignore_not_found};
+use super::layout::{OWNER_FILE, ignore_not_found};
 use super::store::{BlobStoreError, QUARANTINE_DIR};
 use super::verify::verify_stream;
 
@@ -94,7 +93,7 @@ struct BucketState {
 }
 
 /// An object whose content is about to be read.
-pub(super) struct BucketObject {
+struct BucketObject {
     bucket: Bucket,
     blob: BlobRef,
     info: ObjectInfo,
@@ -254,7 +253,7 @@ impl Bucket {
     }
 
     /// Starts a download. Returns `None` if the blob is absent or known to be corrupt.
-    pub(super) async fn open(&self, blob: BlobRef) -> io::Result<Option<BucketObject>> {
+    async fn open(&self, blob: BlobRef) -> io::Result<Option<BucketObject>> {
         let key = blob.hash.to_string();
         let mut object = ignore_not_found(self.client.get(&key, None).await)?;
         if object.is_none() && self.restore(blob).await? {

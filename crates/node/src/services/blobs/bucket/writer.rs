@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use image_cloud_base::protocol::blobs::BlobRef;
 use tokio::io::AsyncReadExt;
@@ -12,6 +13,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::{Bucket, spawn};
+use crate::services::blobs::store::BlobStoreError;
+use crate::services::blobs::writer::BlobSink;
 
 /// S3's minimum. An upload holds one part in memory, and the largest blob needs 1,001 of the permitted 10,000.
 pub(super) const PART_BYTES: usize = 5 << 20;
@@ -21,7 +24,7 @@ const READ_BYTES: usize = 256 << 10;
 
 /// Passes a blob to the task that uploads it. Dropping the writer aborts the upload.
 pub(crate) struct BucketWriter {
-    pub(in crate::services::blobs) bucket: Bucket,
+    bucket: Bucket,
     /// `None` ends the blob.
     chunks: mpsc::Sender<Option<Bytes>>,
     upload: Option<JoinHandle<io::Result<()>>>,
@@ -69,6 +72,16 @@ impl BucketWriter {
         // If the upload has already ended, its result has the reason.
         let _ = self.chunks.send(None).await;
         self.upload.take().ok_or(ErrorKind::BrokenPipe)?.await?
+    }
+}
+
+impl BlobSink for BucketWriter {
+    fn append<'a>(&'a mut self, chunk: &'a [u8]) -> BoxFuture<'a, Result<(), BlobStoreError>> {
+        Box::pin(async move { self.write_chunk(chunk).await.map_err(|error| self.bucket.error(error)) })
+    }
+
+    fn commit(mut self: Box<Self>) -> BoxFuture<'static, Result<(), BlobStoreError>> {
+        Box::pin(async move { self.finish().await.map_err(|error| self.bucket.error(error)) })
     }
 }
 

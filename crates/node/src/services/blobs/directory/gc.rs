@@ -17,9 +17,9 @@ use image_cloud_core::blob_lifecycle::{
 };
 use image_cloud_core::ledger::WithdrawnBlobTable;
 
-use super::{BlobDirectory, ignore_not_found, modified, write_atomically};
 use crate::services::blobs::BlobStore;
 use crate::services::blobs::backend::GcActions;
+use crate::services::blobs::layout::{BlobDirectory, ignore_not_found, modified, write_atomically};
 
 const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
 

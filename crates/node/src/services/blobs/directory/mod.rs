@@ -1,265 +1,240 @@
-//! The layout of the blob directory, and which cluster owns it. The nodes of one machine share the directory.
-//!
-//! ```text
-//! kept/cluster.id                the cluster that owns the directory; empty if any cluster may claim it
-//! kept/scrub.json                the progress of the scrub
-//! kept/HASH                      a blob; never modified
-//! kept/HASH.NUMBER.part          an incomplete transfer
-//! kept/quarantine/HASH           an unreferenced blob that awaits deletion; older releases ignore subdirectories
-//! kept/quarantine/HASH.corrupt   a corrupt copy that awaits its replacement
-//! kept/cluster-ID/               the same layout, for a cluster that does not own `kept/`
-//! ```
-//!
-//! In a directory that it does not own, a cluster deletes only the blobs that its own users withdrew. A restored
-//! cluster has the id of the original, and so inherits its directory.
+//! Stores a node's blobs in a directory.
 
-mod backend;
 mod gc;
 mod scrub;
 mod survey;
 
-use std::collections::BTreeSet;
-use std::fs::{self, File, Metadata, TryLockError};
-use std::io::{self, ErrorKind, Write};
-use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::io;
+use std::sync::Arc;
 
-use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
-use image_cloud_base::id::ClusterId;
-use image_cloud_base::platform::fs::{FileId, file_id, read_exact_at, rename, sync_file, write_all_at};
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::time::unix_millis;
-use image_cloud_core::blob_lifecycle::{BlobCopy, CopyLocation, ScrubProgress, UPLOAD_GRACE_PERIOD};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use image_cloud_base::fs::create_private_directory;
+use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_core::blob_lifecycle::{BlobInventory, BlobQuarantineTracker, RepairOutcome};
+use image_cloud_core::ledger::Ledger;
+use parking_lot::Mutex;
 
-pub(super) use self::backend::DirectoryBackend;
-use super::store::{BlobStore, CORRUPT_EXTENSION, CopyError, QUARANTINE_DIR};
+use self::survey::DirectorySurvey;
+use super::backend::{
+    BackendProfile, BlobBackend, GcActions, Outcomes, Reply, StoredCopy, SurveyRequest, SurveyResult,
+};
+use super::layout::BlobDirectory;
+use super::monitor::BlobMonitor;
+use super::store::CopyError;
+use super::{BlobDiskGuard, BlobStore, BlobStoreError, BlobWriter};
+use crate::services::ledger::LedgerService;
 
-pub const OWNER_FILE: &str = "cluster.id";
-const SCRUB_FILE: &str = "scrub.json";
+/// Moving or deleting this many files takes a fraction of a second.
+const ACTIONS_PER_READ: usize = 1000;
 
-/// The coarsest resolution of modification times among common file systems, in milliseconds.
-const TIMESTAMP_RESOLUTION_MS: u64 = 2000;
-
-/// The identity and modification time of the blob directory and of its quarantine. Adding or removing a file
-/// changes it.
-pub type DirectoryStamp = [Option<(FileId, UnixMillis)>; 2];
-
-/// The directory in which a cluster stores its blobs.
-#[derive(Clone, Debug)]
-pub struct BlobDirectory {
-    pub store: BlobStore,
-    /// The configured directory. It differs from that of `store` if another cluster owns it.
-    pub root: PathBuf,
-    /// Whether the cluster owns the directory of `store`.
-    pub is_owned: bool,
+pub(super) struct DirectoryBackend {
+    root: BlobStore,
+    guard: Option<BlobDiskGuard>,
+    ledger: LedgerService,
+    monitor: Arc<BlobMonitor>,
+    /// Only blocking threads may take this lock.
+    survey: Arc<Mutex<DirectorySurvey>>,
+    /// Kept in memory once loaded, so that the quarantine also expires on a full disk.
+    timers: Mutex<Option<BlobQuarantineTracker>>,
 }
 
-impl BlobDirectory {
-    /// Finds the directory of `cluster`. Claims `root` if it has no owner, and is empty or holds a blob that the ledger
-    /// references.
-    pub fn resolve(
-        root: &BlobStore,
-        cluster: ClusterId,
-        referenced: impl FnOnce() -> BTreeSet<BlobRef>,
-    ) -> io::Result<BlobDirectory> {
-        let owner_file = root.directory.join(OWNER_FILE);
-        let in_root = |is_owned| BlobDirectory { is_owned, ..BlobDirectory::unowned(root) };
-        let owner = ignore_not_found(fs::read(&owner_file))?.filter(|owner| !owner.trim_ascii().is_empty());
-        if owner.as_ref().is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes()) {
-            return Ok(in_root(true));
-        }
-        let subdirectory = BlobDirectory::subdirectory(root, cluster);
-        if owner.is_some() || subdirectory.store.directory.exists() {
-            return Ok(subdirectory);
-        }
-        let blobs: BTreeSet<FileHash> = root.list(|_, _| ())?.iter().map(|copy| copy.blob.hash).collect();
-        if !blobs.is_empty() && !referenced().iter().any(|file| blobs.contains(&file.hash)) {
-            return Ok(in_root(false));
-        }
-        let claim = |_| write_atomically(&owner_file, format!("{cluster}\n").as_bytes());
-        // A full or read-only disk must still serve its blobs. The next use tries again.
-        if let Err(error) = create_private_directory(&root.directory).and_then(claim) {
-            verbose!("cannot write {}: {error}", owner_file.display());
-        }
-        Ok(in_root(true))
+impl DirectoryBackend {
+    pub fn new(
+        root: BlobStore,
+        guard: Option<BlobDiskGuard>,
+        ledger: LedgerService,
+        monitor: Arc<BlobMonitor>,
+    ) -> Self {
+        DirectoryBackend { root, guard, ledger, monitor, survey: Arc::default(), timers: Mutex::default() }
     }
 
-    /// `root`, used without owning it.
-    pub fn unowned(root: &BlobStore) -> BlobDirectory {
-        BlobDirectory { store: root.clone(), root: root.directory.clone(), is_owned: false }
-    }
-
-    /// The directory that `cluster` uses if it does not own `root`.
-    pub fn subdirectory(root: &BlobStore, cluster: ClusterId) -> BlobDirectory {
-        let store = BlobStore { directory: root.directory.join(format!("cluster-{cluster}")), ..root.clone() };
-        BlobDirectory { store, root: root.directory.clone(), is_owned: true }
-    }
-
-    /// Ensures that the store has the blob, if any copy exists on this disk. Returns whether the store has it.
-    pub fn restore(&self, file: BlobRef) -> io::Result<bool> {
-        let is_copy = |path: &Path| {
-            ignore_not_found(path.metadata()).map(|metadata| metadata.is_some_and(|found| found.len() == file.bytes))
+    /// Calls `access` on a blocking thread, unless the disk is absent.
+    async fn on_mounted_disk<T: Send + 'static>(
+        &self,
+        access: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, BlobStoreError> {
+        let (root, guard) = (self.root.clone(), self.guard.clone());
+        let guarded = move || match guard.map_or(Ok(()), |guard| guard.check(&root)) {
+            Ok(()) => access().map(Ok),
+            Err(error) => Ok(Err(error)),
         };
-        let (name, target) = (file.hash.to_string(), self.store.path(file.hash));
-        if is_copy(&target)? {
-            return Ok(true);
-        }
-        let quarantined = self.store.quarantine_dir().join(&name);
-        let restored = if is_copy(&quarantined)? {
-            rename(&quarantined, &target)
-        } else {
-            // An operator may have copied this cluster's blobs into a directory that another cluster owns.
-            let foreign = [self.root.join(&name), self.root.join(QUARANTINE_DIR).join(&name)];
-            let Some(source) = foreign.into_iter().find(|path| is_copy(path).unwrap_or(false)) else {
-                return Ok(false);
-            };
-            // Another node that shares the directory may have just restored it.
-            if source == target {
-                return Ok(true);
-            }
-            create_private_directory(&self.store.directory).and_then(|_| link_or_copy(&source, &target))
-        };
-        // The source is gone if another node that shares the directory restored it first.
-        if ignore_not_found(restored.and_then(|()| sync_parent_directory(&target)))?.is_some() {
-            log::info!("restored blob {}", target.display());
-        }
-        self.store.renew(file);
-        is_copy(&target)
+        self.root.run_blocking(guarded).await?
     }
 
-    /// Opens a blob without reading it.
-    pub(super) fn open_unverified(&self, file: BlobRef) -> Result<File, CopyError> {
-        if self.restore(file)? { Ok(File::open(self.store.path(file.hash))?) } else { Err(CopyError::Absent) }
-    }
-
-    /// Returns `None` after a recent change, because a further one might not alter the modification time.
-    pub fn stamp(&self) -> io::Result<Option<DirectoryStamp>> {
-        let stamp = |path: &Path| -> io::Result<_> {
-            let metadata = ignore_not_found(path.metadata())?;
-            metadata.map(|metadata| Ok((file_id(path)?, modified(&metadata)?))).transpose()
-        };
-        let stamps = [stamp(&self.store.directory)?, stamp(&self.store.quarantine_dir())?];
-        let is_settled = stamps.iter().flatten().all(|(_, at)| at.0.abs_diff(unix_millis()) > TIMESTAMP_RESOLUTION_MS);
-        Ok(is_settled.then_some(stamps))
-    }
-}
-
-impl BlobStore {
-    /// Whether the directory is absent, or has neither an owner nor any other file.
-    fn is_unused(&self) -> io::Result<bool> {
-        for entry in ignore_not_found(fs::read_dir(&self.directory))?.into_iter().flatten() {
-            let entry = entry?;
-            if entry.file_name() != OWNER_FILE || !fs::read(entry.path())?.is_empty() {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Lists the complete files, and deletes abandoned transfers.
-    fn scan(&self) -> io::Result<Vec<BlobCopy>> {
-        let cutoff = UnixMillis(unix_millis().saturating_sub(UPLOAD_GRACE_PERIOD.as_millis() as u64));
-        self.list(|path, modified| {
-            if modified < cutoff {
-                // Best effort: the next scan retries.
-                let _ = fs::remove_file(path);
-            }
+    /// Calls `access` on a blocking thread.
+    fn with_directory<T: Send + 'static>(
+        &self,
+        access: impl FnOnce(&BlobMonitor, &BlobDirectory) -> io::Result<T> + Send + 'static,
+    ) -> Reply<'_, T> {
+        Box::pin(async move {
+            let (monitor, directory) = (self.monitor.clone(), self.directory().await?);
+            self.root.run_blocking(move || access(&monitor, &directory)).await
         })
     }
 
-    /// Lists the complete files, passes incomplete transfers to `on_partial`, and skips all other files.
-    pub(super) fn list(&self, on_partial: impl Fn(&Path, UnixMillis)) -> io::Result<Vec<BlobCopy>> {
-        let mut copies = Vec::new();
-        for (directory, location) in
-            [(self.directory.clone(), CopyLocation::Live), (self.quarantine_dir(), CopyLocation::Quarantined)]
-        {
-            for entry in ignore_not_found(fs::read_dir(directory))?.into_iter().flatten() {
-                let entry = entry?;
-                let name = entry.file_name();
-                let name = name.to_string_lossy();
-                let (hash, location) = match name.split_once('.') {
-                    None => (&*name, Some(location)),
-                    Some((hash, CORRUPT_EXTENSION)) if location != CopyLocation::Live => {
-                        (hash, Some(CopyLocation::SetAside))
-                    }
-                    Some((hash, rest)) if rest.ends_with(".part") => (hash, None),
-                    Some(_) => continue,
-                };
-                let Ok(hash) = hash.parse() else { continue };
-                // Another node that shares the directory may have just removed the file.
-                let Some(metadata) = ignore_not_found(entry.metadata())? else { continue };
-                let (blob, modified) = (BlobRef { hash, bytes: metadata.len() }, modified(&metadata)?);
-                match location {
-                    Some(location) => copies.push(BlobCopy { blob, modified, location }),
-                    None => on_partial(&entry.path(), modified),
-                }
+    /// This cluster's directory. It is resolved on every use, because a disk can be mounted or emptied while the node
+    /// runs.
+    async fn directory(&self) -> Result<BlobDirectory, BlobStoreError> {
+        let cluster = self.ledger.raft.cluster_id();
+        let cluster =
+            cluster.ok_or_else(|| self.root.disk_error(io::Error::other("the node has not joined a cluster")))?;
+        let resolve = async || {
+            let (root, (_, ledger)) = (self.root.clone(), self.ledger.raft.ledger());
+            self.on_mounted_disk(move || BlobDirectory::resolve(&root, cluster, || ledger.referenced_blobs())).await
+        };
+        let mut directory = resolve().await?;
+        // Giving up the directory is permanent, so it must not be decided from a stale ledger.
+        if !directory.is_owned && self.ledger.read_barrier().await.is_ok() {
+            directory = resolve().await?;
+            if !directory.is_owned {
+                // The subdirectory also records the decision: otherwise the cluster's own uploads would later make it
+                // adopt the root.
+                let subdirectory = BlobDirectory::subdirectory(&self.root, cluster);
+                let create = move || create_private_directory(&subdirectory.store.directory).map(|_| subdirectory);
+                directory = self.root.run_blocking(create).await.unwrap_or(directory);
             }
         }
-        Ok(copies)
-    }
-}
-
-/// The file with the scrub's progress, locked against the other nodes that share the directory.
-pub struct ScrubFile(File);
-
-impl ScrubFile {
-    /// The content is padded to this length, so that it can be overwritten in place, even on a full disk.
-    const BYTES: usize = 256;
-
-    /// Returns `None` if another node holds the lock.
-    pub fn lock(directory: &BlobDirectory) -> io::Result<Option<ScrubFile>> {
-        if !directory.is_owned {
-            return Err(io::Error::other("the directory belongs to another cluster"));
+        // While the cluster can still be downgraded, new blobs must go where the older release looks for them.
+        if directory.store.directory != directory.root
+            && self.ledger.raft.cluster_version() < ClusterVersion::BLOB_SUBDIRECTORIES
+        {
+            return Ok(BlobDirectory::unowned(&self.root));
         }
-        let path = directory.store.directory.join(SCRUB_FILE);
-        let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
-        match file.try_lock() {
-            Err(TryLockError::WouldBlock) => Ok(None),
-            // Some network file systems have no locks. Nodes then occasionally verify a batch twice.
-            Ok(()) | Err(TryLockError::Error(_)) => Ok(Some(ScrubFile(file))),
+        Ok(directory)
+    }
+
+    async fn check_disk(&self, request: SurveyRequest) -> Result<(), BlobStoreError> {
+        let (root, monitor, survey) = (self.root.clone(), self.monitor.clone(), self.survey.clone());
+        let is_unused = move || {
+            let is_unreferenced = monitor.core.lock().status().referenced == 0;
+            let is_unused = is_unreferenced && root.is_unused()?;
+            if is_unused {
+                survey.lock().forget_disk(&monitor);
+            }
+            Ok(is_unused)
+        };
+        // A cluster that has never stored a blob claims no directory.
+        if self.on_mounted_disk(is_unused).await? {
+            return Ok(());
         }
-    }
-
-    pub fn load(&self) -> Option<ScrubProgress> {
-        let mut json = [0; Self::BYTES];
-        read_exact_at(&self.0, &mut json, 0).ok()?;
-        serde_json::from_slice(&json).ok()
-    }
-
-    /// Does not sync: lost progress only repeats work.
-    pub fn save(&self, progress: &ScrubProgress) -> io::Result<()> {
-        let mut json = serde_json::to_vec(progress)?;
-        json.resize(Self::BYTES, b' ');
-        write_all_at(&self.0, &json, 0)
+        let (survey, node) = (self.survey.clone(), self.ledger.shared.node());
+        self.with_directory(move |monitor, directory| survey.lock().check_disk(node, monitor, directory, request)).await
     }
 }
 
-pub fn modified(metadata: &Metadata) -> io::Result<UnixMillis> {
-    Ok(UnixMillis(metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64))
-}
-
-pub fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
+impl BlobBackend for DirectoryBackend {
+    fn profile(&self) -> BackendProfile {
+        let medium = format!("the disk of {} with `smartctl` and `dmesg`", self.root.directory.display());
+        BackendProfile { bucket: None, medium, recovery_hint: "", actions_per_read: ACTIONS_PER_READ }
     }
-}
 
-/// Replaces a file atomically and durably.
-pub fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
-    replace_with(path, |file| file.write_all(content))
-}
+    fn touch(&self, blob: BlobRef) -> Reply<'_, bool> {
+        let touch =
+            self.with_directory(move |_, directory| Ok(directory.restore(blob)? && directory.store.renew(blob)));
+        Box::pin(async move { Ok(touch.await.unwrap_or(false)) })
+    }
 
-fn link_or_copy(source: &Path, target: &Path) -> io::Result<()> {
-    let copy = |file: &mut File| io::copy(&mut File::open(source)?, file).map(|_| ());
-    fs::hard_link(source, target).or_else(|_| replace_with(target, copy))
-}
+    fn renew(&self, blob: BlobRef) -> Reply<'_, bool> {
+        self.touch(blob)
+    }
 
-fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
-    let temporary = path.with_extension(format!("{:016x}.part", rand::random::<u64>()));
-    let mut file = File::create_new(&temporary)?;
-    let replaced = write(&mut file).and_then(|()| sync_file(&file)).and_then(|()| rename(&temporary, path));
-    replaced.inspect_err(|_| _ = fs::remove_file(&temporary))?;
-    sync_parent_directory(path)
+    fn start_write(&self, blob: BlobRef) -> Reply<'_, BlobWriter> {
+        Box::pin(async move { self.directory().await?.store.start_write(blob).await })
+    }
+
+    fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>> {
+        self.with_directory(move |_, directory| directory.store.write_batch(&blobs))
+    }
+
+    fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>> {
+        let open = self.with_directory(move |monitor, directory| Ok(monitor.open(directory, blob).ok()));
+        Box::pin(async move { Ok(open.await.unwrap_or(None).map(StoredCopy::File)) })
+    }
+
+    fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Reply<'_, Vec<BlobChunk>> {
+        self.with_directory(move |monitor, directory| {
+            Ok(requests.into_iter().map(|(blob, offset)| monitor.read_chunk(directory, blob, offset)).collect())
+        })
+    }
+
+    fn survey(&self, request: SurveyRequest) -> BoxFuture<'_, SurveyResult> {
+        Box::pin(async move {
+            let error = self.check_disk(request).await.err();
+            let (root, monitor, survey) = (self.root.clone(), self.monitor.clone(), self.survey.clone());
+            let has_failed = error.is_some();
+            let measure = move || {
+                if has_failed {
+                    survey.lock().forget_disk(&monitor);
+                }
+                root.free_bytes()
+            };
+            let free_bytes = self.root.run_blocking(measure).await.ok().filter(|_| !has_failed);
+            SurveyResult { error, is_current: true, free_bytes }
+        })
+    }
+
+    fn inspect(&self, blobs: Vec<BlobRef>) -> Reply<'_, (Outcomes, Result<(), BlobStoreError>)> {
+        let member = self.ledger.shared.member;
+        self.with_directory(move |monitor, directory| {
+            let inspect = |blob: BlobRef| match monitor.open(directory, blob) {
+                Ok(_) => {
+                    directory.store.discard_corrupt(blob.hash);
+                    RepairOutcome::Stored
+                }
+                Err(CopyError::Unreadable(_)) => RepairOutcome::AbsentOn([].into()),
+                Err(CopyError::Absent | CopyError::Corrupt { .. }) => RepairOutcome::AbsentOn([member].into()),
+            };
+            let local: Outcomes = blobs.iter().map(|blob| (*blob, inspect(*blob))).collect();
+            Ok((local, directory.store.check_space(blobs.iter().map(|blob| blob.bytes).sum())))
+        })
+    }
+
+    fn run_scrub(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.scrub_forever())
+    }
+
+    fn inventory(&self, ledger: Ledger, are_timers_due: bool) -> Reply<'_, Option<BlobInventory>> {
+        Box::pin(async move {
+            // Otherwise the directory is unused, or the survey reports why it is unavailable.
+            let survey = self.survey.clone();
+            if !self.root.run_blocking(move || Ok(survey.lock().has_scanned())).await? {
+                return Ok(None);
+            }
+            let (node, timers) = (self.ledger.shared.node(), self.timers.lock().clone());
+            let list = self.with_directory(move |monitor, directory| {
+                let mut inventory =
+                    BlobInventory { copies: directory.withdrawn_in_foreign_root(ledger.withdrawals())?, timers: None };
+                if directory.is_owned {
+                    inventory.copies.extend(monitor.core.lock().unreferenced());
+                    inventory.timers =
+                        are_timers_due.then(|| timers.unwrap_or_else(|| directory.store.load_timers(node)));
+                }
+                Ok(Some(inventory))
+            });
+            list.await
+        })
+    }
+
+    fn apply(&self, actions: GcActions) -> Reply<'_, ()> {
+        self.with_directory(move |_, directory| {
+            directory.apply_all(actions);
+            Ok(())
+        })
+    }
+
+    fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> Reply<'_, ()> {
+        Box::pin(async move {
+            let (Some(timers), node) = (timers, self.ledger.shared.node()) else { return Ok(()) };
+            if self.timers.lock().replace(timers.clone()).unwrap_or_default() == timers {
+                return Ok(());
+            }
+            let save = self.with_directory(move |_, directory| {
+                directory.store.save_timers(node, &timers);
+                Ok(())
+            });
+            save.await
+        })
+    }
 }

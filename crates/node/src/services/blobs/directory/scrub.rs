@@ -8,7 +8,8 @@ use image_cloud_base::time::{now, unix_millis};
 use image_cloud_core::blob_lifecycle::ScrubProgress;
 use tokio::time::sleep;
 
-use super::{BlobDirectory, DirectoryBackend, ScrubFile};
+use super::DirectoryBackend;
+use crate::services::blobs::layout::{BlobDirectory, ScrubFile};
 use crate::services::blobs::monitor::BlobMonitor;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,8 +11,8 @@ use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_core::blob_lifecycle::BlobInput;
 
-use super::{BlobDirectory, DirectoryStamp};
 use crate::services::blobs::backend::SurveyRequest;
+use crate::services::blobs::layout::{BlobDirectory, DirectoryStamp};
 use crate::services::blobs::monitor::BlobMonitor;
 
 /// The pause after a scan is this multiple of its duration.

@@ -1,0 +1,259 @@
+//! The layout of the blob directory, and which cluster owns it. The nodes of one machine share the directory.
+//!
+//! ```text
+//! kept/cluster.id                the cluster that owns the directory; empty if any cluster may claim it
+//! kept/scrub.json                the progress of the scrub
+//! kept/HASH                      a blob; never modified
+//! kept/HASH.NUMBER.part          an incomplete transfer
+//! kept/quarantine/HASH           an unreferenced blob that awaits deletion; older releases ignore subdirectories
+//! kept/quarantine/HASH.corrupt   a corrupt copy that awaits its replacement
+//! kept/cluster-ID/               the same layout, for a cluster that does not own `kept/`
+//! ```
+//!
+//! In a directory that it does not own, a cluster deletes only the blobs that its own users withdrew. A restored
+//! cluster has the id of the original, and so inherits its directory.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Metadata, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
+use image_cloud_base::id::ClusterId;
+use image_cloud_base::platform::fs::{FileId, file_id, read_exact_at, rename, sync_file, write_all_at};
+use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::unix_millis;
+use image_cloud_core::blob_lifecycle::{BlobCopy, CopyLocation, ScrubProgress, UPLOAD_GRACE_PERIOD};
+
+use super::store::{BlobStore, CORRUPT_EXTENSION, CopyError, QUARANTINE_DIR};
+
+pub const OWNER_FILE: &str = "cluster.id";
+const SCRUB_FILE: &str = "scrub.json";
+
+/// The coarsest resolution of modification times among common file systems, in milliseconds.
+const TIMESTAMP_RESOLUTION_MS: u64 = 2000;
+
+/// The identity and modification time of the blob directory and of its quarantine. Adding or removing a file
+/// changes it.
+pub type DirectoryStamp = [Option<(FileId, UnixMillis)>; 2];
+
+/// The directory in which a cluster stores its blobs.
+#[derive(Clone, Debug)]
+pub struct BlobDirectory {
+    pub store: BlobStore,
+    /// The configured directory. It differs from that of `store` if another cluster owns it.
+    pub root: PathBuf,
+    /// Whether the cluster owns the directory of `store`.
+    pub is_owned: bool,
+}
+
+impl BlobDirectory {
+    /// Finds the directory of `cluster`. Claims `root` if it has no owner, and is empty or holds a blob that the ledger
+    /// references.
+    pub fn resolve(
+        root: &BlobStore,
+        cluster: ClusterId,
+        referenced: impl FnOnce() -> BTreeSet<BlobRef>,
+    ) -> io::Result<BlobDirectory> {
+        let owner_file = root.directory.join(OWNER_FILE);
+        let in_root = |is_owned| BlobDirectory { is_owned, ..BlobDirectory::unowned(root) };
+        let owner = ignore_not_found(fs::read(&owner_file))?.filter(|owner| !owner.trim_ascii().is_empty());
+        if owner.as_ref().is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes()) {
+            return Ok(in_root(true));
+        }
+        let subdirectory = BlobDirectory::subdirectory(root, cluster);
+        if owner.is_some() || subdirectory.store.directory.exists() {
+            return Ok(subdirectory);
+        }
+        let blobs: BTreeSet<FileHash> = root.list(|_, _| ())?.iter().map(|copy| copy.blob.hash).collect();
+        if !blobs.is_empty() && !referenced().iter().any(|file| blobs.contains(&file.hash)) {
+            return Ok(in_root(false));
+        }
+        let claim = |_| write_atomically(&owner_file, format!("{cluster}\n").as_bytes());
+        // A full or read-only disk must still serve its blobs. The next use tries again.
+        if let Err(error) = create_private_directory(&root.directory).and_then(claim) {
+            verbose!("cannot write {}: {error}", owner_file.display());
+        }
+        Ok(in_root(true))
+    }
+
+    /// `root`, used without owning it.
+    pub fn unowned(root: &BlobStore) -> BlobDirectory {
+        BlobDirectory { store: root.clone(), root: root.directory.clone(), is_owned: false }
+    }
+
+    /// The directory that `cluster` uses if it does not own `root`.
+    pub fn subdirectory(root: &BlobStore, cluster: ClusterId) -> BlobDirectory {
+        let store = BlobStore { directory: root.directory.join(format!("cluster-{cluster}")), ..root.clone() };
+        BlobDirectory { store, root: root.directory.clone(), is_owned: true }
+    }
+
+    /// Ensures that the store has the blob, if any copy exists on this disk. Returns whether the store has it.
+    pub fn restore(&self, file: BlobRef) -> io::Result<bool> {
+        let is_copy = |path: &Path| {
+            ignore_not_found(path.metadata()).map(|metadata| metadata.is_some_and(|found| found.len() == file.bytes))
+        };
+        let (name, target) = (file.hash.to_string(), self.store.path(file.hash));
+        if is_copy(&target)? {
+            return Ok(true);
+        }
+        let quarantined = self.store.quarantine_dir().join(&name);
+        let restored = if is_copy(&quarantined)? {
+            rename(&quarantined, &target)
+        } else {
+            // An operator may have copied this cluster's blobs into a directory that another cluster owns.
+            let foreign = [self.root.join(&name), self.root.join(QUARANTINE_DIR).join(&name)];
+            let Some(source) = foreign.into_iter().find(|path| is_copy(path).unwrap_or(false)) else {
+                return Ok(false);
+            };
+            // Another node that shares the directory may have just restored it.
+            if source == target {
+                return Ok(true);
+            }
+            create_private_directory(&self.store.directory).and_then(|_| link_or_copy(&source, &target))
+        };
+        // The source is gone if another node that shares the directory restored it first.
+        if ignore_not_found(restored.and_then(|()| sync_parent_directory(&target)))?.is_some() {
+            log::info!("restored blob {}", target.display());
+        }
+        self.store.renew(file);
+        is_copy(&target)
+    }
+
+    /// Opens a blob without reading it.
+    pub(super) fn open_unverified(&self, file: BlobRef) -> Result<File, CopyError> {
+        if self.restore(file)? { Ok(File::open(self.store.path(file.hash))?) } else { Err(CopyError::Absent) }
+    }
+
+    /// Returns `None` after a recent change, because a further one might not alter the modification time.
+    pub fn stamp(&self) -> io::Result<Option<DirectoryStamp>> {
+        let stamp = |path: &Path| -> io::Result<_> {
+            let metadata = ignore_not_found(path.metadata())?;
+            metadata.map(|metadata| Ok((file_id(path)?, modified(&metadata)?))).transpose()
+        };
+        let stamps = [stamp(&self.store.directory)?, stamp(&self.store.quarantine_dir())?];
+        let is_settled = stamps.iter().flatten().all(|(_, at)| at.0.abs_diff(unix_millis()) > TIMESTAMP_RESOLUTION_MS);
+        Ok(is_settled.then_some(stamps))
+    }
+}
+
+impl BlobStore {
+    /// Whether the directory is absent, or has neither an owner nor any other file.
+    pub(super) fn is_unused(&self) -> io::Result<bool> {
+        for entry in ignore_not_found(fs::read_dir(&self.directory))?.into_iter().flatten() {
+            let entry = entry?;
+            if entry.file_name() != OWNER_FILE || !fs::read(entry.path())?.is_empty() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Lists the complete files, and deletes abandoned transfers.
+    pub(super) fn scan(&self) -> io::Result<Vec<BlobCopy>> {
+        let cutoff = UnixMillis(unix_millis().saturating_sub(UPLOAD_GRACE_PERIOD.as_millis() as u64));
+        self.list(|path, modified| {
+            if modified < cutoff {
+                // Best effort: the next scan retries.
+                let _ = fs::remove_file(path);
+            }
+        })
+    }
+
+    /// Lists the complete files, passes incomplete transfers to `on_partial`, and skips all other files.
+    pub(super) fn list(&self, on_partial: impl Fn(&Path, UnixMillis)) -> io::Result<Vec<BlobCopy>> {
+        let mut copies = Vec::new();
+        for (directory, location) in
+            [(self.directory.clone(), CopyLocation::Live), (self.quarantine_dir(), CopyLocation::Quarantined)]
+        {
+            for entry in ignore_not_found(fs::read_dir(directory))?.into_iter().flatten() {
+                let entry = entry?;
+                let name = entry.file_name();
+                let name = name.to_string_lossy();
+                let (hash, location) = match name.split_once('.') {
+                    None => (&*name, Some(location)),
+                    Some((hash, CORRUPT_EXTENSION)) if location != CopyLocation::Live => {
+                        (hash, Some(CopyLocation::SetAside))
+                    }
+                    Some((hash, rest)) if rest.ends_with(".part") => (hash, None),
+                    Some(_) => continue,
+                };
+                let Ok(hash) = hash.parse() else { continue };
+                // Another node that shares the directory may have just removed the file.
+                let Some(metadata) = ignore_not_found(entry.metadata())? else { continue };
+                let (blob, modified) = (BlobRef { hash, bytes: metadata.len() }, modified(&metadata)?);
+                match location {
+                    Some(location) => copies.push(BlobCopy { blob, modified, location }),
+                    None => on_partial(&entry.path(), modified),
+                }
+            }
+        }
+        Ok(copies)
+    }
+}
+
+/// The file with the scrub's progress, locked against the other nodes that share the directory.
+pub struct ScrubFile(File);
+
+impl ScrubFile {
+    /// The content is padded to this length, so that it can be overwritten in place, even on a full disk.
+    const BYTES: usize = 256;
+
+    /// Returns `None` if another node holds the lock.
+    pub fn lock(directory: &BlobDirectory) -> io::Result<Option<ScrubFile>> {
+        if !directory.is_owned {
+            return Err(io::Error::other("the directory belongs to another cluster"));
+        }
+        let path = directory.store.directory.join(SCRUB_FILE);
+        let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => Ok(None),
+            // Some network file systems have no locks. Nodes then occasionally verify a batch twice.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(Some(ScrubFile(file))),
+        }
+    }
+
+    pub fn load(&self) -> Option<ScrubProgress> {
+        let mut json = [0; Self::BYTES];
+        read_exact_at(&self.0, &mut json, 0).ok()?;
+        serde_json::from_slice(&json).ok()
+    }
+
+    /// Does not sync: lost progress only repeats work.
+    pub fn save(&self, progress: &ScrubProgress) -> io::Result<()> {
+        let mut json = serde_json::to_vec(progress)?;
+        json.resize(Self::BYTES, b' ');
+        write_all_at(&self.0, &json, 0)
+    }
+}
+
+pub fn modified(metadata: &Metadata) -> io::Result<UnixMillis> {
+    Ok(UnixMillis(metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64))
+}
+
+pub fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Replaces a file atomically and durably.
+pub fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
+    replace_with(path, |file| file.write_all(content))
+}
+
+fn link_or_copy(source: &Path, target: &Path) -> io::Result<()> {
+    let copy = |file: &mut File| io::copy(&mut File::open(source)?, file).map(|_| ());
+    fs::hard_link(source, target).or_else(|_| replace_with(target, copy))
+}
+
+fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+    let temporary = path.with_extension(format!("{:016x}.part", rand::random::<u64>()));
+    let mut file = File::create_new(&temporary)?;
+    let replaced = write(&mut file).and_then(|()| sync_file(&file)).and_then(|()| rename(&temporary, path));
+    replaced.inspect_err(|_| _ = fs::remove_file(&temporary))?;
+    sync_parent_directory(path)
+}
