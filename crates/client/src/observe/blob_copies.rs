@@ -105,8 +105,13 @@ fn is_safe_to_leave(own: Option<&BlobStatus>, others: &[(NodeId, Option<BlobStat
     // Without a quorum no status is current, and the cluster's own rejection of the change explains more.
     let has_no_images = !has_coordinator && known().all(|status| status.referenced == 0);
     // The others take a few seconds to notice that lost images were recovered on the leaving member.
-    let max_lost = own.filter(|own| own.is_current).map_or(u64::MAX, |own| own.lost + own.missing);
-    known().any(|status| status.is_complete() && status.lost <= max_lost) || is_older_release || has_no_images
+    let lacks_recovered = |other: &BlobStatus| {
+        own.filter(|own| own.is_current).is_some_and(|own| {
+            let has_lost_others = own.lost_checksum.zip(other.lost_checksum).is_some_and(|(own, other)| own != other);
+            other.lost > own.lost + own.missing || (other.lost == own.lost && other.lost > 0 && has_lost_others)
+        })
+    };
+    known().any(|status| status.is_complete() && !lacks_recovered(status)) || is_older_release || has_no_images
 }
 
 /// Waits until `node`, whose URL is `url`, stores every image, like [`wait_for_other_copies`]. Returns its status, or
@@ -194,6 +199,15 @@ mod tests {
         let others = [(NodeId(1), status(true, 6, 0, 2))];
         let own = [status(true, 8, 0, 0), status(true, 6, 0, 2), status(true, 0, 8, 0), status(false, 0, 0, 0)];
         assert_eq!(own.map(|own| is_safe_to_leave(own.as_ref(), &others, true)), [false, true, true, true]);
+
+        let with_checksum = |checksum| {
+            let mut status = status(true, 6, 0, 2).unwrap();
+            status.lost_checksum = checksum;
+            status
+        };
+        let others = [(NodeId(1), Some(with_checksum(Some(1))))];
+        let is_safe = |checksum| is_safe_to_leave(Some(&with_checksum(checksum)), &others, true);
+        assert_eq!([Some(1), Some(2), None].map(is_safe), [true, false, true], "each may have recovered other images");
     }
 
     #[test]
