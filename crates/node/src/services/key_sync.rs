@@ -23,7 +23,9 @@ impl BlobService {
             if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
                 continue;
             }
-            let current = self.keys.current().id();
+            // This may read the key files.
+            let keys = self.keys.clone();
+            let Ok(current) = spawn_blocking(move || keys.current().id()).await else { continue };
             for peer in self.other_voters() {
                 let response = self.links.blob_request(peer, BlobRequest::Keys { current }, KEY_REQUEST_TIMEOUT).await;
                 let Ok(BlobResponse::Keys { current, old }) = response else { continue };
