@@ -106,7 +106,11 @@ impl RunningHttpServer {
         };
         let server = server.run();
         let handle = server.handle();
-        rt::spawn(server);
+        rt::spawn(async move {
+            if let Err(error) = server.await {
+                crate::supervisor::Supervisor::current().fail(format!("the HTTP server failed: {error}"));
+            }
+        });
         Ok(RunningHttpServer { handle, tracker })
     }
 
