@@ -67,6 +67,8 @@ impl ClusterVersion {
     pub const COMMAND_DEDUPLICATION: ClusterVersion = ClusterVersion(10);
     /// The first version that limits a recipient's remaining views, rather than the total ever granted.
     pub const REMAINING_VIEWS_LIMIT: ClusterVersion = ClusterVersion(10);
+    /// The first version in which extending a share link spares the images that the owner gave an earlier expiry.
+    pub const OWN_IMAGE_EXPIRY: ClusterVersion = ClusterVersion(10);
 }
 
 impl Default for ClusterVersion {

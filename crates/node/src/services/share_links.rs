@@ -165,7 +165,9 @@ impl RightsService {
 
     /// Returns why one of a link's images is closed, if it is.
     fn link_image_error(&self, ledger: &Ledger, link: UserId, image: ImageId) -> Option<LedgerError> {
-        let has_expired = || ledger.image(image).and_then(|record| record.expires).is_some_and(|at| at <= self.date());
+        // Every image of a link has a record, until it has expired permanently.
+        let has_expired =
+            || ledger.image(image).is_none_or(|record| record.expires.is_some_and(|at| at <= self.date()));
         if ledger.is_revoked(image, link) {
             Some(LedgerError::RightRevoked)
         } else {

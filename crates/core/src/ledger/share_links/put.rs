@@ -2,6 +2,7 @@
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
 use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::ledger::LedgerError;
 use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand, UnwrappedAccessTerms};
 use image_cloud_base::protocol::share_links::{
@@ -136,12 +137,15 @@ impl Ledger {
             apply(&mut images, id, &command(*image, Some(terms.clone()), set_quota))?;
         }
 
-        if self.share_links.get(link.id).is_some_and(|existing| existing.until != link.until) {
+        if let Some(existing) = self.share_links.get(link.id).filter(|existing| existing.until != link.until) {
             // An image's record holds one action per request ID, so the second action needs an ID of its own.
             let id = RequestId(id.0.map(|byte| !byte));
             for image in updated.pictures.keys().copied() {
+                let Some(record) = images.get(image) else { continue };
+                let ends_earlier = self.version >= ClusterVersion::OWN_IMAGE_EXPIRY
+                    && record.expires.is_some_and(|expires| expires < existing.until.min(link.until));
                 // An image's expiry applies to all of its recipients, so it follows only a link that is the only one.
-                if images.get(image).is_some_and(|record| record.rights.len() == 1) {
+                if record.rights.len() == 1 && !ends_earlier {
                     apply(&mut images, id, &command(image, None, ImageRightsAction::Expire { at: Some(link.until) }))?;
                 }
             }

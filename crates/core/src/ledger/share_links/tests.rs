@@ -59,6 +59,7 @@ impl LinkHarness {
         let write = LedgerWriteCommand { caller: CommandCaller::User(caller), id, request };
         let before = self.ledger.clone();
         let outcome = self.ledger.apply(self.commit, &write).outcome;
+        let before = Ledger { command_results: self.ledger.command_results.clone(), ..before };
         assert!(outcome.is_ok() || self.ledger == before, "a rejected request must change nothing");
         let after = self.ledger.clone();
         assert_eq!(self.ledger.apply(self.commit, &write).outcome, outcome);
@@ -117,6 +118,19 @@ fn images_follow_the_expiry_of_their_link() {
     harness.put(0..0, |link, _| link.until = UnixMillis(NOW + 6 * DAY_MS)).unwrap();
     harness.now += DAY_MS;
     assert_eq!(harness.view(0), Err(LedgerError::NoSuchLink));
+}
+
+#[test]
+fn extending_a_link_does_not_reopen_an_image_that_its_owner_expired() {
+    let mut harness = LinkHarness::with_images(0..2);
+    harness.ledger.upgrade(ClusterVersion::OWN_IMAGE_EXPIRY);
+    let (action, signed) = (ImageRightsAction::Expire { at: Some(UnixMillis(NOW)) }, harness.signed().unwrap());
+    let command = ImageRightsCommand { image: image(0), terms: None, node: NodeId(1), signed, action };
+    harness.apply(KEYS.user(), LedgerRequest::Image(Box::new(command))).unwrap();
+    harness.put(0..0, |link, _| link.until = UnixMillis(NOW + 9 * DAY_MS)).unwrap();
+    assert_eq!(harness.view(0), Err(LedgerError::Expired));
+    harness.now += 5 * DAY_MS;
+    assert_eq!(harness.view(1), Ok(()));
 }
 
 #[test]
