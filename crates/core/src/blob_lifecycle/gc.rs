@@ -90,6 +90,8 @@ impl BlobCollector {
     pub fn start(&mut self, now: MonotonicTime) -> bool {
         // A longer gap means that the process was suspended or partitioned, which is not running time.
         self.uncounted += now.since(self.last_collection.replace(now).unwrap_or(now)).min(2 * COLLECTION_INTERVAL);
+        // If the timers stay due, the store is unavailable. Nobody can recover a blob then, so that time does not count.
+        self.uncounted = self.uncounted.min(TIMER_INTERVAL + 2 * COLLECTION_INTERVAL);
         self.uncounted >= TIMER_INTERVAL
     }
 

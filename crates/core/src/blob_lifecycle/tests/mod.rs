@@ -185,6 +185,18 @@ fn quarantine_counts_running_time_and_its_timers_advance_hourly() {
 }
 
 #[test]
+fn outage_of_the_store_does_not_count_toward_the_quarantine() {
+    let copy = BlobCopy { blob: blob(1, 10), modified: UnixMillis(0), location: CopyLocation::Quarantined };
+    let mut inventory = BlobInventory { copies: vec![copy], timers: Some(BlobQuarantineTracker::default()) };
+    let (mut collector, claims) = (BlobCollector::default(), BlobClaims::default());
+    assert!(collector.plan(UnixMillis(u64::MAX), &mut inventory, &claims).is_empty());
+    for minute in 0..8 * 24 * 60 {
+        collector.start(seconds(minute * 60));
+    }
+    assert!(collector.plan(UnixMillis(u64::MAX), &mut inventory, &claims).is_empty());
+}
+
+#[test]
 fn reservation_reference_or_newer_copy_protects_a_withdrawn_blob() {
     let old = BlobCopy { blob: blob(1, 10), modified: UnixMillis(1), location: CopyLocation::Quarantined };
     let live = BlobCopy { location: CopyLocation::Live, ..old };

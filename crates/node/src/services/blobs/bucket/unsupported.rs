@@ -1,4 +1,4 @@
-//! Takes the place of `s3.rs` in builds without the `s3` feature.
+//! Takes the place of the `s3` module in builds without the `s3` feature.
 
 use std::sync::Arc;
 
