@@ -15,6 +15,7 @@ use std::pin::pin;
 use std::sync::Once;
 use std::task::Poll;
 
+use image_cloud_base::task::spawn_blocking;
 use tokio::sync::watch;
 
 /// Holds the first failure of one node. Clones share the same state.
@@ -111,6 +112,12 @@ fn log_panic(panic: &PanicHookInfo<'_>) -> String {
 pub async fn essential(name: &'static str, task: impl Future<Output = ()>) {
     task.await;
     Supervisor::current().fail(format!("the {name} task ended unexpectedly"));
+}
+
+/// Runs `work` on the blocking pool, where a panic is then as fatal as on this thread. Returns `None` if it panics.
+pub async fn spawn_essential<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let supervisor = Supervisor::current();
+    spawn_blocking(move || supervisor.run_thread(work)).await.ok().flatten()
 }
 
 /// Runs `work` for a single request. If it panics, logs the panic and returns `None`, and the node keeps running.

@@ -31,9 +31,15 @@ pub fn usage() -> ResourceUsage {
     })
 }
 
-/// Like [`usage`], but measures on the blocking pool, and returns the previous measurement if that takes too long.
-pub(super) async fn usage_without_blocking() -> ResourceUsage {
-    static LATEST: Mutex<ResourceUsage> = Mutex::new(ResourceUsage { cpu: Duration::ZERO, memory_bytes: 0 });
+static LATEST: Mutex<ResourceUsage> = Mutex::new(ResourceUsage { cpu: Duration::ZERO, memory_bytes: 0 });
+
+/// Returns the last measurement of [`refresh`], without blocking.
+pub(super) fn latest() -> ResourceUsage {
+    *LATEST.lock()
+}
+
+/// Measures the usage on the blocking pool. Stops waiting if that takes too long.
+pub(crate) async fn refresh() {
     // A stalled measurement must occupy only one thread of the pool, which Raft also uses.
     static TURN: Semaphore = Semaphore::const_new(1);
     let measure = async {
@@ -46,5 +52,4 @@ pub(super) async fn usage_without_blocking() -> ResourceUsage {
         spawn_blocking(store).await
     };
     let _ = tokio::time::timeout(MEASUREMENT_TIMEOUT, measure).await;
-    *LATEST.lock()
 }

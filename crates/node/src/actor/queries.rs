@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use actix::{Handler, Message, MessageResult, ResponseFuture};
+use actix::{Handler, Message, MessageResult};
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
@@ -129,7 +129,7 @@ impl Handler<GetLastContact> for NodeActor {
 }
 
 impl Handler<GetStatus> for NodeActor {
-    type Result = ResponseFuture<Box<NodeStatus>>;
+    type Result = MessageResult<GetStatus>;
 
     fn handle(&mut self, _: GetStatus, _context: &mut Self::Context) -> Self::Result {
         let now = time::now();
@@ -139,6 +139,7 @@ impl Handler<GetStatus> for NodeActor {
         let view = &self.components.cores.raft;
         let without_quorum = time_without_quorum(shared);
         let coordinator = self.components.cores.election.coordinator().filter(|_| without_quorum.is_none());
+        let usage = process_stats::latest();
         let status = NodeStatus {
             node: self.node_id(),
             incarnation: shared.member.incarnation,
@@ -171,8 +172,8 @@ impl Handler<GetStatus> for NodeActor {
             applied: view.applied,
             last_log: view.last_log,
             uptime_ms: now.since(self.started_at).as_millis() as u64,
-            cpu_ms: 0,
-            memory_bytes: 0,
+            cpu_ms: usage.cpu.as_millis() as u64,
+            memory_bytes: usage.memory_bytes,
             cluster_id: self.components.tools.cluster_id.get().map(ToString::to_string),
             faults: self.components.links.faults().active_faults(),
             wrong_clocks: self.skewed_clocks.clone(),
@@ -180,9 +181,6 @@ impl Handler<GetStatus> for NodeActor {
             warnings: health.1,
             peers: self.components.cores.peers.statuses(now, |node| self.link_problem(node)),
         };
-        Box::pin(async move {
-            let usage = process_stats::usage_without_blocking().await;
-            Box::new(NodeStatus { cpu_ms: usage.cpu.as_millis() as u64, memory_bytes: usage.memory_bytes, ..status })
-        })
+        MessageResult(Box::new(status))
     }
 }

@@ -92,9 +92,8 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
 fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 'static) -> Result<T, NodeError> {
     // The actor, Raft and the peer connections share the main thread. None of them is CPU-bound, and separate threads
     // would add a wakeup to every message between them. Image jobs and most HTTP handling run on other threads.
-    let runtime = || {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("failed to build the tokio runtime")
-    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = Arc::new(runtime.expect("failed to build the tokio runtime"));
     install_panic_hook();
     let supervisor = Supervisor::default();
     let observer = supervisor.clone();
@@ -110,8 +109,14 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
     };
     let result = supervisor.run_thread(|| {
         // Spawn the task, because the future passed to `block_on` is polled whenever any actor wakes.
-        System::with_tokio_rt(runtime).block_on(async { actix::spawn(task).await.ok().flatten() })
+        System::with_tokio_rt(|| runtime.clone()).block_on(async { actix::spawn(task).await.ok().flatten() })
     });
+    if supervisor.failure().is_some()
+        && let Some(runtime) = Arc::into_inner(runtime)
+    {
+        // Dropping the runtime would wait for its blocking tasks, which a stalled disk holds indefinitely.
+        runtime.shutdown_timeout(FAILURE_STOP_TIMEOUT);
+    }
     let failure = || supervisor.failure().unwrap_or_else(|| "the main task panicked".to_owned());
     result.flatten().unwrap_or_else(|| Err(internal_error(&failure())))
 }

@@ -30,7 +30,7 @@ use super::ledger::LedgerService;
 use super::members::MembershipService;
 use super::rights::RightsService;
 use crate::actor::node_core::NodeCoreInput;
-use crate::actor::{GetStatus, NodeActor, PlaceJobs};
+use crate::actor::{GetStatus, NodeActor, PlaceJobs, process_stats};
 use crate::jobs::{JobAdmissionRequest, JobAdmissionResult, JobQueue};
 use crate::raft::StateHashError;
 use crate::state::SharedNodeState;
@@ -165,6 +165,7 @@ impl Node {
     /// # Errors
     /// Fails if the node is stopping.
     pub async fn status(&self) -> Result<NodeStatus, ProblemDetails> {
+        process_stats::refresh().await;
         let mut status = *self.actor.send(GetStatus).await.map_err(stopping_error)?;
         status.warnings.extend(self.kept.report().warnings);
         Ok(status)

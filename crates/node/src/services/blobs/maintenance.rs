@@ -19,6 +19,7 @@ use super::BlobService;
 use super::backend::{SurveyRequest, SurveyResult};
 use super::monitor::{BlobCounters, BlobReport};
 use super::warnings::{BlobHealth, BlobWarnings};
+use crate::supervisor::spawn_essential;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -110,8 +111,8 @@ impl BlobService {
             for blobs in batches {
                 repairs.push(async move {
                     let (outcomes, monitor) = (self.repair(blobs).await, self.monitor.clone());
-                    let finish = move || Ok(monitor.step(BlobInput::Repaired(outcomes)));
-                    self.store.run_blocking(finish).await.unwrap_or_default()
+                    let finish = move || monitor.step(BlobInput::Repaired(outcomes));
+                    spawn_essential(finish).await.unwrap_or_default()
                 });
             }
         }
@@ -132,17 +133,17 @@ impl BlobService {
                 SurveyRequest { added: added.clone(), has_removals: !removed.is_empty(), is_first, is_thorough };
             monitor.step(BlobInput::Members(members));
             monitor.step(BlobInput::References { added, removed });
-            Ok(request)
+            request
         };
-        let request = self.store.run_blocking(follow_ledger).await.ok()?;
+        let request = spawn_essential(follow_ledger).await?;
         let is_thorough = request.is_thorough;
         let SurveyResult { error, is_current, free_bytes } = self.backend.survey(request).await;
         let (monitor, can_repair) = (self.monitor.clone(), error.is_none());
         let tick = move || {
             let batches = if can_repair { monitor.step(BlobInput::Tick) } else { Vec::new() };
-            Ok((batches, monitor.core.lock().status()))
+            (batches, monitor.core.lock().status())
         };
-        let (batches, mut status) = self.store.run_blocking(tick).await.ok()?;
+        let (batches, mut status) = spawn_essential(tick).await?;
 
         if status.missing == 0 {
             *self.monitor.store_error.lock() = None;
