@@ -269,7 +269,7 @@ fn uploads_count_until_withdrawn_and_only_unshared_ones_are_discarded() {
     let blob = |byte, bytes| BlobRef { hash: FileHash([byte; 32]), bytes };
     let reserve = |harness: &mut InboxTestHarness, blob| {
         let request = LedgerRequest::ReserveUpload { signed: harness.signed(ALICE), blob, quota_bytes: 100 };
-        harness.apply(ALICE, 5, request).map(drop)
+        harness.apply(ALICE, u128::MAX - u128::from(harness.commit), request).map(drop)
     };
     for number in 1..=5 {
         let full_size = blob(number, 100);

@@ -118,7 +118,7 @@ pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
         }
     };
     match state {
-        InboxItemState::Open if is_outgoing => format!("{summary}: open until {}", date(*until)),
+        InboxItemState::Open if is_outgoing => format!("{summary}: pending until {}", date(*until)),
         InboxItemState::Open => summary,
         InboxItemState::Approved { views } if is_outgoing => {
             format!("{summary}: approved, {}; open it with `client view`", pluralize(*views, "view", "views"))
