@@ -106,6 +106,8 @@ async fn link_edits_are_applied_or_rejected_as_a_whole() {
     let output = fixture.run_ok("album Trip @trip/one/IMG_1.png --user alice").await;
     assert!(output.contains("still incomplete: damaged.png"), "{output}");
     assert_eq!(link_views(&link).await, [5, 5, 5]);
+    let output = fixture.run_expecting(1, "album Trip --repair --user alice").await;
+    assert!(output.contains("not fully repaired"), "{output}");
 
     fixture.run_ok("album Trip --delete --user alice").await;
     let images = fixture.run_ok("images --user alice -o json").await;
@@ -157,6 +159,20 @@ async fn offering_an_expired_image_warns() {
         let output = fixture.run_ok(&format!("{command} --to bob=1 --user alice")).await;
         assert!(output.contains("its permissions have expired"), "{output}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_image_stays_closed_in_a_new_version() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    let url = fixture.run_client("album Trip @photo.png --to bob=1 --link Grandma=3 --user alice").await.1;
+    let link = ShareLinkClient::new(&fixture, &url);
+    fixture.run_ok("expire @photo.png --in 0s --user alice").await;
+    write_image(&fixture, "photo.png", &test_png(2));
+    let output = fixture.run_ok("album Trip @photo.png --user alice").await;
+    assert!(output.contains("bob cannot open photo") && !output.contains("offered to bob"), "{output}");
+    assert_eq!(link_views(&link).await.iter().sum::<u64>(), 0);
+    let output = fixture.run_ok("album Trip --remove bob --to bob=1 --user alice").await;
+    assert!(output.contains("its permissions have expired"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -233,6 +249,8 @@ async fn damaged_records_are_reported_and_stay_on_disk() {
         assert!(output.contains("is damaged"), "{output}");
         assert_eq!(fs::read(path).unwrap(), b"{");
     }
+    let output = fixture.run_ok("album Trip --user alice").await;
+    assert!(output.contains("photo.png") && output.contains("cannot compare album Trip"), "{output}");
     let output = fixture.run_expecting(6, "album Trip --remove bob --user alice").await;
     assert!(output.contains("bob loses access to photo.png even if you also shared directly"), "{output}");
     assert!(!has_views(&fixture, "locked_photo.png").await);

@@ -38,9 +38,8 @@ impl KeyStore {
         // Skip files written by other programs.
         let is_record =
             |name: &&String| name.strip_suffix(FILE_SUFFIX).is_some_and(|id| is_hex_name(id, CLUSTER_ID_PREFIX_LEN));
-        for path in self.0.names()?.iter().filter(is_record).map(|name| self.0.path(name)) {
-            let details = serde_json::from_str::<ClusterConnectionDetails>(&read_secret(&path)?);
-            clusters.push(details.map_err(|_| damaged(&path, "cluster record"))?);
+        for name in self.0.names()?.iter().filter(is_record) {
+            clusters.push(self.read_cluster(name)?);
         }
         clusters.retain(|cluster| !cluster.nodes.is_empty());
         Ok(clusters)
@@ -48,7 +47,14 @@ impl KeyStore {
 
     /// Returns the connection details for `cluster`, if this machine has joined it.
     pub fn find_cluster(&self, cluster: ClusterId) -> Result<Option<ClusterConnectionDetails>, SecretsError> {
-        Ok(self.clusters()?.into_iter().find(|joined| joined.cluster == cluster))
+        let name = record_name(cluster);
+        let joined = self.0.names()?.contains(&name).then(|| self.read_cluster(&name)).transpose()?;
+        Ok(joined.filter(|joined| joined.cluster == cluster && !joined.nodes.is_empty()))
+    }
+
+    fn read_cluster(&self, name: &str) -> Result<ClusterConnectionDetails, SecretsError> {
+        let path = self.0.path(name);
+        serde_json::from_str(&read_secret(&path)?).map_err(|_| damaged(&path, "cluster record"))
     }
 
     /// Durably records the connection details of a cluster that has just responded with `identity`.
@@ -78,13 +84,29 @@ impl KeyStore {
     pub(super) fn save_cluster(&self, joined: &ClusterConnectionDetails) -> Result<(), SecretsError> {
         let json = serde_json::to_string(joined).expect("cluster record should serialize to JSON");
         let _lock = self.0.lock()?;
-        self.0.write(&format!("{}{FILE_SUFFIX}", KeyStore::cluster_dir_name(joined.cluster)), &json)
+        self.0.write(&record_name(joined.cluster), &json)
     }
+}
+
+fn record_name(cluster: ClusterId) -> String {
+    format!("{}{FILE_SUFFIX}", KeyStore::cluster_dir_name(cluster))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn damaged_record_affects_only_its_own_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = KeyStore::open(&directory.path().join("keys")).unwrap();
+        let healthy = ClusterConnectionDetails::new(ClusterId([1; 32]), vec!["https://127.0.0.1:1".to_owned()], &[]);
+        store.save_cluster(&healthy).unwrap();
+        store.0.write(&record_name(ClusterId([2; 32])), "{").unwrap();
+        assert_eq!(store.find_cluster(healthy.cluster).unwrap(), Some(healthy));
+        assert!(store.find_cluster(ClusterId([2; 32])).is_err());
+        assert_eq!(store.find_cluster(ClusterId([3; 32])).unwrap(), None);
+    }
 
     #[test]
     fn clusters_are_ambiguous_unless_they_share_an_address() {

@@ -288,9 +288,11 @@ impl AlbumDelivery<'_> {
         let images: Vec<ImageId> = copies.keys().copied().collect();
         let warnings = copies.into_values().flat_map(|(_, warnings)| warnings).collect();
         let link = self.sharer.commit_link(draft, warnings).await?;
+        let mut results = Vec::new();
         for (copy, left) in limited {
-            self.set_quota(copy, id, left).await?;
+            results.push(self.set_quota(copy, id, left).await);
         }
+        results.into_iter().collect::<Result<(), _>>()?;
         self.sharer.session.identity.save_album_link_id(&record.album, link.number, id)?;
         record.list_link(link.number, id);
         self.save(record)?;

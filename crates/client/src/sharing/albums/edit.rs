@@ -227,6 +227,7 @@ impl AlbumContext<'_> {
             return Err(error.into());
         }
         let second = plan(&self.record, &self.current, &changes);
+        self.inherit_expiries(&second, &just_sealed).await?;
         self.restrict(&second).await?;
         replaced.into_iter().for_each(|removal| sharer.report_removal(removal));
         let is_affected = |holder: &Holder| match holder {

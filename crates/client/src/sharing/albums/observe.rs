@@ -93,7 +93,7 @@ impl<'a> AlbumContext<'a> {
         self.observe_links().await?;
         let images = &self.record.album.pictures | &changes.add_images;
         let noted = self.read_notes(&images);
-        self.observe_users(&images | &noted, just_sealed).await?;
+        self.observe_images(&images | &noted, changes, just_sealed).await?;
         self.observe_lost_images().await
     }
 
@@ -144,23 +144,28 @@ impl<'a> AlbumContext<'a> {
         noted
     }
 
-    async fn observe_users(
+    async fn observe_images(
         &mut self,
         mut unseen: BTreeSet<ImageId>,
+        changes: &Changes,
         just_sealed: &BTreeSet<ImageId>,
     ) -> Result<(), ShareError> {
         let session = self.sharer.session;
         self.current.usable_images = just_sealed.clone();
         unseen.retain(|image| !just_sealed.contains(image));
-        if self.users.is_empty() || unseen.is_empty() {
+        self.current.expiries.clear();
+        if unseen.is_empty() || (self.users.is_empty() && self.links.is_empty() && changes.replace_images.is_empty()) {
             return Ok(());
         }
         let mut images = session.cluster.images(session.signer(), new_request_id()).await?;
+        self.current.expiries.extend(images.iter().filter_map(|image| Some((image.image, image.expires?))));
         images.retain(|image| unseen.remove(&image.image));
+        unseen.retain(|image| !self.users.is_empty() || changes.replace_images.contains_key(image));
         let unopened = unseen.iter().filter_map(|image| self.catalog.get(image));
         images.extend(session.unopened_images(unopened, &self.sharer.request.limits).await?);
         for image in images {
             self.current.usable_images.insert(image.image);
+            self.current.expiries.extend(image.expires.map(|expiry| (image.image, expiry)));
             for (name, user) in &self.users {
                 if let Some(balance) = image.rights.get(&user.id) {
                     let key = (Holder::User(name.clone()), image.image);

@@ -10,6 +10,8 @@
 //! 4. A removal revokes views, unless another album or a direct share also grants them.
 //! 5. A revoked image stays revoked, also in a new version, until the image or the recipient is added anew.
 //! 6. An album never lowers a direct share.
+//!
+//! The replacement of an expired image or link copy counts as revoked.
 
 mod links;
 
@@ -65,6 +67,8 @@ pub struct CurrentRights {
     pub permissions: BTreeMap<PermissionKey, Permission>,
     /// The images whose permissions the cluster reported. Others have expired permanently, or their key was retired.
     pub usable_images: BTreeSet<ImageId>,
+    /// When the permissions of images and link copies expire.
+    pub expiries: BTreeMap<ImageId, UnixMillis>,
     /// The album's active links, including former ones that a restore brought back.
     pub links: BTreeMap<UserId, CurrentLink>,
     /// The offers and link copies whose stored image the cluster has lost.
@@ -77,6 +81,16 @@ pub struct CurrentRights {
 impl CurrentRights {
     pub fn permission(&self, key: &PermissionKey) -> Permission {
         self.permissions.get(key).copied().unwrap_or_default()
+    }
+
+    fn has_expired(&self, image: ImageId) -> bool {
+        self.expiries.get(&image).is_some_and(|expiry| *expiry <= self.now)
+    }
+
+    /// Returns what a recipient's replacement of an image inherits. An unusable image may have expired permanently.
+    fn inheritance(&self, old: &Access) -> Option<Allowance> {
+        let is_open = self.usable_images.contains(&old.1) && !self.has_expired(old.1);
+        if is_open { self.intended(old) } else { Some(Allowance::Revoked) }
     }
 
     fn intended(&self, access: &Access) -> Option<Allowance> {
@@ -103,6 +117,8 @@ pub enum Difference {
 /// The work for an edit. The executor performs the fields in order.
 #[derive(Debug, Default)]
 pub struct Plan {
+    /// The expiries that replacements inherit.
+    pub expiries: BTreeMap<ImageId, UnixMillis>,
     pub notes: Vec<(PermissionKey, ViewBalance)>,
     pub direct_shares: BTreeSet<Access>,
     pub album: AlbumRecord,
@@ -121,6 +137,8 @@ pub struct Plan {
     /// The number of images whose views each recipient keeps because of a direct share.
     pub kept: BTreeMap<String, usize>,
     pub differences: BTreeMap<(Difference, Holder), BTreeSet<ImageId>>,
+    /// The images whose new link copies last longer than those that they replace, and the former expiries.
+    pub dropped_expiries: BTreeMap<ImageId, UnixMillis>,
     /// The numbers of the album's links that the cluster no longer has.
     pub vanished_links: Vec<u64>,
 }
@@ -128,6 +146,7 @@ pub struct Plan {
 pub fn plan(album: &AlbumRecord, current: &CurrentRights, changes: &Changes) -> Plan {
     let mut plan = Plan { album: album.clone(), ..Plan::default() };
     plan.change_members(changes);
+    plan.inherit_expiries(current, changes);
     plan.track_direct_shares(album, current);
     plan.plan_revocations(current);
     plan.plan_deliveries(album, current, changes);
@@ -158,6 +177,14 @@ impl Plan {
         state.removed_images.extend(changes.remove_images.iter().chain(changes.replace_images.keys()));
         state.removed_recipients.extend(changes.remove_recipients.iter().cloned());
         album.preview = changes.preview.or(album.preview);
+    }
+
+    fn inherit_expiries(&mut self, current: &CurrentRights, changes: &Changes) {
+        for new in changes.replace_images.values() {
+            let inherited = changes.replaced_by(*new).filter_map(|old| current.expiries.get(&old)).min();
+            let earlier = inherited.filter(|inherited| current.expiries.get(new).is_none_or(|own| *inherited < own));
+            self.expiries.extend(earlier.map(|expiry| (*new, *expiry)));
+        }
     }
 
     /// Views that no album accounts for come from a direct share. A direct share ends when it has no views left.
@@ -257,7 +284,8 @@ impl Plan {
         let is_named = changes.set_recipients.contains_key(name);
         if !before.shares(access) {
             let replaced = changes.replaced_by(*image).map(|old| (name.clone(), old)).filter(|old| before.shares(old));
-            let inherited = replaced.filter_map(|old| current.intended(&old)).min();
+            let replaced: Vec<Access> = replaced.collect();
+            let inherited = replaced.iter().filter_map(|old| current.inheritance(old)).min();
             let inherited = inherited.filter(|inherited| !is_named || *inherited == Allowance::Revoked);
             // Any other note is left over from an edit that was interrupted before it saved its album.
             let existing = if current.other_albums.iter().any(|other| other.shares(access)) {
@@ -266,6 +294,9 @@ impl Plan {
                 let left = Allowance::Views(current.permission(&user_key(access)).left());
                 intended.min(Some(left)).filter(|_| self.direct_shares.contains(access))
             };
+            if !replaced.is_empty() && existing == Some(Allowance::Revoked) {
+                return Allowance::Revoked;
+            }
             return inherited.unwrap_or(quota).max(existing.unwrap_or(Allowance::Revoked));
         }
         let intended = intended.unwrap_or(quota);

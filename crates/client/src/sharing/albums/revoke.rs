@@ -1,6 +1,9 @@
 //! Executes the part of a plan that takes access away. It needs no image, image list or catalog entry, and one failure
 //! does not prevent the other revocations.
 
+use std::collections::BTreeSet;
+
+use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::inbox::{InboxItemKind, InboxItemState, InboxRequest};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
@@ -32,6 +35,27 @@ impl AlbumContext<'_> {
         }
         for (user, images) in &plan.kept {
             self.sharer.warn(ShareWarning::DirectShareKept { user: user.clone(), images: *images });
+        }
+        Ok(())
+    }
+
+    /// Sets the expiries of replacements. Call this before saving the plan, which forgets what they replace.
+    pub async fn inherit_expiries(&self, plan: &Plan, just_sealed: &BTreeSet<ImageId>) -> Result<(), ShareError> {
+        let (sharer, mut dropped) = (self.sharer, plan.dropped_expiries.clone());
+        for (image, at) in &plan.expiries {
+            // An image that existed before may also be shared outside this album.
+            if !just_sealed.contains(image) {
+                dropped.insert(*image, *at);
+                continue;
+            }
+            let action = ImageRightsAction::Expire { at: Some(*at) };
+            sharer.session.act_by_id(*image, action, new_request_id(), &sharer.request.limits).await?;
+            if *at <= self.current.now {
+                sharer.warn(ShareWarning::Expired { image: self.image_name(*image) });
+            }
+        }
+        for (image, at) in dropped {
+            sharer.warn(ShareWarning::ExpiryNotInherited { image: self.image_names(&[image].into()), at });
         }
         Ok(())
     }

@@ -146,6 +146,8 @@ pub enum ShareWarning {
     AlbumDiffered { difference: String },
     /// The edit left images closed that the owner had revoked.
     StillRevoked { reason: String },
+    /// A new version or link copy of an album's image lacks the expiry of the one that it replaces.
+    ExpiryNotInherited { image: String, at: UnixMillis },
     /// Removed images no longer open, but the link's image list still has their names.
     LinkListNotUpdated { link: u64, reason: String },
 }
@@ -208,6 +210,12 @@ impl fmt::Display for ShareWarning {
             ShareWarning::AlbumDiffered { difference } => {
                 write!(formatter, "updating the album because {difference}")
             }
+            ShareWarning::ExpiryNotInherited { image, at } => write!(
+                formatter,
+                "a new copy of {image} does not inherit the expiry of {}; hint: run `client expire {} --in TIME`",
+                format_local(at.0),
+                quote(image)
+            ),
             ShareWarning::StillRevoked { reason } => formatter.write_str(reason),
             ShareWarning::LinkListNotUpdated { link, reason } => {
                 write!(formatter, "removed images no longer open, but link {link} still has their names: {reason}")

@@ -128,8 +128,15 @@ pub async fn run(
     let printer = SharePrinter::new(reporter, session.identity.name(), Some(&name));
     let outcome = session.edit_album(&name, &edit, &|event| printer.print(event)).await?;
     let is_silent = outcome.images.is_empty() && outcome.links.is_empty() && outcome.removals.is_empty();
-    let is_incomplete = outcome.warnings.iter().any(|warning| matches!(warning, ShareWarning::AlbumIncomplete { .. }));
+    let is_incomplete = outcome.warnings.iter().any(|warning| {
+        matches!(warning, ShareWarning::AlbumIncomplete { .. } | ShareWarning::LinkListNotUpdated { .. })
+    });
     printer.finish(outcome, edit.add.len())?;
+    if repair && is_incomplete {
+        let message =
+            format!("album {name} is not fully repaired; hint: resolve the warnings, then repeat this command");
+        return Err(CommandError::new(CliExitCode::Failure, message));
+    }
     if is_silent && !is_incomplete && !reporter.is_json {
         notify(format!("album {name} is up to date"));
     }
@@ -147,8 +154,15 @@ async fn show_album(
     if let Some(album) = &album {
         print_albums(slice::from_ref(album), session, output, target)?;
     }
-    let status = session.album_status(name, &target.limits()).await?;
     let with_user = |text: &str| with_user_flag(text, target.user.as_deref());
+    let status = match session.album_status(name, &target.limits()).await.map_err(CommandError::from) {
+        Err(error) if album.is_some() => {
+            let reason = error.message.unwrap_or_default();
+            warn(with_user(&format!("cannot compare album {name} with the cluster: {reason}")));
+            return Ok(());
+        }
+        status => status?,
+    };
     status.revocations.iter().for_each(|revocation| notify(with_user(revocation)));
     status.differences.iter().for_each(|difference| warn(difference.clone()));
     if !status.differences.is_empty() {

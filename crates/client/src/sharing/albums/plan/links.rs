@@ -95,12 +95,16 @@ impl Plan {
             state.allowances.retain(|_, allowance| *allowance == Allowance::Revoked);
         }
         let is_revoked = |image: &ImageId| state.allowances.get(image) == Some(&Allowance::Revoked);
-        state.copies.retain(|image, copy| link.copies.contains(copy) && !(is_lost(copy) && is_revoked(image)));
+        // A new copy starts with the link's full views, so an image without views gets none until a reset.
+        let is_closed = |image: &ImageId| state.allowances.get(image).is_some_and(|allowance| allowance.views() == 0);
+        state.copies.retain(|image, copy| link.copies.contains(copy) && !(is_lost(copy) && is_closed(image)));
 
         let retained: BTreeSet<ImageId> = state.copies.values().copied().collect();
         for key in link.copies.difference(&retained).map(|copy| key(*copy)) {
-            if current.permission(&key).is_active() {
+            if current.permission(&key).left() > 0 {
                 self.differs(Difference::Excess, &key);
+            }
+            if current.permission(&key).is_active() {
                 self.restrict.push((key, Allowance::Revoked));
             }
         }
@@ -112,6 +116,7 @@ impl Plan {
             }
             match (copy, is_revoked(&image)) {
                 (None, true) => self.differs(Difference::Revoked, &key(image)),
+                (None, false) if is_closed(&image) => {}
                 (Some(copy), _) if !is_lost(copy) => {}
                 _ => {
                     self.differs(if copy.is_some() { Difference::Lost } else { Difference::Missing }, &key(image));
@@ -137,13 +142,22 @@ impl Plan {
     }
 
     /// Remembers what the link may do with the images whose copies are about to go, and forgets the removed images.
-    fn track_allowances(&self, id: UserId, state: &mut LinkState, current: &CurrentRights, changes: &Changes) {
+    fn track_allowances(&mut self, id: UserId, state: &mut LinkState, current: &CurrentRights, changes: &Changes) {
         for (image, copy) in &state.copies {
             let key = (Holder::Link(id), *copy);
-            let Some(intended) = current.permission(&key).intended() else { continue };
             let stays = current.links[&id].copies.contains(copy)
                 && !current.lost.contains(&key)
                 && !changes.replace_images.contains_key(image);
+            if !stays && (current.has_expired(*copy) || current.has_expired(*image)) {
+                state.allowances.insert(*image, Allowance::Revoked);
+                continue;
+            }
+            let Some(intended) = current.permission(&key).intended() else { continue };
+            let own_expiry = current.expiries.get(copy).filter(|expiry| **expiry < current.links[&id].until);
+            let successor = *changes.replace_images.get(image).unwrap_or(image);
+            if !stays && intended != Allowance::Revoked && self.album.images().any(|member| member == successor) {
+                self.dropped_expiries.extend(own_expiry.map(|expiry| (successor, *expiry)));
+            }
             if stays && intended != Allowance::Revoked {
                 state.allowances.remove(image);
             } else {
@@ -151,7 +165,10 @@ impl Plan {
             }
         }
         for new in changes.replace_images.values().filter(|new| !state.copies.contains_key(new)) {
-            let inherited = changes.replaced_by(*new).filter_map(|old| state.allowances.get(&old).copied()).min();
+            let inherit = |old| {
+                if current.has_expired(old) { Some(Allowance::Revoked) } else { state.allowances.get(&old).copied() }
+            };
+            let inherited = changes.replaced_by(*new).filter_map(inherit).min();
             state.allowances.extend(inherited.map(|inherited| (*new, inherited)));
         }
         let images: BTreeSet<ImageId> = self.album.images().collect();

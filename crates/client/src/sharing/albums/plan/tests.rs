@@ -1,6 +1,7 @@
 //! Runs seeded random edit sequences against a simulated cluster. Edits are interrupted at any step and repeated, and
 //! are mixed with views, direct shares, manual revocations, edited images, restores, lost blobs and damaged records.
 
+mod replacements;
 mod rules;
 mod world;
 

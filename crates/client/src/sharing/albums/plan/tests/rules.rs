@@ -103,6 +103,10 @@ impl World {
             for key in record.images().map(|image| (Holder::Link(*id), image)).filter(is_due) {
                 let copies = link.copies.iter().filter(|copy| self.originals[copy] == key.1);
                 let copies: Vec<PermissionKey> = copies.map(|copy| (Holder::Link(*id), *copy)).collect();
+                let is_spent = record.state.links[id].allowances.get(&key.1) == Some(&Allowance::Views(0));
+                if copies.is_empty() && is_spent && request.is_none() {
+                    continue;
+                }
                 assert!(copies.len() == 1 && !self.ledger.lost.contains(&copies[0]), "a link lacks an image");
                 assert!(current.permission(&copies[0]).is_active(), "a link's image is revoked");
                 if let Some(request) = request {
