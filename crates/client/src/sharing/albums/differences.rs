@@ -107,6 +107,6 @@ impl AlbumContext<'_> {
         names.sort();
         let others = images.len() - names.len();
         names.extend((others > 0).then(|| pluralize(others as u64, "other image", "other images")));
-        format_list(names.into_iter())
+        format_list(names)
     }
 }
