@@ -219,6 +219,16 @@ async fn revoked_image_stays_closed_through_renewals_and_new_versions() {
     let output = fixture.run_ok("album Trip @private.png --link Grandma=5 --to bob=2 --user alice").await;
     assert!(output.contains("removed the previous version") && output.contains("bob cannot open private"), "{output}");
     assert_eq!(open_views().await, [5]);
+
+    // Renewing a link that has ended creates a new one.
+    fixture.run_ok("withdraw 1 --user alice").await;
+    let (_, url, stderr) = fixture.run_client("album Trip --link Grandma --expires 5d --user alice").await;
+    assert!(stderr.contains("omits private.png"), "{stderr}");
+    fixture.run_ok("album Trip --repair --user alice").await;
+    assert_eq!(link_views(&ShareLinkClient::new(&fixture, &url)).await, [5]);
+    fixture.run_ok("expire @locked_photo.png --in 1ms --user alice").await;
+    let stderr = fixture.run_client("album Trip --link Grandpa --user alice").await.2;
+    assert!(stderr.contains("omits photo.png"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

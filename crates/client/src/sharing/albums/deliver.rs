@@ -7,6 +7,7 @@ use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::inbox::InboxRequest;
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::user::User;
+use image_cloud_base::units::format::format_list;
 use parking_lot::Mutex;
 
 use super::add::AddedImage;
@@ -15,6 +16,7 @@ use super::permission::Allowance;
 use super::plan::{Changes, Holder, LinkUpdate, Plan};
 use super::record::AlbumRecord;
 use crate::api::new_request_id;
+use crate::sharing::names::fold_name;
 use crate::sharing::share::{LinkDraft, SealedImage, Sharer};
 use crate::sharing::{
     DecryptedShareLink, LinkChange, PreviewMetadata, SealedImageFile, ShareError, ShareFailure, ShareLinkImageCopy,
@@ -213,6 +215,15 @@ impl AlbumDelivery<'_> {
             let is_requested = update.is_named
                 || self.changes.preview.is_some()
                 || update.add.iter().any(|image| self.changes.add_images.contains(image));
+            if !update.omitted.is_empty() {
+                let names = format_list(update.omitted.iter().map(|image| self.context.image_name(*image)));
+                let reason = format!(
+                    "the new link for {} omits {names}, which you revoked or let expire; hint: to share an image \
+                     again, remove it from the album and add it again",
+                    update.recipient.name
+                );
+                self.sharer.warn(ShareWarning::StillRevoked { reason });
+            }
             let draft = match update.id.and_then(|id| self.context.link(id)) {
                 Some(link) => self.draft_link_change(link, update).await,
                 None => self.sharer.draft_link(&update.recipient).await,
@@ -269,6 +280,8 @@ impl AlbumDelivery<'_> {
         }
         // Record the link and its copies first, so that the next edit finds them even if this one is interrupted.
         let state = record.state.links.entry(id).or_default();
+        state.name = fold_name(&update.recipient.name);
+        state.allowances.extend(update.omitted.iter().map(|image| (*image, Allowance::Revoked)));
         state.views = update.recipient.views;
         state.until = Some(draft.until);
         state.copies.retain(|_, _| !update.replaces_list);

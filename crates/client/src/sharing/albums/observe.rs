@@ -154,7 +154,12 @@ impl<'a> AlbumContext<'a> {
         self.current.usable_images = just_sealed.clone();
         unseen.retain(|image| !just_sealed.contains(image));
         self.current.expiries.clear();
-        if unseen.is_empty() || (self.users.is_empty() && self.links.is_empty() && changes.replace_images.is_empty()) {
+        if unseen.is_empty()
+            || (self.users.is_empty()
+                && self.links.is_empty()
+                && changes.set_links.is_empty()
+                && changes.replace_images.is_empty())
+        {
             return Ok(());
         }
         let mut images = session.cluster.images(session.signer(), new_request_id()).await?;

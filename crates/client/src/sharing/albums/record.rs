@@ -35,10 +35,15 @@ pub struct AlbumState {
     pub former_links: BTreeSet<UserId>,
     /// The folded names and the numbers of the removed links.
     pub former_link_names: BTreeSet<String>,
+    /// The links that expired or were withdrawn, by folded name. A new link with that name inherits the revocations.
+    pub ended_links: BTreeMap<String, LinkState>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkState {
+    /// The folded name. Empty until this release edits the album.
+    #[serde(default)]
+    pub name: String,
     /// The views of images that are added, or `None` for unlimited views.
     pub views: Option<u64>,
     /// Maps album images to the link's own copies of them. The link must not open any other image.

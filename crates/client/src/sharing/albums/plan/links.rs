@@ -36,6 +36,8 @@ pub struct LinkUpdate {
     pub replaces_list: bool,
     /// The album images that need a copy. It replaces any lost one.
     pub add: Vec<ImageId>,
+    /// The album images that a new link omits, because the owner closed them.
+    pub omitted: Vec<ImageId>,
 }
 
 impl Plan {
@@ -51,29 +53,67 @@ impl Plan {
             let has_expired =
                 |state: &LinkState| state.until.is_some_and(|until| until < link.until && until <= current.now);
             let is_closed = link.is_withdrawn || changes.remove_links.contains(id);
-            match states.remove(id).filter(|state| !is_closed && !has_expired(state)) {
-                Some(state) => self.plan_link(*id, state, named.remove(&fold_name(&link.name)), current, changes),
-                None => {
+            match states.remove(id).map(|state| LinkState { name: fold_name(&link.name), ..state }) {
+                Some(state) if !is_closed && !has_expired(&state) => {
+                    self.album.state.ended_links.remove(&state.name);
+                    self.plan_link(*id, state, named.remove(&fold_name(&link.name)), current, changes);
+                }
+                state => {
+                    if let Some(state) = state.filter(|_| !changes.remove_links.contains(id)) {
+                        self.end_link(*id, state, current);
+                    }
                     self.close_links.push(*id);
                     self.album.state.former_links.insert(*id);
                     self.album.state.former_link_names.extend([fold_name(&link.name), link.number.to_string()]);
                 }
             }
         }
-        self.album.state.former_links.extend(states.into_keys());
+        for (id, state) in states {
+            self.end_link(id, state, current);
+            self.album.state.former_links.insert(id);
+        }
+        let images: BTreeSet<ImageId> = self.album.images().collect();
+        for LinkState { allowances, .. } in self.album.state.ended_links.values_mut() {
+            let successors = allowances.keys().map(|image| *changes.replace_images.get(image).unwrap_or(image));
+            *allowances =
+                successors.filter(|image| images.contains(image)).map(|image| (image, Allowance::Revoked)).collect();
+        }
         for link in &changes.set_links {
-            if let Some(recipient) = named.remove(&fold_name(&link.name)).cloned() {
-                self.update_links.push(LinkUpdate {
-                    id: None,
-                    recipient,
-                    is_named: true,
-                    resets_views: false,
-                    until: None,
-                    replaces_list: false,
-                    add: self.album.images().collect(),
-                });
+            if let Some(recipient) = named.remove(&fold_name(&link.name)) {
+                self.plan_new_link(recipient.clone(), current, changes);
             }
         }
+    }
+
+    /// Remembers what a link that no longer works had revoked.
+    fn end_link(&mut self, id: UserId, mut state: LinkState, current: &CurrentRights) {
+        for (image, copy) in std::mem::take(&mut state.copies) {
+            state.allowances.extend(current.permission(&(Holder::Link(id), copy)).intended().map(|left| (image, left)));
+        }
+        state.allowances.retain(|_, allowance| *allowance == Allowance::Revoked);
+        self.album.state.ended_links.insert(state.name.clone(), state);
+    }
+
+    fn plan_new_link(&mut self, mut recipient: LinkRecipient, current: &CurrentRights, changes: &Changes) {
+        let ended = self.album.state.ended_links.get(&fold_name(&recipient.name));
+        // As for a link that still works, a new expiry alone keeps the number of views.
+        if changes.link_expiry.is_some() {
+            recipient.views = recipient.views.or(ended.and_then(|ended| ended.views));
+        }
+        let is_closed = |image: &ImageId| {
+            current.has_expired(*image) || ended.is_some_and(|ended| ended.allowances.contains_key(image))
+        };
+        let (omitted, add) = self.album.images().partition(is_closed);
+        self.update_links.push(LinkUpdate {
+            id: None,
+            recipient,
+            is_named: true,
+            resets_views: false,
+            until: None,
+            replaces_list: false,
+            add,
+            omitted,
+        });
     }
 
     fn plan_link(
@@ -135,7 +175,16 @@ impl Plan {
         if request.is_some() || changes.preview.is_some() || has_work {
             let recipient = LinkRecipient { name: link.name.clone(), views: state.views };
             let (id, is_named, resets_views) = (Some(id), request.is_some(), reset.is_some());
-            self.update_links.push(LinkUpdate { id, recipient, is_named, resets_views, until, replaces_list, add });
+            self.update_links.push(LinkUpdate {
+                id,
+                recipient,
+                is_named,
+                resets_views,
+                until,
+                replaces_list,
+                add,
+                omitted: Vec::new(),
+            });
         }
         self.album.state.links.insert(id, state);
         self.album.list_link(link.number, id);

@@ -38,7 +38,7 @@ impl Intent {
 
     pub fn edit_links(&mut self, before: &AlbumRecord, after: &AlbumRecord, changes: &Changes) {
         self.closed_links.extend(&changes.remove_links);
-        for link in before.state.links.keys().map(|id| Holder::Link(*id)) {
+        for link in before.state.links.keys().chain(&before.state.former_links).map(|id| Holder::Link(*id)) {
             for (old, new) in &changes.replace_images {
                 if self.closed.contains(&(link.clone(), *old)) {
                     self.closed.insert((link.clone(), *new));

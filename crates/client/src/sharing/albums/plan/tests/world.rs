@@ -197,7 +197,14 @@ impl World {
         if (update.id.is_none() || update.replaces_list) && images.is_empty() && !update.add.is_empty() {
             return Some(());
         }
+        for image in &update.omitted {
+            let was_closed = |link: &UserId| self.intent.closed.contains(&(Holder::Link(*link), *image));
+            assert!(record.state.former_links.iter().any(was_closed), "a new link omits an open image");
+            self.intent.close((Holder::Link(id), *image));
+        }
         let state = record.state.links.entry(id).or_default();
+        state.name = crate::sharing::names::fold_name(&update.recipient.name);
+        state.allowances.extend(update.omitted.iter().map(|image| (*image, Allowance::Revoked)));
         state.views = update.recipient.views;
         state.copies.retain(|_, _| !update.replaces_list);
         let (full, mut added, mut limited) = (ViewBalance::with_views(views), Vec::new(), Vec::new());
