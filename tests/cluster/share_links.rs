@@ -36,7 +36,11 @@ async fn share_link_quota_holds_across_leader_crash() {
     // After withdrawal, even a retry of a spent view is rejected.
     let listing = fixture.run_ok("links --user alice").await;
     assert!(listing.contains("Grandma") && listing.contains("0 of 10"), "{listing}");
+    fixture.cluster.run_client_ok("partition 1/2,3").await;
     let output = fixture.run_ok("withdraw 1 --user alice").await;
+    assert!(link.status().await.is_err(), "node 1 missed the withdrawal, and must not serve the link");
+    fixture.cluster.run_client_ok("heal").await;
+    fixture.cluster.wait_until_stable().await;
     assert!(output.contains("share link 1 was revoked"), "{output}");
     for id in 0..64 {
         assert_eq!(link.view(&header, id).await.unwrap_err().code, ProblemCode::NotFound);

@@ -87,7 +87,7 @@ impl RightsService {
         let bad_request = |detail: String| Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
         let CreateShareLinkRequest { id, until, list, pictures: images, views, note } = request;
         // For an existing link, a request needs no new images.
-        let is_empty = images.is_empty() && self.ledger_with_link(id).await?.active_link(id).is_none();
+        let is_empty = images.is_empty() && self.current_ledger().await?.active_link(id).is_none();
         if is_empty || images.len() > max_images {
             return bad_request(format!("a share link must contain 1 to {max_images} images, found {}", images.len()));
         }
@@ -175,13 +175,9 @@ impl RightsService {
         }
     }
 
-    /// Returns a ledger snapshot in which to look up link `id`. If the link is unknown locally, catches up first,
-    /// because it may have just been created.
-    async fn ledger_with_link(&self, id: UserId) -> Result<Ledger, ProblemDetails> {
-        let ledger = self.ledger.raft.ledger().1;
-        if ledger.active_link(id).is_some() {
-            return Ok(ledger);
-        }
+    /// Returns the ledger after a linearizable read. A node that was paused or partitioned may have missed a withdrawal, and
+    /// must not serve the link's names and thumbnails.
+    async fn current_ledger(&self) -> Result<Ledger, ProblemDetails> {
         self.read_barrier().await?;
         Ok(self.ledger.raft.ledger().1)
     }
@@ -191,7 +187,7 @@ impl RightsService {
     /// # Errors
     /// Fails if the link is unknown, expired or revoked.
     pub async fn link_status(&self, id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
-        let ledger = self.ledger_with_link(id).await?;
+        let ledger = self.current_ledger().await?;
         let link = ledger.active_link(id).ok_or_else(link_not_found)?;
         let left = |image, right: ViewBalance| self.link_image_error(&ledger, id, image).map_or(right.left, |_| 0);
         let views_left = link_rights(&ledger, id, link).into_iter().map(|(image, right)| (image, left(image, right)));
@@ -204,7 +200,7 @@ impl RightsService {
     /// # Errors
     /// Fails if the link is invalid or does not reference the blob, or if access to the blob's image was revoked.
     pub(crate) async fn download_link_blob(&self, id: UserId, hash: FileHash) -> Result<BlobDownload, ProblemDetails> {
-        let ledger = self.ledger_with_link(id).await?;
+        let ledger = self.current_ledger().await?;
         let link = ledger.active_link(id).ok_or_else(link_not_found)?;
         // The blob contains the image's thumbnails, which need no view.
         let mut images = link.pictures.iter().filter(|(_, blob)| blob.hash == hash);
@@ -226,8 +222,9 @@ impl RightsService {
         view_request: ShareLinkViewRequest,
     ) -> Result<ShareLinkViewResponse, ProblemDetails> {
         let DecryptedImageHeader { image, wrap, .. } = self.open_base64_header(&view_request.header)?;
-        let ledger = self.ledger_with_link(id).await?;
-        if !ledger.active_link(id).is_some_and(|link| link.pictures.contains_key(&image)) {
+        // The write checks the link again, so only a rejection needs the current state.
+        let has_image = |ledger: &Ledger| ledger.active_link(id).is_some_and(|link| link.pictures.contains_key(&image));
+        if !self.ledger.raft.read(has_image).1 && !has_image(&self.current_ledger().await?) {
             return Err(link_not_found());
         }
         let action = ShareLinkAction::View { image };
