@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::rights::ViewBalance;
+use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::SealedImageFile;
 use image_cloud_client::keystore::UserIdentity;
@@ -159,6 +159,8 @@ impl ViewerSession {
 /// Formats the remaining views, e.g. "2 of 3 views left".
 pub fn format_views_left(right: Option<ViewBalance>) -> String {
     match right {
+        // The total of a link that was once unlimited means nothing.
+        Some(ViewBalance { left, granted: MAX_VIEWS.., .. }) => format!("{} left", pluralize(left, "view", "views")),
         Some(ViewBalance { left, granted, .. }) => format!("{left} of {} left", pluralize(granted, "view", "views")),
         None => "the owner's views are not counted".to_owned(),
     }
