@@ -89,9 +89,12 @@ async fn elect_with_lagging_node(seed: u64, fault: Fault) -> Result<(ElectionRes
     wait_for_coordinator(&cluster, Some(first), Duration::from_secs(1)).await?;
     match fault {
         Fault::WinnerIsKilled => {
+            cluster.start(FIRST).await;
+            // This node was down during the announcement, so it could not record that election if it stayed leader.
+            cluster.set_load(FIRST, 0.5, 0.0);
+            run_for(&cluster, Duration::from_millis(400)).await?;
             cluster.kill(WINNER);
             network.is_lagging.store(false, Ordering::Relaxed);
-            cluster.start(FIRST).await;
             run_for(&cluster, Duration::from_secs(3)).await?;
         }
         Fault::TargetStaysBehind => {
