@@ -54,7 +54,7 @@ impl AlbumContext<'_> {
         for ((kind, holder), images) in plan.differences.iter().filter(|((kind, _), _)| kinds.contains(kind)) {
             let (holder, images) = (self.holder_name(holder), self.image_names(images));
             lines.push(match kind {
-                Difference::Excess => format!("{holder} has access to {images} that you took away"),
+                Difference::Excess => format!("{holder} has views of {images} that you revoked"),
                 Difference::Lost => format!("the cluster has lost {images} for {holder}"),
                 Difference::Missing | Difference::Revoked => {
                     format!("{holder} is missing {images}, or views that you granted")

@@ -4,7 +4,7 @@
 //! albums. Recipients get the album name with each image (`preview.rs`).
 //!
 //! The record (`record.rs`, `store.rs`) is the owner's intent, and the ledger is the fact. An edit (`edit.rs`) reads both
-//! (`observe.rs`), plans the difference (`plan.rs`, which is pure), takes access away (`revoke.rs`) and only then
+//! (`observe.rs`), plans the difference (`plan.rs`, which is pure), revokes access (`revoke.rs`) and only then
 //! encrypts (`add.rs`) and shares (`deliver.rs`).
 
 mod add;

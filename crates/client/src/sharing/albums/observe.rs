@@ -27,7 +27,7 @@ pub struct AlbumContext<'a> {
     /// The numbers of the offers whose stored image the cluster has lost.
     pub lost_offers: BTreeMap<Access, Vec<u64>>,
     pub current: CurrentRights,
-    /// The first local record that is unreadable. Until it is fixed, an edit only takes access away.
+    /// The first local record that is unreadable. Until it is fixed, an edit only revokes access.
     pub damage: Option<SecretsError>,
     /// Whether another album or the list of direct shares is unreadable, so a removal cannot spare what they share.
     pub has_unknown_shares: bool,

@@ -8,7 +8,7 @@
 //! 2. Every recipient and link gets every image that is not revoked, or the edit reports which are missing.
 //! 3. Views change only when the edit asks for it, or to repeat a change that the ledger lacks.
 //! 4. A removal revokes views, unless another album or a direct share also grants them.
-//! 5. A revoked image stays revoked, also in a new version, until the image or the recipient is added anew.
+//! 5. A revoked image stays revoked, also in a new version, until the image or the recipient is added again.
 //! 6. An album never lowers a direct share.
 //!
 //! The replacement of an expired image or link copy counts as revoked.
@@ -105,7 +105,7 @@ fn user_key((name, image): &Access) -> PermissionKey {
 /// How the cluster differs from the album for a holder and an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Difference {
-    /// The holder has views that the owner took away.
+    /// The holder has views that the owner revoked.
     Excess,
     /// The holder lacks views or an offer.
     Missing,

@@ -1,4 +1,4 @@
-//! Executes the part of a plan that takes access away. It needs no image, image list or catalog entry, and one failure
+//! Executes the part of a plan that revokes access. It needs no image, image list or catalog entry, and one failure
 //! does not prevent the other revocations.
 
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ impl AlbumContext<'_> {
         if self.has_unknown_shares {
             self.warn_about_unknown_shares(plan);
         }
-        // Access is taken away even if the disk is full.
+        // Access is revoked even if the disk is full.
         let mut results = vec![self.save_plan(plan)];
         for link in plan.close_links.iter().filter_map(|id| self.link(*id)) {
             results.push(self.sharer.session.withdraw_share_link(link).await.map(drop).map_err(ShareError::from));

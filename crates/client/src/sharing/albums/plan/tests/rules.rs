@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// Checks that nothing closed opens after the part of an edit that takes access away.
+    /// Checks that nothing closed opens after the part of an edit that revokes access.
     pub fn check_removals(&self, album: usize) {
         let record = &self.albums[album];
         for key in self.current(album, &Changes::default()).permissions.keys().filter(|key| self.left(key) > 0) {
