@@ -110,6 +110,14 @@ impl PartialDownload {
     }
 }
 
+impl Drop for PartialDownload {
+    /// Closing the file is not enough: a child process that another thread is starting briefly shares the lock.
+    fn drop(&mut self) {
+        let _ = self.file.flush();
+        let _ = self.file.get_ref().unlock();
+    }
+}
+
 /// Builds a disk error that reports how many of the file's `total_bytes` remain to be written.
 fn disk_error(path: &Path, total_bytes: u64, source: io::Error) -> P2pTransferError {
     let remaining = total_bytes.saturating_sub(path.metadata().map_or(0, |metadata| metadata.len()));
@@ -129,6 +137,7 @@ mod tests {
         let mut resumed = open(6);
         resumed.append(b"def").unwrap();
         assert_eq!(resumed.read_contents().unwrap(), b"abcdef");
+        let _inherited = resumed.file.get_ref().try_clone().unwrap();
         drop(resumed);
 
         let mut restarted = open(2);
